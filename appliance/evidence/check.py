@@ -953,10 +953,12 @@ class Audit:
         if self.study.get("privacy", {}).get("epsilon") is None:
             return spent
 
-        # This script runs without the package, so it repeats TaskSettings.is_built_in. A test compares them.
+        # This script runs without the package, so it repeats TaskSettings.has_built_in_fingerprint.
         task = self.study.get("task", {})
         has_built_in_name = task.get("name") in ("ann", "cnn", "tabular", "image-classification")
-        if has_built_in_name and not (task.get("code") or task.get("bundle") or self.study.get("initial")):
+        pattern = re.escape(task.get("name", "")) + r" \S+ \([0-9a-f]{12}\)"
+        is_built_in = has_built_in_name and re.fullmatch(pattern, last.get("task", ""))
+        if is_built_in and not (task.get("code") or task.get("bundle") or self.study.get("initial")):
             return spent
         return f"{spent}, as reported by the study's code"
 

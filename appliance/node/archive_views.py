@@ -2,6 +2,7 @@
 
 from datetime import datetime
 
+from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.archival import ArchivedStudy
 from appliance.federation.studies.provenance import epsilon_note
@@ -18,7 +19,7 @@ def describe_cause(record: ArchivedStudy) -> str:
     return record.cause + ("" if record.by is None else f" by {record.by}")
 
 
-def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: datetime) -> StudyView:
+def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: datetime, history: VoterHistory) -> StudyView:
     state, lineage, analysis = item.state, item.state.lineage, item.state.progress.analysis
     has_model, cause = state.study.kind.has_model, describe_cause(item.record)
     sites = state.fixed_sites or sorted(state.approvals)
@@ -52,5 +53,5 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         has_result=analysis.has_result,
         has_failed=analysis.has_failed,
         is_archived=True,
-        participation=site_participation(state, sites) if has_model else {},
+        participation=site_participation(state, sites, history) if has_model else {},
     )

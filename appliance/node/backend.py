@@ -119,7 +119,11 @@ class Backend:
         """Return the details of this site's archived studies, oldest first."""
         now = self._services.wall_clock()
         return [
-            study_details(archived_view(name, item, self._archived_origin(item), now), item.state, {})
+            study_details(
+                archived_view(name, item, self._archived_origin(item), now, self._services.consensus.voter_history),
+                item.state,
+                {},
+            )
             for name, item in self._archived().items()
         ]
 
@@ -140,7 +144,8 @@ class Backend:
 
     def _study_view(self, study: StudyName) -> StudyView:
         if (item := self._find_archived(study)) is not None:
-            return archived_view(study, item, self._archived_origin(item), self._services.wall_clock())
+            history = self._services.consensus.voter_history
+            return archived_view(study, item, self._archived_origin(item), self._services.wall_clock(), history)
         return next(view for view in self._monitor.study_views() if view.name == study)
 
     def studies(self) -> list[StudyDetails]:

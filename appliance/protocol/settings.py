@@ -1,6 +1,7 @@
 """The sections of the node configuration and of study files, with their defaults."""
 
 import ipaddress
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -344,6 +345,11 @@ class TaskSettings(Section, frozen=True):
         if self.kind == "analysis":
             return self.name == STATISTICS_TASK
         return self.name in BUILT_IN_TRAINING_TASKS
+
+    def has_built_in_fingerprint(self, fingerprint: str) -> bool:
+        """Return whether the task is built in, and an initial model's fingerprint has the form that it produces."""
+        pattern = re.escape(self.name) + r" \S+ \([0-9a-f]{12}\)"
+        return self.is_built_in and re.fullmatch(pattern, fingerprint) is not None
 
     @property
     def is_script(self) -> bool:

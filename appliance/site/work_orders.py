@@ -29,6 +29,15 @@ def is_charged_to_ledger(study: Study) -> bool:
     return study.privacy.epsilon is not None and not study.task.is_script
 
 
+def is_served_by_own_program(study: Study, fingerprint: str, *, is_starter: bool) -> bool:
+    """Return whether the initial model shows that this site's own program, without a ledger, runs a built-in task."""
+    if not study.task.is_built_in or study.task.has_built_in_fingerprint(fingerprint):
+        return False
+
+    # A trainer rejects another fingerprint, but accepts an empty one, so it may have trained at the other sites.
+    return is_starter or bool(fingerprint)
+
+
 class RecordedStudy(Struct, frozen=True, kw_only=True):
     """A study with a privacy budget, and the least that this site has contributed according to the cluster.
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest, NodeName, StudyName
 from appliance.sdk.views.studies import StudyDetails
-from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger
+from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger, is_served_by_own_program
 from appliance.system.files import write_atomically
 from appliance.trainer.privacy.ledger_entry import LedgerEntry, encode_entries, read_entries
 from appliance.trainer.privacy.path_record import add_paths, read_paths
@@ -57,7 +57,8 @@ def recorded_studies(node: NodeName, studies: Iterable[StudyDetails]) -> list[Re
         if not is_charged_to_ledger(details.study):
             continue
         participation = details.view.participation.get(node)
-        if participation is None or not participation.present:
+        is_own_program = is_served_by_own_program(details.study, details.fingerprint, is_starter=details.by == node)
+        if is_own_program or participation is None or not participation.present:
             records.append(RecordedStudy.of_study(details.study, rounds=0, last_round=None))
         else:
             rounds = participation.present if participation.trains else 0

@@ -4,15 +4,21 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.ids import NodeName, Round
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
+from appliance.node.status.past_members import PastMembers
 from appliance.node.status.site_participation import round_outcomes, site_participation
-from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger
+from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger, is_served_by_own_program
 
 
 def find_recorded_studies(
-    studies: Studies, archived: Iterable[StudyState], site: NodeName, members: frozenset[NodeName]
+    studies: Studies,
+    archived: Iterable[StudyState],
+    site: NodeName,
+    members: frozenset[NodeName],
+    history: VoterHistory,
 ) -> tuple[RecordedStudy, ...]:
     """Return the studies that a site's trainer accounts for, each with the least that the site has contributed."""
     masked_sum = studies.masked_sum
@@ -21,30 +27,35 @@ def find_recorded_studies(
         if not is_charged_to_ledger(state.study) or not state.study.includes(site):
             continue
 
-        record = _summarize(state, site, members)
+        if is_served_by_own_program(state.study, state.initial.task, is_starter=state.started_by == site):
+            records.append(RecordedStudy.of_study(state.study, rounds=0, last_round=None))
+            continue
+
+        record = _summarize(state, site, members, history)
         if masked_sum is not None and site in masked_sum.members and state is studies.by_name.get(masked_sum.study):
             record = replace(record, last_round=masked_sum.round)
         records.append(record)
     return tuple(records)
 
 
-def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName]) -> RecordedStudy:
+def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName], history: VoterHistory) -> RecordedStudy:
     if site not in state.approvals:
         return RecordedStudy.of_study(state.study, rounds=0, last_round=None)
 
-    participation = site_participation(state, state.sites(members)).get(site)
+    participation = site_participation(state, state.sites(members), history).get(site)
     rounds = 0
     if participation is not None and participation.trains:
         rounds = participation.present
-    return RecordedStudy.of_study(state.study, rounds=rounds, last_round=_find_last_round(state, site, members))
+    last_round = _find_last_round(state, site, PastMembers(history))
+    return RecordedStudy.of_study(state.study, rounds=rounds, last_round=last_round)
 
 
-def _find_last_round(state: StudyState, site: NodeName, members: frozenset[NodeName]) -> Round | None:
+def _find_last_round(state: StudyState, site: NodeName, past: PastMembers) -> Round | None:
     may_have_contributed = False
     for entry in reversed(state.lineage.entries):
         if not entry.updates or site in entry.absent:
             continue
-        outcome = round_outcomes(state, entry, members).get(site)
+        outcome = round_outcomes(state, entry, past).get(site)
         if outcome == "present":
             return entry.round
         if outcome == "unknown" and entry.members > entry.updates + len(entry.absent):

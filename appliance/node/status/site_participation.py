@@ -6,10 +6,12 @@ from itertools import islice
 from typing import Literal
 from weakref import WeakKeyDictionary
 
+from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.absence_reasons import OFFLINE_REASONS, PLANNED_ABSENCES, SiteAbsence
 from appliance.common.ids import NodeName
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import StudyState
+from appliance.node.status.past_members import PastMembers
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.sdk.views.studies import ParticipationView
 
@@ -31,11 +33,13 @@ def absences(state: StudyState, model: GlobalModel) -> dict[NodeName, SiteAbsenc
     }
 
 
-def site_participation(state: StudyState, members: Collection[NodeName]) -> dict[NodeName, ParticipationView]:
+def site_participation(
+    state: StudyState, members: Collection[NodeName], history: VoterHistory | None = None
+) -> dict[NodeName, ParticipationView]:
     """Return the participation of each site of a training round, also if it has left. It is counted once per commit."""
-    key = state.lineage.next_version, frozenset(members), dict(state.approvals)
+    key = state.lineage.next_version, frozenset(members), dict(state.approvals), history
     if state.lineage not in _cache or _cache[state.lineage][0] != key:
-        _cache[state.lineage] = key, _count(state, frozenset(members))
+        _cache[state.lineage] = key, _count(state, frozenset(members), PastMembers(history))
     return _cache[state.lineage][1]
 
 
@@ -65,17 +69,17 @@ def _training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
             yield model, number
 
 
-def _count(state: StudyState, members: frozenset[NodeName]) -> dict[NodeName, ParticipationView]:
+def _count(state: StudyState, members: frozenset[NodeName], past: PastMembers) -> dict[NodeName, ParticipationView]:
     counts: defaultdict[NodeName, Counter[_Outcome]] = defaultdict(Counter)
     groups: dict[object, list[GlobalModel]] = {}  # a long study has few distinct rounds, and each is evaluated once
     first_round = 1
     for model, number in _training_rounds(state):
         joined = sum(since <= model.round for since in state.progress.joined.values())
         key = model.members, model.updates, joined, state.cohorts.get(model.base or ""), *model.absent.items()
-        groups.setdefault(key, []).append(model)
+        groups.setdefault((key, past.positions_in_term(model.term)), []).append(model)
         first_round = number
     for models in groups.values():
-        for site, outcome in round_outcomes(state, models[0], members).items():
+        for site, outcome in round_outcomes(state, models[0], past).items():
             counts[site][outcome] += len(models)
     is_complete, recent = len(state.lineage.models) == state.lineage.next_version, _recent_rounds(state)
 
@@ -98,20 +102,24 @@ def _count(state: StudyState, members: frozenset[NodeName]) -> dict[NodeName, Pa
     return {site: view(site) for site in sorted(counts)}
 
 
-def round_outcomes(state: StudyState, model: GlobalModel, members: frozenset[NodeName]) -> dict[NodeName, _Outcome]:
+def round_outcomes(state: StudyState, model: GlobalModel, past: PastMembers) -> dict[NodeName, _Outcome]:
     """Return the outcome of one round for its sites. An entry names the absent sites, but only counts the others."""
     joined = (site for site, since in state.progress.joined.items() if since <= model.round)
     sites = {*state.initial_sites, *joined} if state.initial_sites else {*state.approvals, *model.absent}
     others, cohort = sites - model.absent.keys(), set(state.cohorts.get(model.base or "", ())) - model.absent.keys()
-    # A removal leaves a surplus. Before protocol 3 a later admission does too, and the two can't be told apart.
-    has_surplus = len(others & members if state.initial_sites else others) > model.updates
-    outcome: _Outcome = "present"
+    outcomes: dict[NodeName, _Outcome] = {site: why for site, why in absences(state, model).items() if site in sites}
     if len(cohort) == model.updates:
-        others = cohort
-    elif model.members - model.updates > len(model.absent) or has_surplus:
-        outcome = "unknown"  # an anonymous update is missing, or one of these sites was no member then
-    absent = {site: reason for site, reason in absences(state, model).items() if site in sites}
-    former: dict[NodeName, _Outcome] = dict.fromkeys(others - members, outcome)
-    if len(others) > (listed := model.members - len(model.absent)):  # some had left by then
-        former = {} if len(others & members) >= listed else dict.fromkeys(former, "unknown")
-    return {**dict.fromkeys(others & members, outcome), **former, **absent}
+        outcomes.update(dict.fromkeys(cohort, "present"))
+        return outcomes
+
+    unnamed = model.members - len(model.absent)
+    has_all_updates = model.updates >= unnamed
+    # A removal leaves a surplus. Before protocol 3 a later admission does too.
+    has_surplus = len(others) > unnamed
+    for site in others:
+        was_member = past.was_member(site, state, model) if has_surplus else True
+        if was_member and has_all_updates:
+            outcomes[site] = "present"
+        elif was_member is not False:
+            outcomes[site] = "unknown"
+    return outcomes

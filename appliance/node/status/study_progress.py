@@ -4,6 +4,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
+from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.absence_reasons import SiteAbsence, format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
@@ -41,6 +42,7 @@ class StudyContext(NamedTuple):
     origins: Mapping[StudyName, Origin]
     stalls: Mapping[StudyName, StallView]
     slow_rounds: Mapping[StudyName, SlowRoundView | None]
+    voter_history: VoterHistory | None
 
 
 def base_view(

@@ -66,6 +66,8 @@ def digest(version: int) -> str:
 class EvidenceBuilder:
     """Builds an evidence file with keys that the test controls. By default all voters sign, and the file is valid."""
 
+    fingerprint = "task"
+
     def __init__(
         self, folder: Path, founders: Sequence[str] = FOUR_NODES, study: Study = STUDY, *, bft_mode: bool = True
     ):
@@ -112,7 +114,7 @@ class EvidenceBuilder:
         return entry
 
     def start(self) -> "EvidenceBuilder":
-        self.request("node0", StartStudy(self.study, InitialModel(digest(0), "task")))
+        self.request("node0", StartStudy(self.study, InitialModel(digest(0), self.fingerprint)))
         return self
 
     def decide(self, *sites: str, approves: bool = True) -> "EvidenceBuilder":
@@ -126,7 +128,7 @@ class EvidenceBuilder:
         number, members = self.versions, len(self.voters.voters)
         base, updates = (digest(number - 1), members) if number else (None, 0)
         identity = self.study.name, number, number, 1, "node0", digest(number), base
-        model = GlobalModel(*identity, members, updates, 0, self.now.timestamp(), task="task")
+        model = GlobalModel(*identity, members, updates, 0, self.now.timestamp(), task=self.fingerprint)
         self.steps.append(self.commit(msgspec.structs.replace(model, **fields), kind, by, stated))
         self.versions += 1
         return self
@@ -313,13 +315,25 @@ def test_rejects_signed_entries_inconsistent_with_study(log: EvidenceBuilder, re
 @pytest.mark.parametrize("pin", [{}, {"code": "sha256:" + "0" * 64}, {"bundle": "sha256:" + "0" * 64}])
 def test_epsilon_is_unqualified_only_for_a_built_in_task(tmp_path, name, pin):
     study = Study(name="loans", task=TaskSettings(name, **pin), privacy=Privacy(epsilon=1.0))
-    output = EvidenceBuilder(tmp_path, study=study).ready().version(epsilon=1.0).verify()
+    output = verify_with_fingerprint(tmp_path, study, f"{name} 1 (3f1c0b9a7d42)")
     assert (AS_REPORTED not in output) == study.task.is_built_in
+
+
+def verify_with_fingerprint(folder, study, fingerprint):
+    log = EvidenceBuilder(folder, study=study)
+    log.fingerprint = fingerprint
+    return log.ready().version(epsilon=1.0).verify()
+
+
+@pytest.mark.parametrize("fingerprint", ["", "ann", "own 1 (3f1c0b9a7d42)"])
+def test_epsilon_is_qualified_if_another_program_made_the_initial_model(tmp_path, fingerprint):
+    study = Study(name="loans", privacy=Privacy(epsilon=1.0))
+    assert AS_REPORTED in verify_with_fingerprint(tmp_path, study, fingerprint)
 
 
 def test_epsilon_is_qualified_if_the_study_has_an_initial_model(tmp_path):
     study = Study(name="loans", initial="study:earlier", privacy=Privacy(epsilon=1.0))
-    assert AS_REPORTED in EvidenceBuilder(tmp_path, study=study).ready().version(epsilon=1.0).verify()
+    assert AS_REPORTED in verify_with_fingerprint(tmp_path, study, "ann 1 (3f1c0b9a7d42)")
 
 
 @pytest.mark.parametrize("spent", [0.0, 8.0])

@@ -32,7 +32,7 @@ class History(Log):
         super().__init__()
         self.studies.protocol = protocol
 
-    def request(self, name, budget, initial=None, last=9, **changes):
+    def request(self, name, budget, initial=None, last=9, fingerprint=None, **changes):
         privacy = Privacy(trusted_sites=True, epsilon=budget)
         study = replace(STUDY, name=name, initial=initial, privacy=privacy, rounds=Rounds(last=last), **changes)
         first = InitialModel(compute_digest(name.encode()))
@@ -41,7 +41,9 @@ class History(Log):
         if source := self.studies.by_name.get((initial or "").removeprefix("study:")):
             digest = source.lineage.head.digest
             first = replace(first, source=digest) if self.studies.protocol >= 3 else InitialModel(digest)
-        return StartStudy(study, first)
+        if fingerprint is None:
+            fingerprint = f"{study.task.name} 1 (3f1c0b9a7d42)"
+        return StartStudy(study, replace(first, task=fingerprint))
 
     def run(self, name, budget, initial=None, **changes):
         """Start a study, and spend half of its budget in one round."""
@@ -141,6 +143,13 @@ def test_other_code_qualifies_its_epsilon_and_every_later_one_without_storing_th
     assert [log.shown(name).epsilon_note for name in "abcde"] == expected
     assert log.shown("e").epsilon == 2.0
     assert AS_REPORTED.encode() not in log.studies.encode()
+
+
+@pytest.mark.parametrize("fingerprint", ["", "ann", "own 1 (3f1c0b9a7d42)"])
+def test_own_program_under_the_name_of_a_built_in_task_is_qualified(log, fingerprint):
+    log.run("a", 1.0, fingerprint=fingerprint)
+    log.run("b", 1.0, "study:a")
+    assert [log.shown(name).guarantee.reason for name in "ab"] == [AS_REPORTED, AS_REPORTED]
 
 
 def test_qualification_survives_replacing_the_chain_with_built_in_tasks():

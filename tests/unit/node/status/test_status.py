@@ -222,9 +222,11 @@ def test_study_view_reports_spent_privacy_budget() -> None:
     privacy = Privacy(trusted_sites=True, epsilon=8.0)
     core = new_core(study=replace(STUDY, rounds=Rounds(last=9), privacy=privacy))
     core.on_entries_committed([commit(model(0)), commit(model(1, epsilon=2.2941))], START)
+    [state] = core.studies.by_name.values()
+    state.initial = replace(state.initial, task="ann 1 (3f1c0b9a7d42)")
     [study] = _status(core, _liveness("node1", "node2")).studies
     assert (study.text, study.epsilon) == ("is training: round 2 of 9; privacy: epsilon 2.3 of 8", 2.2941)
-    [state], [origin] = core.studies.by_name.values(), find_origins(core.studies.by_name).values()
+    [origin] = find_origins(core.studies.by_name).values()
     assert [entry.epsilon_spent for entry in lineage_view(state, origin, (), 0, None)] == [None, 2.2941]
 
 
