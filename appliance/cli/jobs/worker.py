@@ -75,6 +75,8 @@ def _take_standard_streams() -> tuple[IO[bytes], IO[bytes]]:
     with open(os.devnull, "rb") as null:
         os.dup2(null.fileno(), 0)
     os.dup2(2, 1)
+    sys.stdout = sys.stderr
+    os.environ["PYTHONUNBUFFERED"] = "1"  # child processes are killed at the end, and would lose their buffers
     return reader, writer
 
 
