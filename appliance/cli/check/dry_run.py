@@ -4,18 +4,17 @@ That may be a site's own (``P2PFL_PYTHON``), so this module imports only the lib
 """
 
 import tempfile
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, ClassVar
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import columns_to_report
+from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.job import Caller, Code, Job
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.model_options import trainer_dir
-from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report, wrap_warning
+from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
 from appliance.cli.shared.task_errors import task_errors
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import compute_digest
@@ -25,18 +24,6 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import InitialModel, Study
 from appliance.trainer.bundle_folder import code_folder
 from appliance.trainer.task_code import CodeMismatchError
-
-
-class DryRun(Struct, frozen=True):
-    """A dry run's report, and its initial model's metadata, which is empty for an analysis.
-
-    Attributes:
-        exact_bytes: the part of the model that a sum does not compress.
-    """
-
-    report: str
-    model: InitialModel = InitialModel(compute_digest(b""))
-    exact_bytes: int = 0
 
 
 class DryRunJob(Job[DryRun], frozen=True):
@@ -129,7 +116,3 @@ def _run_training(config: Config, study: Study, initial: bytes | None) -> DryRun
             return DryRun("\n".join(filter(None, lines)), metadata, incompressible_bytes(model))
         except StateError as error:  # the operator must find the ledger, not its copy
             raise OperatorError(str(error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy"))) from None
-
-
-def report_rows(heading: str, lines: Iterable[str]) -> list[str]:
-    return [f"  {'' if index else heading:12}{wrap_warning(text, ' ' * 14)}" for index, text in enumerate(lines)]

@@ -4,7 +4,7 @@ import tempfile
 from pathlib import Path
 
 from appliance.aggregation.model_description import with_weights_of
-from appliance.cli.check.dry_run import DryRun, report_rows
+from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size

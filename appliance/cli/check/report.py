@@ -1,0 +1,25 @@
+"""The result of a dry run."""
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from appliance.cli.shared.row_counts import wrap_warning
+from appliance.common.ids import compute_digest
+from appliance.protocol.study import InitialModel
+
+
+class DryRun(Struct, frozen=True):
+    """A dry run's report, and its initial model's metadata, which is empty for an analysis.
+
+    Attributes:
+        exact_bytes: the part of the model that a sum does not compress.
+    """
+
+    report: str
+    model: InitialModel = InitialModel(compute_digest(b""))
+    exact_bytes: int = 0
+
+
+def report_rows(heading: str, lines: Iterable[str]) -> list[str]:
+    return [f"  {'' if index else heading:12}{wrap_warning(text, ' ' * 14)}" for index, text in enumerate(lines)]
