@@ -155,6 +155,7 @@ def site(lab: Lab, disks: Path, request: pytest.FixtureRequest) -> Iterator[Hard
         yield guest
     finally:
         guest.power_off()
+        sh("rm", "-rf", disks / request.path.stem)  # the disks may be in memory, which later tests need
 
 
 def test_cnn_trains_without_user_namespaces(site: HardenedGuest) -> None:
