@@ -37,7 +37,7 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
 
     Returns whether it is another member's.
     """
-    origins = [origin for origin in _find_origins(site) if _has_code(origin, code)]
+    origins = _select_origins(_find_origins(site), code, site)
     same_study = [origin for origin in origins if origin.study == code.study]
     if same_study and same_study[0].is_refused and same_study[0].is_listed:
         name = same_study[0].name
@@ -61,8 +61,16 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
     return True
 
 
-def _has_code(origin: CodeOrigin, code: Code) -> bool:
-    return origin.code == code.digest or (code.sources is not None and origin.sources == code.sources)
+def _select_origins(origins: list[CodeOrigin], code: Code, site: LocalSite) -> list[CodeOrigin]:
+    """Return the studies with this very code, or else other members' studies with the same Python files."""
+    exact = [origin for origin in origins if origin.code == code.digest]
+    if exact or code.sources is None or code.is_from_node:
+        return exact
+
+    # Their other files differ, so the approval of one says nothing about another.
+    similar = [origin for origin in origins if origin.sources == code.sources and not origin.is_own]
+    unapproved = [origin for origin in similar if not _is_allowed(origin, code, site)]
+    return unapproved or similar
 
 
 def _find_origins(site: LocalSite) -> list[CodeOrigin]:

@@ -126,3 +126,23 @@ def test_trainers_container_finds_the_record_beside_the_socket(site):
     (site.state / "site").mkdir()
     (site.state / ORIGINS_FILE).rename(site.state / "site" / ORIGINS_FILE)
     assert not site.runs_without_node(*COMMANDS["check"])
+
+
+@pytest.mark.parametrize("added", [{}, {"notes.toml": ""}])
+def test_own_study_with_the_same_python_files_is_no_consent(site, added):
+    def study_with(files):
+        bundle = Bundle({"same_main.py": CODE, **files})
+        return replace(site.study, task=TaskSettings("same_main:make", "table", bundle=bundle.digest)), bundle
+
+    origins = []
+    for by in ("node0", "node1"):
+        study, bundle = study_with({"prepare.sh": by})
+        origin = CodeOrigin.of_study(study, by=by, is_own=by == "node0", is_refused=False, is_listed=True)
+        origins.append(replace(origin, sources=sources_digest(bundle)))
+    write_origins(site.state, origins)
+
+    copy, bundle = study_with({"prepare.sh": "node1", **added})
+    Path("copy.toml").write_text(render_study(replace(copy, name="copy")))
+    write_bundle(bundle, Path("copy.bundle"))
+    assert not site.runs_without_node("check", "copy.toml")
+    assert site.runs_without_node("check", "copy.toml", "--digest", origins[1].study)
