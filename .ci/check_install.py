@@ -32,7 +32,7 @@ TORCH_FILE = re.compile(r"[ /]torch-(\d[^-]*)-\S+\.whl")
 
 def run_pip(*arguments: str | Path) -> None:
     """Run a pip command that must succeed."""
-    subprocess.run([*PIP, "--quiet", *arguments], check=True)  # noqa: S603
+    subprocess.run([*PIP, "--quiet", *arguments], check=True)  # noqa: S603 - our own pip command
 
 
 def build_wheel(project: Path, folder: Path) -> Path:
@@ -73,7 +73,7 @@ def check(case: str, arguments: list[str | Path], expected: set[str]) -> None:
     output = ""
     fetched: set[str] = set()
     command = [*PIP, *arguments]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as pip:  # noqa: S603
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as pip:  # noqa: S603 - our own pip command
         for line in pip.stdout or ():
             output += line
             fetched.update(TORCH_FILE.findall(line))

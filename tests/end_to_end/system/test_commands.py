@@ -237,7 +237,7 @@ def test_check_fails_for_a_table_that_the_service_cannot_see(machine):
     assert "ProtectHome" in machine.fail("p2pfl-node study start hidden.toml")
 
 
-@pytest.mark.parametrize("directory", [".", "/root", "/tmp", "/var/tmp/a/b", "/srv/private", "/srv", TRAINER_STATE])  # noqa: S108
+@pytest.mark.parametrize("directory", [".", "/root", "/tmp", "/var/tmp/a/b", "/srv/private", "/srv", TRAINER_STATE])  # noqa: S108 - paths in the guest
 def test_study_is_drafted_from_roots_private_table(machine, directory):
     machine.run(f"mkdir -p {directory}; cd {directory}; cp {DATA} own.csv")
     output = machine.run(f"cd {directory}; p2pfl-node study new loans --label repaid --data own.csv --force")
