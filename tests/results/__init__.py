@@ -1,0 +1,1 @@
+"""Tests of what studies learn, and of the work that they take."""
