@@ -1,0 +1,72 @@
+"""The base class of all types of task."""
+
+from typing import ClassVar, Literal
+
+from appliance.aggregation.model_schema import Schema
+from appliance.common.errors import OperatorError
+from appliance.protocol.settings import SourceName, TaskSettings
+from appliance.protocol.study import Study
+
+
+class TaskType:
+    """What a type of task accepts and supports, as far as its settings show without its code or data.
+
+    The defaults describe a network that the built-in trainer trains. No replicated state depends on these classes, so
+    a release may add rules to them.
+
+    Attributes:
+        noun: the type's name in messages.
+        source: the ``data.source`` that it reads; None if its code decides.
+        needs_options: whether it can't run without ``task.options``, which describe the data.
+        runs_program: whether a program trains through the site API, instead of the built-in trainer.
+        has_server_app: whether the site that starts the study also runs code on each global model.
+        has_complete_model: whether a committed model has the whole state dict, so that an export need not add to it.
+        supports_predict: whether ``model predict`` can read its inputs.
+        local_model: what a site trains on its own data for personalization; None if it trains nothing.
+    """
+
+    noun: ClassVar[str]
+    source: ClassVar[SourceName | None] = None
+    needs_options: ClassVar[bool] = False
+    runs_program: ClassVar[bool] = False
+    has_server_app: ClassVar[bool] = False
+    has_complete_model: ClassVar[bool] = False
+    supports_predict: ClassVar[bool] = False
+    local_model: ClassVar[Literal["network", "trees"] | None] = "network"
+
+    def __init__(self, task: TaskSettings) -> None:
+        self.task = task
+
+    @property
+    def is_started_by_site(self) -> bool:
+        """Whether each site's operator starts a program that the study does not carry."""
+        return self.runs_program and not self.task.bundle
+
+    @property
+    def runs_bundled_program(self) -> bool:
+        """Whether the trainer starts a program from the study's bundle."""
+        return self.runs_program and bool(self.task.bundle)
+
+    def validate(self, study: Study) -> None:
+        """Raise OperatorError if the options are invalid, alone or with the study's other settings."""
+
+    def validate_privacy(self) -> None:
+        """Raise OperatorError if the built-in trainer can't give differential privacy with these options."""
+        if self.task.options.get("class_weights"):
+            raise OperatorError(
+                "task.options.class_weights can't be used with privacy.epsilon, since all samples must have equal "
+                "weight; remove one of the two"
+            )
+
+    def protocol_features(self) -> dict[str, int]:
+        """Return the options in use that the trainers of protocol 1 can't read, each with the version that it needs."""
+        return {}
+
+    def schema(self) -> Schema | None:
+        """Return the columns and classes that the options define; None if only the task's code knows them."""
+        return None
+
+    def validate_export(self, study: Study, form: str) -> None:
+        """Raise OperatorError if ``model export`` can't write the study's models in this format."""
+        if form == "lightgbm":
+            raise OperatorError(f"the study {study.name} has no trees; use --format torch, or study new --model trees")

@@ -1,0 +1,24 @@
+"""The built-in task for a directory of images."""
+
+from appliance.aggregation.model_schema import Schema
+from appliance.common.errors import OperatorError
+from appliance.config.image_options import parse_image_options
+from appliance.config.task_types.base import TaskType
+from appliance.protocol.study import Study
+
+
+class Images(TaskType):
+    """Image classification with one of torchvision's networks."""
+
+    noun = "image classification"
+    source = "images"
+    needs_options = True
+    supports_predict = True
+
+    def validate(self, study: Study) -> None:
+        options = parse_image_options(self.task, is_private=study.privacy.epsilon is not None)
+        if options.freeze and options.weights is None and study.initial is None:
+            raise OperatorError("task.options.freeze: would keep a random backbone; set task.options.weights")
+
+    def schema(self) -> Schema:
+        return Schema(classes=parse_image_options(self.task).classes)

@@ -1,0 +1,19 @@
+"""The built-in analysis."""
+
+from appliance.analysis.statistics.option_parsing import parse_options, version_2_keys
+from appliance.config.task_types.analysis import Analysis
+from appliance.protocol.study import Study
+from appliance.protocol.versioning import ANALYSIS_2_VERSION
+
+
+class Statistics(Analysis):
+    """The statistical methods that the options select, on the columns of a table."""
+
+    source = "table"
+    needs_options = True
+
+    def validate(self, study: Study) -> None:
+        parse_options(study.task.options)
+
+    def protocol_features(self) -> dict[str, int]:
+        return {f"task.options.{key}": ANALYSIS_2_VERSION for key in version_2_keys(self.task.options)}
