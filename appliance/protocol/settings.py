@@ -11,13 +11,10 @@ from appliance.common.ids import DataName, Digest, NodeName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
 from appliance.protocol.model_metadata import ENCODING_BITS, MAX_SAMPLES, Encoding, MetricName
 from appliance.protocol.strategies import OPTIMIZER_KEYS, STRATEGIES, StrategySpec
-from appliance.protocol.study_kinds.registry import NAMED_KINDS
 
 if TYPE_CHECKING:
-    KindName = str
     StrategyName = str
 else:  # msgspec accepts only the registered names
-    KindName = Literal[tuple(NAMED_KINDS)]
     StrategyName = Literal[tuple(STRATEGIES)]
 
 Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -334,7 +331,7 @@ class TaskSettings(Section, frozen=True):
     packages: dict[str, str] = {}
     files: dict[str, Digest] = {}
     options: dict[str, Any] = {}
-    kind: KindName | UnsetType = UNSET
+    kind: Literal["analysis"] | UnsetType = UNSET
     bundle: Digest | UnsetType = UNSET
 
     @property
@@ -345,6 +342,16 @@ class TaskSettings(Section, frozen=True):
         if self.kind == "analysis":
             return self.name == STATISTICS_TASK
         return self.name in BUILT_IN_TRAINING_TASKS
+
+    @property
+    def code_digest(self) -> Digest | None:
+        """The digest of the code that the study carries or pins; None if it does neither."""
+        return self.bundle or self.code
+
+    @property
+    def has_trees(self) -> bool:
+        """Whether the options select gradient-boosted trees. It decides the task's type and the study's kind."""
+        return self.name == "tabular" and self.options.get("model") == "trees"
 
     def has_built_in_fingerprint(self, fingerprint: str) -> bool:
         """Return whether the task is built in, and an initial model's fingerprint has the form that it produces."""

@@ -10,8 +10,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.protocol.model_metadata import ClassCount, MetricNames
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, Section, TaskSettings, Training
-from appliance.protocol.study_kinds.kind import StudyKind
-from appliance.protocol.study_kinds.registry import DEFAULT_KIND, NAMED_KINDS
+from appliance.protocol.study_kind import ANALYSIS, BOOSTING, TRAINING, StudyKind
 from appliance.protocol.tree_settings import TreeSettings
 
 STUDY_REF_PREFIX = "study:"
@@ -46,8 +45,10 @@ class Study(Section, frozen=True):
 
     @property
     def kind(self) -> StudyKind:
-        """The properties of the study's kind."""
-        return DEFAULT_KIND if self.task.kind is UNSET else NAMED_KINDS[self.task.kind]
+        """The properties of the study's rounds."""
+        if self.task.kind == "analysis":
+            return ANALYSIS
+        return BOOSTING if self.task.has_trees else TRAINING
 
     @property
     def has_trees(self) -> bool:

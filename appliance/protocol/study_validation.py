@@ -1,19 +1,24 @@
-"""The semantic errors in a study's settings."""
+"""The errors for which the replicated state machine rejects a study.
+
+They are a format: nodes of different releases must reach the same verdict in the same words. A new rule for an
+existing key therefore belongs in ``appliance.config.task_types``.
+"""
 
 import math
 from collections.abc import Collection, Iterator, Mapping
 
 import msgspec
+from msgspec import UNSET
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName
-from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS
-from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, Delivery, Rounds, Training
+from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
+from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, SCRIPT_TASK, Delivery, Rounds, Training
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.strategies import STRATEGIES
-from appliance.protocol.study import Study
-from appliance.protocol.study_kinds.kind import TRUSTED_SITES_HINT
-from appliance.protocol.tree_settings import UNTRAINED_ROUNDS
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study_kind import BOOSTING
+from appliance.protocol.transcript import Transcript
 from appliance.protocol.versioning import COMPRESSED_SUM_VERSION, PROTOCOL_VERSION, STUDY_SITES_VERSION
 
 MAX_STUDY_BYTES = 16 * 1024
@@ -21,6 +26,20 @@ MAX_STUDY_BYTES = 16 * 1024
 MAX_STUDIES = 1000
 MAX_OPTIONS_DEPTH = 8
 """The nesting limit for tables and lists in ``task.options``."""
+_TRUSTED_SITES_HINT = (
+    ": with fewer, one site could derive another's update. If the sites trust each other, set "
+    "privacy.trusted_sites = true"
+)
+_ANALYSIS_KEYS = {
+    "rounds.deadline_s",
+    "rounds.grace_s",
+    "rounds.interval_s",
+    "privacy.exchange",
+    "privacy.trusted_sites",
+    "privacy.colluding",
+    "privacy.sites",
+}
+"""The keys outside ``task`` that affect an analysis."""
 
 
 def supports_secure_aggregation(study: Study, members: int) -> bool:
@@ -47,11 +66,7 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
     # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
     rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
     min_updates = aggregation.min_updates
-    yield from study.kind.find_errors(study)
-    if study.has_trees:
-        yield from _tree_errors(study)
-    if study.task.bundle:
-        yield from _bundle_errors(study)
+    yield from _task_errors(study)
     if study.validation_sites:
         yield from _validation_site_errors(study)
     yield from _size_errors(study, members)
@@ -86,6 +101,48 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
         yield f"is longer than {MAX_STUDY_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
 
 
+def _task_errors(study: Study) -> Iterator[str]:
+    if study.kind.has_model:
+        yield from _site_errors(study)
+    else:
+        yield from _analysis_errors(study)
+    if study.task.has_trees:
+        yield from _tree_errors(study)
+    if study.task.bundle:
+        yield from _bundle_errors(study)
+
+
+def _site_errors(study: Study) -> Iterator[str]:
+    sites = study.privacy.sites or ()
+    if len(set(sites)) < len(sites):
+        yield "privacy.sites: names a site twice"
+    if not all(map(study.includes, study.validation_sites)):
+        yield "rounds.validation_only: names a site that is not in privacy.sites"
+
+
+def _analysis_errors(study: Study) -> Iterator[str]:
+    privacy = study.privacy
+    if privacy.exchange != "sum":
+        yield 'privacy.exchange: an analysis needs secure aggregation; set exchange = "sum" under [privacy]'
+    if privacy.epsilon is not None:
+        yield "privacy.epsilon: is not available in an analysis, where noise would invalidate the standard errors"
+    defaults = Study(study.name)
+    unused = [key for key in ("initial", "trial") if getattr(study, key) != getattr(defaults, key)]
+    for name in ("training", "aggregation", "delivery", "rounds", "privacy"):
+        section, default = getattr(study, name), getattr(defaults, name)
+        unused += [
+            f"{name}.{key}" for key in section.__struct_fields__ if getattr(section, key) != getattr(default, key)
+        ]
+    for key in unused:
+        if key not in _ANALYSIS_KEYS:
+            yield f"{key}: has no effect on an analysis; remove this key"
+    if privacy.sites is not UNSET:
+        if len(set(privacy.sites)) < len(privacy.sites):
+            yield "privacy.sites: names a site twice"
+        if len(privacy.sites) < privacy.min_updates:
+            yield f"privacy.sites: must name {privacy.min_updates} sites or more{_TRUSTED_SITES_HINT}"
+
+
 def _size_errors(study: Study, members: int | None) -> Iterator[str]:
     group, noun = "the cluster", "members"
     if study.privacy.sites and study.kind.has_model:
@@ -100,7 +157,7 @@ def _size_errors(study: Study, members: int | None) -> Iterator[str]:
         if study.aggregation.min_updates > trainers:
             key = "aggregation.strategy"
         elif study.privacy.min_updates > trainers:
-            key, hint = "privacy", TRUSTED_SITES_HINT
+            key, hint = "privacy", _TRUSTED_SITES_HINT
         suffix = " outside rounds.validation_only" if study.validation_sites else ""
         yield f"{key}: a round needs {needed} updates, and {group} has only {trainers} {noun}{suffix}{hint}"
 
@@ -117,8 +174,9 @@ def _tree_errors(study: Study) -> Iterator[str]:
             'privacy.exchange: trees need "sum", because the leader would read each site\'s histograms. If the sites '
             "trust each other, set privacy.trusted_sites = true"
         )
-    if last is None or (0 < last <= UNTRAINED_ROUNDS and study.initial is None):
-        yield f"rounds.last: must be set, and at least {UNTRAINED_ROUNDS + 1}, the round that finishes the first trees"
+    untrained = BOOSTING.untrained_rounds
+    if last is None or (0 < last <= untrained and study.initial is None):
+        yield f"rounds.last: must be set, and at least {untrained + 1}, the round that finishes the first trees"
     if study.aggregation.strategy != "mean":
         yield "aggregation.strategy: trees need the mean of the sites' histograms; remove this key"
     if study.delivery.compression != "float32":
@@ -134,7 +192,7 @@ def _tree_errors(study: Study) -> Iterator[str]:
 def _bundle_errors(study: Study) -> Iterator[str]:
     if study.task.code:
         yield "task.code: has no effect with task.bundle; remove this key"
-    if study.task.is_script and not study.kind.has_model:
+    if study.task.name in (SCRIPT_TASK, FLOWER_TASK) and not study.kind.has_model:
         yield f"task.kind: {study.task.name} trains a model; remove this key"
     if study.task.name == FLOWER_TASK and study.privacy.epsilon is not None:
         yield "privacy.epsilon: is not available for a Flower app, whose own noise the node can't account for"
@@ -150,6 +208,25 @@ def _validation_site_errors(study: Study) -> Iterator[str]:
             'rounds.validation_only: needs privacy.exchange = "sum": sealed updates are anonymous, so the leader '
             "can't tell which sites have trained"
         )
+
+
+def find_initial_error(study: Study, initial: InitialModel) -> str:
+    """Return the error if the initial version does not suit the study; otherwise an empty string."""
+    if not study.kind.has_model:
+        # Totals that the starting site has made up could make the other sites sum cells with too few rows.
+        return "" if initial.digest == Transcript(study.digest).digest else "an analysis must begin without totals"
+
+    if study.is_evaluation_only and initial.columns:
+        return "initial: this model is untrained, so it can't be evaluated"
+    watch = study.rounds.watch
+    available = [
+        "loss",
+        *(BUILTIN_METRICS if initial.classes else ("accuracy",)),
+        *display_metric_names(initial.metrics),
+    ]
+    if watch in available:
+        return ""
+    return f"rounds.watch: the task {study.task.name} has no {watch}; it has {', '.join(dict.fromkeys(available))}"
 
 
 def find_name_error(name: StudyName, started_by: Mapping[StudyName, NodeName]) -> str:

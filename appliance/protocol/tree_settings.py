@@ -7,8 +7,6 @@ from msgspec import Meta
 from appliance.protocol.settings import Section
 
 MAX_DEPTH = 6
-UNTRAINED_ROUNDS = 3
-"""The rounds before the first trees predict: two choose the bins, and one the first splits."""
 
 
 class TreeSettings(Section, frozen=True):

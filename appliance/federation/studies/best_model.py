@@ -33,8 +33,6 @@ MAX_VALIDATION_SET_DIFFERENCE = 0.1
 RECENT_EVALUATIONS = 9
 """The number of recent evaluations whose most frequent validation set is the one on which the best model is chosen."""
 MAX_GROUPS = 16
-_MIN_TREE_GAIN = 0.1
-"""Untrained trees predict the mean. With a weak signal, ordinary overfitting is worse than that, but no fault."""
 MAX_FAILED_ROUNDS = 3
 """The number of invalid sums and automatic rollbacks without a better model, after which a study is paused."""
 
@@ -351,7 +349,7 @@ class BestModelTracker:
         if evaluation is not None:
             self.record(evaluation[0], is_trained=evaluation[1])
 
-    def rollback_reason(self, head: EvaluatedModel, max_drop: float, *, has_trees: bool = False) -> str:
+    def rollback_reason(self, head: EvaluatedModel, max_drop: float, *, min_gain: float = 0.0) -> str:
         """Return the reason to roll back from ``head``, the newest model, to the best one; empty if none is due.
 
         Pooled metrics never cause two rollbacks to the same model.
@@ -371,7 +369,7 @@ class BestModelTracker:
         best_value, head_value = metric.get_value(best.metrics), metric.get_value(head.metrics)
         margin = 0.0 if self._noise is None else sum(each.interval(metric, self._noise).margin for each in (head, best))
         if not is_much_worse(
-            metric, head.metrics, best.metrics, group.initial_metrics, max_drop, margin=margin, has_trees=has_trees
+            metric, head.metrics, best.metrics, group.initial_metrics, max_drop, margin=margin, min_gain=min_gain
         ):
             return ""
         text = (
@@ -397,7 +395,7 @@ def is_much_worse(
     max_drop: float,
     *,
     margin: float = 0.0,
-    has_trees: bool = False,
+    min_gain: float = 0.0,
 ) -> bool:
     """Return whether the drop from ``best`` to ``head`` justifies a rollback.
 
@@ -414,7 +412,8 @@ def is_much_worse(
         start = None if initial is None else metric.get_value(initial)
         if start is None:
             return False
-        min_gain = _MIN_TREE_GAIN * (1 if metric.name == "R2" else abs(start)) if has_trees else 0
+        if min_gain and metric.name != "R2":  # R2 is already relative
+            min_gain *= abs(start)
         return metric.improvement(head_value, start) <= 0 and metric.improvement(best_value, start) > min_gain
     noise = 2**0.5 * margin_of_error(best_value, _effective_sample_size(best))
     return best_value - head_value > max_drop + noise + margin and head.loss > best.loss

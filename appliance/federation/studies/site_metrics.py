@@ -133,7 +133,7 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
                     self.untrained.get(site),
                     study.aggregation.most_drop,
                     margin=margin,
-                    has_trees=study.has_trees,
+                    min_gain=study.kind.min_rollback_gain,
                 )
         # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
         needed = max(len(references) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1

@@ -23,7 +23,6 @@ from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_validation import find_width_error
 from appliance.protocol.transcript import Question
-from appliance.protocol.tree_settings import UNTRAINED_ROUNDS
 
 State = Literal["open", "paused", "finished"]
 """An ``open`` study is training or queued."""
@@ -119,7 +118,7 @@ class StudyState:
     digest: Digest = field(init=False)
 
     def __post_init__(self, models: Iterable[GlobalModel], saved: SavedLineage | None) -> None:
-        untrained_rounds = self.has_statistics_round + (UNTRAINED_ROUNDS if self.study.has_trees else 0)
+        untrained_rounds = self.has_statistics_round + self.study.kind.untrained_rounds
         untrained_versions = 0 if self.study.initial else 1 + untrained_rounds
         metric = self.study.rounds.monitored_metric
         self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved, noise=self.noise)
@@ -306,7 +305,9 @@ class StudyState:
         """Return the reason to roll back from ``head`` to the best model; empty if none is due."""
         tracker = self.lineage.tracker
         if vote is None:
-            return tracker.rollback_reason(head, self.study.aggregation.most_drop, has_trees=self.study.has_trees)
+            return tracker.rollback_reason(
+                head, self.study.aggregation.most_drop, min_gain=self.study.kind.min_rollback_gain
+            )
         if not vote.is_much_worse or tracker.best is None or not tracker.may_restore_best(head.digest):
             return ""
         return (

@@ -18,7 +18,7 @@ from appliance.config.study_file import (
 )
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, StrategyName, TaskSettings, Training
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.study_validation import find_study_error
+from appliance.protocol.study_validation import find_initial_error, find_study_error
 
 OPTIONS_ERROR = "task.options: must hold "
 
@@ -193,12 +193,12 @@ def test_unset_exchange_means_sealed_and_has_stable_digest() -> None:
 
 def test_evaluation_only_study_rejects_untrained_tabular_model() -> None:
     evaluation_only = Study("s", initial="m", rounds=Rounds(last=0))
-    assert evaluation_only.kind.find_initial_error(evaluation_only, InitialModel("", columns=2)).startswith(
+    assert find_initial_error(evaluation_only, InitialModel("", columns=2)).startswith(
         "initial: this model is untrained"
     )
-    assert evaluation_only.kind.find_initial_error(evaluation_only, InitialModel("")) == ""
+    assert find_initial_error(evaluation_only, InitialModel("")) == ""
     continued = Study("s", initial="m")
-    assert continued.kind.find_initial_error(continued, InitialModel("", columns=2)) == ""
+    assert find_initial_error(continued, InitialModel("", columns=2)) == ""
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from appliance.protocol.metrics import (
 )
 from appliance.protocol.settings import Rounds
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.study_validation import find_study_error
+from appliance.protocol.study_validation import find_initial_error, find_study_error
 
 RNG = np.random.default_rng(0)
 
@@ -66,7 +66,7 @@ def test_metrics_of_other_tasks_are_unchanged() -> None:
 def test_study_can_monitor_each_regression_metric(name: str) -> None:
     study = Study("costs", rounds=Rounds(watch=name))
     assert not find_study_error(study)
-    assert not study.kind.find_initial_error(study, InitialModel("sha256:" + 64 * "0", metrics=REGRESSION_MEANS))
+    assert not find_initial_error(study, InitialModel("sha256:" + 64 * "0", metrics=REGRESSION_MEANS))
     assert study.rounds.monitored_metric.better == REGRESSION_METRICS[name]
     assert Rounds(watch=name, better="lower").monitored_metric.better == "lower", (
         "a custom task may use the same name for another metric"
