@@ -23,12 +23,14 @@ from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.bundle_files import changed_source_warning, read_study_bundle
 from appliance.config.config import DEFAULT_PATH, load
+from appliance.config.key_notices import find_key_notices
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.metric_noise import margin_columns
 from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training
@@ -216,6 +218,7 @@ class Node:
         details = self._api.study(study, archived=True)
         if warning := approval.record_review(self._api, study, details):
             log.warning("%s", warning)
+        _log_key_notices(details.study)
         settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(details.study))
         return settings
 
@@ -223,6 +226,7 @@ class Node:
         """Start a study on the cluster, approve it at this site, and return its name.
 
         ``study`` is the path of a study file, or a mapping with the same content.
+        A key without effect is logged as a warning.
         """
         if isinstance(study, Mapping):
             parsed, folder = study_from_mapping(study), Path()
@@ -230,6 +234,7 @@ class Node:
             parsed, folder = load_study(Path(study)), Path(study).parent
         if warning := changed_source_warning(parsed, folder):
             log.warning("%s", warning)
+        _log_key_notices(parsed)
         initial, bundle = read_initial_model(parsed, folder), read_study_bundle(parsed, folder)
         approval.approve_and_start(self._file, parsed, initial, bundle)
         return parsed.name
@@ -318,3 +323,9 @@ class Node:
         entry = self._api.lineage_entry(version, study)
         log.info("loading %s", describe_version(version, entry))
         return network_in(self._api.model(entry))
+
+
+def _log_key_notices(study: Study) -> None:
+    for notice in find_key_notices(study):
+        level = logging.WARNING if notice.rule.is_warning else logging.INFO
+        log.log(level, "%s: %s", study.name, notice.text)

@@ -253,7 +253,9 @@ def _render_task(
         parts.append(comment(f"Empty here, so both numbers and categories: {format_columns(untyped)}"))
     if optional := [column for column in _select(columns, *FEATURE_KINDS) if column.is_optional]:
         parts.append(pair("optional", [column.name for column in optional], "a site's table may lack these"))
-    parts += _render_model(label, target, has_trees=has_trees)
+    vocabularies = [_vocabulary(column, has_trees=has_trees) for column in _select(columns, *_CATEGORICAL)]
+    has_lists = any(isinstance(each, list) for each in vocabularies)
+    parts += _render_model(label, target, has_trees=has_trees, has_lists=has_lists)
     # A site needs ten validation rows to report metrics.
     parts.append(pair("held_out", 0.3 if rows < _SMALL_TABLE_ROWS else 0.2, "the fraction of rows for validation"))
     if (group := group_column(columns)) and target.has_protocol_2:
@@ -270,7 +272,7 @@ def _render_task(
     return "".join(parts)
 
 
-def _render_model(label: Label, target: Target, *, has_trees: bool) -> Iterator[str]:
+def _render_model(label: Label, target: Target, *, has_trees: bool, has_lists: bool) -> Iterator[str]:
     if has_trees:
         yield pair("model", "trees", "gradient-boosted trees")
     else:
@@ -278,7 +280,9 @@ def _render_model(label: Label, target: Target, *, has_trees: bool) -> Iterator[
     if target.has_protocol_3:
         yield pair("reader", 2, "the version of the rules for reading tables")
         buckets = _TREE_BUCKETS if has_trees else _UNLISTED_BUCKETS
-        yield pair("unlisted_buckets", buckets, "hash buckets for the category values of other sites")
+        yield pair(
+            "unlisted_buckets", buckets, "hash buckets for the category values of other sites", is_active=has_lists
+        )
         if not has_trees and not label.classes:
             yield pair("calibrate", True, "fits the prediction interval to the validation rows")
 

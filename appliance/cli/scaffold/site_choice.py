@@ -14,6 +14,8 @@ from pathlib import Path
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.study_text import choose_edit, pair, with_sites
 from appliance.config.study_file import parse_study
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.study import Study
 
 _MAX_SEED = 2**31 - 1
 _COMPARED_SUMS = (
@@ -36,7 +38,7 @@ def choose_sites(draft: Draft, sites: Sequence[str], out: Path) -> Draft:
     study = parse_study(text, out)
     report = [*draft.report]
     warnings = [*draft.warnings, _COMPARED_SUMS]
-    if study.kind.has_model and not study.is_evaluation_only:
+    if study.kind.has_model and not study.is_evaluation_only and _may_use_seed(study):
         seed = _derive_seed(study.training.seed, sites)
         text = _with_seed(text, seed)
         report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
@@ -44,6 +46,11 @@ def choose_sites(draft: Draft, sites: Sequence[str], out: Path) -> Draft:
             warnings.append(_FROZEN_WEIGHTS)
 
     return dataclasses.replace(draft, text=text, report=report, warnings=warnings)
+
+
+def _may_use_seed(study: Study) -> bool:
+    rules = task_type(study.task).key_rules()["training.seed"]
+    return not any(rule.is_warning and rule.holds(study) for rule in rules)
 
 
 def _derive_seed(former: int, sites: Sequence[str]) -> int:

@@ -18,6 +18,7 @@ from appliance.cli.shared import disclosure
 from appliance.cli.shared.analysis_disclosure import disclosure_sections
 from appliance.cli.shared.bundles import find_local_bundle
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_argument, config_option, is_given, with_config
 from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.cli.shared.site_results import print_site_results
@@ -41,6 +42,7 @@ from appliance.common.invisible_characters import escape_invisible
 from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
+from appliance.config.key_notices import find_key_notices
 from appliance.config.privacy_limit import describe_exemption, find_budget_conflict
 from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model, render_study
 from appliance.node.status.formatting import (
@@ -98,6 +100,7 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     name = new_study.name
     if notice:
         click.echo(notice, err=True)
+    print_key_notices(new_study)
     submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
     with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
         if follows:
@@ -256,6 +259,8 @@ def _review_rows(
     for heading, texts in code_review.rows:
         yield heading, "\n".join(map(_fill, texts))
     yield from (_training_rows if details.study.kind.has_model else _analysis_rows)(details, config.node, studies)
+    for notice in find_key_notices(details.study):
+        yield "warning" if notice.rule.is_warning else "note", _fill(notice.text)
     unmet = [*readiness.mismatches, *map(_fill, readiness.missing_packages)]
     if code_review.error:
         unmet.append(_fill(code_review.error))

@@ -4,6 +4,7 @@ from typing import ClassVar, Literal
 
 from appliance.aggregation.model_schema import Schema
 from appliance.common.errors import OperatorError
+from appliance.config.study_keys import STUDY_KEYS, KeyRules
 from appliance.protocol.settings import SourceName, TaskSettings
 from appliance.protocol.study import Study
 
@@ -70,3 +71,7 @@ class TaskType:
         """Raise OperatorError if ``model export`` can't write the study's models in this format."""
         if form == "lightgbm":
             raise OperatorError(f"the study {study.name} has no trees; use --format torch, or study new --model trees")
+
+    def key_rules(self) -> KeyRules:
+        """Return each key that a study of this type can have, with the cases in which it lacks its effect."""
+        return dict(STUDY_KEYS)

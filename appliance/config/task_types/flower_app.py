@@ -1,6 +1,10 @@
 """Flower apps."""
 
+from appliance.config.study_keys import KeyRule, KeyRules
 from appliance.config.task_types.program import Program
+from appliance.protocol.settings import Training
+
+_NOT_PASSED = KeyRule(text="has no effect on a Flower app, which has its own settings; see study new --run-config")
 
 
 class FlowerApp(Program):
@@ -8,3 +12,10 @@ class FlowerApp(Program):
 
     noun = "a Flower app"
     has_server_app = True
+
+    def key_rules(self) -> KeyRules:
+        rules = super().key_rules()
+        rules["task.options"] = (_NOT_PASSED,)
+        for name in Training.__struct_fields__:
+            rules[f"training.{name}"] = (_NOT_PASSED,)
+        return rules

@@ -3,6 +3,7 @@
 from appliance.aggregation.model_schema import Schema
 from appliance.common.errors import OperatorError
 from appliance.config.image_options import parse_image_options
+from appliance.config.study_keys import NEEDS_TRAINING, KeyRules, option_keys
 from appliance.config.task_types.base import TaskType
 from appliance.protocol.study import Study
 
@@ -22,3 +23,9 @@ class Images(TaskType):
 
     def schema(self) -> Schema:
         return Schema(classes=parse_image_options(self.task).classes)
+
+    def key_rules(self) -> KeyRules:
+        rules = super().key_rules()
+        rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")
+        rules["task.options.augment"] = (NEEDS_TRAINING,)
+        return rules

@@ -1,6 +1,7 @@
 """The built-in analysis."""
 
 from appliance.analysis.statistics.option_parsing import parse_options, version_2_keys
+from appliance.config.study_keys import KeyRules, option_keys
 from appliance.config.task_types.analysis import Analysis
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import ANALYSIS_2_VERSION
@@ -17,3 +18,6 @@ class Statistics(Analysis):
 
     def protocol_features(self) -> dict[str, int]:
         return {f"task.options.{key}": ANALYSIS_2_VERSION for key in version_2_keys(self.task.options)}
+
+    def key_rules(self) -> KeyRules:
+        return super().key_rules() | option_keys("analyses", "numbers", "categories", "where", "derived", "labels")

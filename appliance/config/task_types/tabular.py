@@ -2,10 +2,21 @@
 
 from appliance.aggregation.model_schema import Schema
 from appliance.common.errors import OperatorError
+from appliance.config.study_keys import KeyRule, KeyRules, option_keys
 from appliance.config.tabular_options import find_privacy_conflict, parse_options
 from appliance.config.task_types.base import TaskType
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import SCHEMA_VERSION, TABULAR_MODELS_VERSION
+
+
+def _lists_no_values(study: Study) -> bool:
+    categories = study.task.options.get("categories")
+    if not isinstance(categories, dict):
+        return True
+    return not any(isinstance(values, list) for values in categories.values())
+
+
+_NEEDS_LIST = KeyRule(text="has no effect, because no column in categories lists its values", holds=_lists_no_values)
 
 
 class Tabular(TaskType):
@@ -31,3 +42,10 @@ class Tabular(TaskType):
 
     def schema(self) -> Schema:
         return parse_options(self.task.options).schema
+
+    def key_rules(self) -> KeyRules:
+        rules = super().key_rules()
+        rules |= option_keys("label", "classes", "numbers", "categories", "optional", "reader")
+        rules |= option_keys("model", "held_out", "split", "class_weights", "range")
+        rules["task.options.unlisted_buckets"] = (_NEEDS_LIST,)
+        return rules

@@ -1,8 +1,12 @@
 """The built-in gradient-boosted trees for tables."""
 
 from appliance.common.errors import OperatorError
+from appliance.config.study_keys import NEEDS_TRAINING, KeyRule, KeyRules
 from appliance.config.task_types.tabular import Tabular
 from appliance.protocol.study import Study
+
+_NOT_SEEDED = KeyRule(text="has no effect on trees, which have no random weights or batches")
+_NO_NORM_LIMITS = KeyRule(text="does not protect trees, which have neither a robust strategy nor norm limits")
 
 
 class Trees(Tabular):
@@ -16,3 +20,10 @@ class Trees(Tabular):
             raise OperatorError(
                 f"the boosted trees of {study.name} can't be exported to ONNX; use --format lightgbm or torch"
             )
+
+    def key_rules(self) -> KeyRules:
+        rules = super().key_rules()
+        rules["task.options.trees"] = (NEEDS_TRAINING,)
+        rules["training.seed"] = (_NOT_SEEDED,)
+        rules["aggregation.attackers"] = (_NO_NORM_LIMITS,)
+        return rules

@@ -1,0 +1,44 @@
+"""Finds the keys of a study that have no effect. Released files have such keys, so they are not errors."""
+
+from dataclasses import dataclass
+from operator import attrgetter
+
+from appliance.config.study_keys import KeyRule
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.study import Study
+
+_OPTION_PREFIX = "task.options."
+
+
+@dataclass(frozen=True, slots=True)
+class KeyNotice:
+    """A rule that holds for a study, and the keys that it concerns."""
+
+    keys: tuple[str, ...]
+    rule: KeyRule
+
+    @property
+    def text(self) -> str:
+        if len(self.keys) == 1:
+            return f"{self.keys[0]}: {self.rule.text}"
+        return f"{', '.join(self.keys)}: each {self.rule.text}"
+
+
+def find_key_notices(study: Study) -> list[KeyNotice]:
+    """Return what the study's author and its reviewers should know about the keys that it sets."""
+    keys_by_rule: dict[KeyRule, list[str]] = {}
+    for key, rules in task_type(study.task).key_rules().items():
+        rule = next((each for each in rules if each.holds(study)), None)
+        if rule is not None and _is_set(study, key):
+            keys_by_rule.setdefault(rule, []).append(key)
+
+    return [KeyNotice(keys=tuple(keys), rule=rule) for rule, keys in keys_by_rule.items()]
+
+
+def _is_set(study: Study, key: str) -> bool:
+    """A committed study does not record whether its file spelled out a default, so only other values count."""
+    if key.startswith(_OPTION_PREFIX):
+        return bool(study.task.options.get(key.removeprefix(_OPTION_PREFIX)))
+
+    read = attrgetter(key)
+    return bool(read(study) != read(Study(name=study.name)))

@@ -1,0 +1,123 @@
+"""When each key of a study applies. A type of task adapts these rules in ``TaskType.key_rules``.
+
+Only valid studies get here, so no rule repeats a combination that ``study_validation`` refuses.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from appliance.protocol.study import Study
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRule:
+    """A case in which a key does not, or may not, do what its author expects.
+
+    Attributes:
+        text: follows the key in a message. It begins with "has no effect" only if that is certain.
+        holds: whether a study is such a case. It never raises: another member's study can have any options.
+        is_warning: false if the key most likely has its effect, so that the message is only a note.
+        is_settled_by_dry_run: whether a dry run, which loads the task's code, gives an exact warning instead.
+    """
+
+    text: str
+    holds: Callable[[Study], bool] = lambda _: True
+    is_warning: bool = True
+    is_settled_by_dry_run: bool = False
+
+
+KeyRules = dict[str, tuple[KeyRule, ...]]
+"""The rules of each key, by its dotted name. The first one that holds is reported."""
+
+ALWAYS_APPLIES: tuple[KeyRule, ...] = ()
+
+NEEDS_TRAINING = KeyRule(
+    text="has no effect with rounds.last = 0, where no site trains",
+    holds=lambda study: study.is_evaluation_only,
+)
+_NEEDS_UPDATES = KeyRule(
+    text="aggregates nothing with rounds.last = 0, where no site trains",
+    holds=lambda study: study.is_evaluation_only,
+)
+_NEEDS_DEFENCE = KeyRule(
+    text='has no effect without a robust aggregation.strategy or privacy.site_metrics = "shared"; this study tolerates '
+    "no poisoned update",
+    holds=lambda study: not study.aggregation.spec.is_robust and not study.privacy.shares_site_metrics,
+)
+_NEEDS_PROPORTION = KeyRule(
+    text="has no effect on the metric in rounds.watch, for which a model is rolled back once it is no better than the "
+    "initial one; only the value 1, which disables rollbacks, applies",
+    holds=lambda study: study.aggregation.most_drop < 1 and not study.rounds.monitored_metric.is_proportion,
+)
+_NEEDS_EPSILON = KeyRule(
+    text="has no effect without privacy.epsilon; this study has no differential privacy",
+    holds=lambda study: study.privacy.epsilon is None,
+)
+_SEALED_AND_TRUSTED = KeyRule(
+    text='has no effect on the sealed updates of trusted sites, which the leader reads; set privacy.exchange = "sum"',
+    holds=lambda study: study.privacy.exchange == "sealed" and study.privacy.trusted_sites,
+)
+_SEALED = KeyRule(
+    text="only raises the number of updates that a round needs; the leader reads each of them unless "
+    'privacy.exchange is "sum"',
+    holds=lambda study: study.privacy.exchange == "sealed",
+)
+_BELOW_PRIVACY_MINIMUM = KeyRule(
+    text="is too low to apply: without privacy.trusted_sites, a round needs at least 3 updates, and 2 more than "
+    "privacy.colluding",
+    holds=lambda study: (study.rounds.quorum or 0) < study.privacy.min_updates,
+)
+_OBSOLETE_LYING = KeyRule(text="has no effect; privacy.colluding also covers Byzantine members")
+
+STUDY_KEYS: KeyRules = {
+    "name": ALWAYS_APPLIES,
+    "description": ALWAYS_APPLIES,
+    "initial": ALWAYS_APPLIES,
+    "trial": ALWAYS_APPLIES,
+    "task.name": ALWAYS_APPLIES,
+    "task.data": ALWAYS_APPLIES,
+    "task.code": ALWAYS_APPLIES,
+    "task.packages": ALWAYS_APPLIES,
+    "task.files": ALWAYS_APPLIES,
+    "task.options": ALWAYS_APPLIES,
+    "task.kind": ALWAYS_APPLIES,
+    "task.bundle": ALWAYS_APPLIES,
+    "training.learning_rate": (NEEDS_TRAINING,),
+    "training.epochs": (NEEDS_TRAINING,),
+    "training.batch_size": ALWAYS_APPLIES,  # also to evaluation
+    "training.proximal": (NEEDS_TRAINING,),
+    "training.seed": ALWAYS_APPLIES,  # also to frozen weights, which no initial model has
+    "rounds.last": ALWAYS_APPLIES,
+    "rounds.patience": (NEEDS_TRAINING,),
+    "rounds.quorum": (_BELOW_PRIVACY_MINIMUM,),
+    "rounds.deadline_s": ALWAYS_APPLIES,
+    "rounds.interval_s": ALWAYS_APPLIES,
+    "rounds.watch": ALWAYS_APPLIES,
+    "rounds.better": ALWAYS_APPLIES,
+    "rounds.validation_only": ALWAYS_APPLIES,
+    "rounds.grace_s": ALWAYS_APPLIES,
+    "aggregation.strategy": (_NEEDS_UPDATES,),
+    "aggregation.attackers": (_NEEDS_DEFENCE,),
+    "aggregation.most_samples": ALWAYS_APPLIES,
+    "aggregation.server_learning_rate": (NEEDS_TRAINING,),
+    "aggregation.momentum": (NEEDS_TRAINING,),
+    "aggregation.second_momentum": (NEEDS_TRAINING,),
+    "aggregation.tau": (NEEDS_TRAINING,),
+    "aggregation.most_drop": (NEEDS_TRAINING, _NEEDS_PROPORTION),
+    "delivery.mode": ALWAYS_APPLIES,
+    "delivery.window_s": ALWAYS_APPLIES,
+    "delivery.compression": (NEEDS_TRAINING,),
+    "privacy.exchange": ALWAYS_APPLIES,
+    "privacy.trusted_sites": ALWAYS_APPLIES,
+    "privacy.colluding": (_SEALED_AND_TRUSTED, _SEALED),
+    "privacy.lying": (_OBSOLETE_LYING,),
+    "privacy.epsilon": ALWAYS_APPLIES,
+    "privacy.delta": (_NEEDS_EPSILON,),
+    "privacy.site_metrics": ALWAYS_APPLIES,
+    "privacy.sites": ALWAYS_APPLIES,
+}
+
+
+def option_keys(*names: str) -> KeyRules:
+    """Declare keys of ``task.options`` that always apply."""
+    return {f"task.options.{name}": ALWAYS_APPLIES for name in names}
