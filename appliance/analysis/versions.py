@@ -20,7 +20,7 @@ def analysis_fingerprint(task: TaskSettings, version: int = VERSION) -> str:
     """Return what must match at all sites besides the study."""
     if task.name == "statistics":
         return f"{task.name} {version}"
-    code = (task.bundle or task.code or "").removeprefix("sha256:")[:12]
+    code = (task.code_digest or "").removeprefix("sha256:")[:12]
     return f"{task.name} ({code})" + f" {version}" * (version > 1)
 
 

@@ -15,6 +15,7 @@ from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
+from appliance.config.task_types.registry import task_type
 from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
 
@@ -76,7 +77,7 @@ def statistics(file: Path, study: str | None) -> None:
     pooled = read_statistics(api.model(latest))
     task = api.study(latest.study).study.task
     names = [*task.options.get("numbers", [])]
-    label = [task.options["label"]] if task.name == "tabular" and "classes" not in task.options else []
+    label = [task.options["label"]] if task_type(task).has_feature_columns and "classes" not in task.options else []
     if pooled is None or not names + label:
         raise OperatorError(f"the study {latest.study} does not use a table with numeric columns")
     if not pooled.any():

@@ -16,6 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.bundle_files import read_bundle
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.trainer.task_code import resolve_factory
 
@@ -41,7 +42,7 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
         raise OperatorError("the analysis has ended without a table, so there is nothing to recompute")
     if "totals" not in evidence:
         raise OperatorError("the file has no totals; ask a member to export it with --totals")
-    if task.name != "statistics":
+    if not task_type(task).declares_totals:
         _require_supplied(task, code_dir)
     job = RecomputeJob(
         task=task,

@@ -8,6 +8,7 @@ from appliance.analysis.versions import VERSIONS
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.transcript import Transcript
@@ -28,7 +29,7 @@ class RecomputeJob(Job[bytes], frozen=True):
 
     @property
     def code(self) -> Code | None:
-        digest = self.task.bundle or self.task.code
+        digest = self.task.code_digest
         return Code(digest=digest, study=self.study) if digest else None
 
     @property
@@ -38,7 +39,7 @@ class RecomputeJob(Job[bytes], frozen=True):
     def run(self, _: Caller) -> bytes:
         task = self.task
         # The first sum differs between the versions of statistics. Those of a plug-in only read the rows differently.
-        versions = VERSIONS if task.name == "statistics" else VERSIONS[:1]
+        versions = VERSIONS if task_type(task).declares_totals else VERSIONS[:1]
 
         with code_folder(self.bundle, task, self.code_dir) as code_dir:
             analyses = [load_analysis(task, code_dir, version) for version in versions]

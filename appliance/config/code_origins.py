@@ -47,7 +47,7 @@ class CodeOrigin(Struct, frozen=True):
         cls, study: Study, *, by: NodeName, is_own: bool, is_refused: bool, is_listed: bool
     ) -> "CodeOrigin | None":
         """Return None if the study pins no code."""
-        code = study.task.bundle or study.task.code
+        code = study.task.code_digest
         if not code:
             return None
         return cls(

@@ -10,6 +10,7 @@ from pathlib import Path
 from msgspec import UNSET
 
 from appliance.common.ids import DataName
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.system.file_identity import FileSet
@@ -111,7 +112,7 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lis
             "add privacy.epsilon to the study"
         )
     # No ledger stops a script at the limit, so the whole study must fit.
-    if study.task.is_script and (privacy.epsilon > limit or privacy.delta > LIMIT_DELTA):
+    if task_type(study.task).runs_program and (privacy.epsilon > limit or privacy.delta > LIMIT_DELTA):
         return (
             f"the study {study.name} lets a script spend epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, but "
             f"this site allows {limit:g} at {LIMIT_DELTA:g} ({key}): lower privacy.epsilon or privacy.delta"

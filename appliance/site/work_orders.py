@@ -8,6 +8,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import DataName, Digest, Round, StudyName
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
 from appliance.protocol.settings import NonNegative
@@ -26,7 +27,7 @@ def start_id(study: Digest, started_at: float) -> str:
 
 def is_charged_to_ledger(study: Study) -> bool:
     """Return whether the trainer accounts for a study's privacy loss. A script does that itself."""
-    return study.privacy.epsilon is not None and not study.task.is_script
+    return study.privacy.epsilon is not None and not task_type(study.task).runs_program
 
 
 def is_served_by_own_program(study: Study, fingerprint: str, *, is_starter: bool) -> bool:

@@ -10,6 +10,7 @@ import msgspec
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.bundle_files import write_bundle
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.settings import TaskSettings
@@ -30,7 +31,7 @@ def unpack(bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Pa
     Args:
         code_dir: ``studies.code``. Of its files, only those that ``task.files`` pins appear beside the bundle's.
     """
-    bundle.require_entry(task)
+    task_type(task).validate_bundle(bundle)
     if problems := [*find_file_mismatches(task, code_dir)]:
         raise OperatorError("; ".join(problems))
     with state_errors("write", parent):

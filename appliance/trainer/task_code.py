@@ -15,7 +15,8 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.config.bundle_files import read_bundle
-from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, TaskSettings
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, STATISTICS_TASK, TaskSettings
 from appliance.trainer.pinned_source import pin_sources
 from appliance.trainer.programs.module_names import (
     describe_shadowed_modules,
@@ -33,16 +34,10 @@ BUILT_IN = {
     "tabular": "appliance.trainer.tabular.task:tabular",
     IMAGE_TASK: "appliance.trainer.images.task:ImageClassification",
 }
-STATISTICS = "statistics"
 
 
 class CodeMismatchError(OperatorError):
     """This site's code is not the one that ``task.code`` pins."""
-
-
-def is_statistics(task: TaskSettings) -> bool:
-    """Return whether a task is the built-in analysis. An installed training task may have the same name."""
-    return task.kind == "analysis" and task.name == STATISTICS
 
 
 def resolve_factory(name: str) -> str:
@@ -58,7 +53,7 @@ def resolve_factory(name: str) -> str:
     available = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
     raise OperatorError(
         f"task.name: there is no task {name}; use one of {', '.join(available)}, or MODULE:FACTORY; the built-in "
-        f'analysis is {STATISTICS}, with kind = "analysis"'
+        f'analysis is {STATISTICS_TASK}, with kind = "analysis"'
     )
 
 
@@ -136,12 +131,12 @@ def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
 def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[OperatorError]:
     if task.kind == "analysis" and task.name in {*BUILT_IN, SCRIPT_TASK}:
         yield OperatorError(
-            f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS}"'
+            f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS_TASK}"'
         )
         return
-    if task.name != SCRIPT_TASK and not task.bundle:  # only the script can verify its code
+    if not task_type(task).runs_program and not task.bundle:  # only the script can verify its code
         try:
-            actual = None if is_statistics(task) else code_digest(task.name, code_dir)
+            actual = code_digest(task.name, code_dir) if task_type(task).imports_code else None
         except OperatorError as error:
             yield error
             return
@@ -153,7 +148,7 @@ def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[Operator
             yield CodeMismatchError(
                 f"task.code: the study needs {task.code}, but the code of {task.name} here is {actual or 'built in'}"
             )
-    if not (task.bundle and task.is_script):  # that has the site's own interpreter
+    if not task_type(task).runs_bundled_program:  # that has the site's own interpreter
         yield from map(OperatorError, find_package_mismatches(task.packages))
     yield from map(OperatorError, find_file_mismatches(task, code_dir))
 
@@ -183,7 +178,7 @@ def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
         raise type(errors[0])("; ".join(map(str, errors)))
     if task.bundle:
         _add_bundle_to_path(task, code_dir)
-    elif task.code and task.name != SCRIPT_TASK:
+    elif task.code and not task_type(task).runs_program:
         root, sources = _read_sources(task.name, code_dir)
         if _hash_sources(root, sources) != task.code:
             raise CodeMismatchError(f"task.code: the code of {task.name} has just changed")
@@ -220,7 +215,7 @@ def _require_pinned_helpers(task: TaskSettings, imports: set[str]) -> None:
 def _add_bundle_to_path(task: TaskSettings, folder: Path | None) -> None:
     if folder is None:
         raise OperatorError("task.bundle: the study's code was not unpacked")
-    read_bundle(folder, task.bundle or "").require_entry(task)
+    task_type(task).validate_bundle(read_bundle(folder, task.bundle or ""))
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
     if problem := describe_shadowed_modules(folder, entries=[task.name.partition(":")[0]]):

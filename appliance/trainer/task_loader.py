@@ -7,7 +7,8 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.protocol.settings import IMAGE_TASK, Data, TaskSettings
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.stored_texts import is_warning_note
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
@@ -39,13 +40,14 @@ def load(
     if settings.code or settings.bundle:  # a plug-in
         declare_operators()
     module, _, factory = task_code.resolve_factory(settings.name).partition(":")
+    reads_images = task_type(settings).source == "images"
     is_tabular = f"{module}:{factory}" == task_code.BUILT_IN["tabular"]
     try:
         with seeded(data.seed):  # a random split must stay the same after a restart
             create = getattr(importlib.import_module(module), factory)
             if inspect.isgeneratorfunction(create):
                 raise OperatorError(f'task.name: {settings.name} is an analysis; add to [task]: kind = "analysis"')
-            if settings.name == IMAGE_TASK:
+            if reads_images:
                 task = create(settings, code_dir, data, mode)
             else:
                 task = create(data, settings.options, cache, *([mode] if is_tabular else []))
@@ -70,7 +72,7 @@ def load(
     for note in task.notes:
         # In private training, a warning may stand for an error.
         is_warning = mode is ReadMode.PRIVATE and (
-            isinstance(note, WarningLine) if is_tabular or settings.name == IMAGE_TASK else is_warning_note(note)
+            isinstance(note, WarningLine) if is_tabular or reads_images else is_warning_note(note)
         )
         is_warning |= isinstance(note, WarningLine) and note.problem is not None
         log.log(logging.WARNING if is_warning else logging.INFO, "data %s: %s", settings.data, note)

@@ -49,7 +49,7 @@ class Code(Struct, frozen=True):
     @classmethod
     def of_study(cls, study: Study, bundle: Bundle | None, *, is_from_node: bool = False) -> "Code | None":
         """Return None if the study pins no code. The trainer then loads only a built-in task."""
-        digest = study.task.bundle or study.task.code
+        digest = study.task.code_digest
         if not digest:
             return None
         sources = None if bundle is None else sources_digest(bundle)

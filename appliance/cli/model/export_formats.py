@@ -22,6 +22,7 @@ from appliance.config.config import Config
 from appliance.config.exported_model import converted_metadata
 from appliance.config.initial_schema import model_schema
 from appliance.config.tabular_options import parse_options
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 
@@ -35,8 +36,6 @@ METADATA_FILE = "p2pfl-node.json"
 _LOCAL_MODEL_WARNING = (
     "this program includes a local model trained on one site's data alone; it should not leave that site"
 )
-_COMPLETE_TASKS = ("ann", "cnn", "tabular")
-"""The tasks whose models hold the whole state dict. A program's is whatever it submits."""
 _OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
 
 
@@ -61,7 +60,7 @@ class Export:
 
     def needs_task(self, *, complete: bool, adapter_config: Path | None) -> bool:
         """Return whether ``convert`` creates the task, which reads the data and may run the study's code."""
-        if self.study.task.is_script or self.form in ("committed", "lightgbm"):
+        if task_type(self.study.task).runs_program or self.form in ("committed", "lightgbm"):
             return False
         if self.form in PROGRAM_FORMATS:
             return True
@@ -73,6 +72,7 @@ class Export:
 
     def convert(self, *, complete: bool, adapter_config: Path | None) -> bytes | dict[str, bytes]:
         """Return the file, or a directory's files by name."""
+        task_type(self.study.task).validate_export(self.study, self.form)
         if self.own and self._schema and self._schema.label and not self._schema.classes:
             raise OperatorError("a regression has no personalized model; remove --own")
         if self.form in PROGRAM_FORMATS:
@@ -103,7 +103,7 @@ class Export:
         # As in ``Network.load``, which gave the metrics: quantization may have made a variance negative.
         statistics = [each.name for each in read_layout_with_roles(self.model) if role_of(each) == "statistic"]
         negative = [name for name in statistics if name.endswith("running_var") and (arrays[name] < 0).any()]
-        clamped = {} if self.study.task.is_script else {name: arrays[name].clip(0) for name in negative}
+        clamped = {} if task_type(self.study.task).runs_program else {name: arrays[name].clip(0) for name in negative}
         arrays |= clamped
         metadata = {**(self._schema or Schema()).to_metadata(), **read_metadata(self.model)}
         if complete and not self._is_complete:
@@ -135,10 +135,7 @@ class Export:
         return description.tied if description else {}
 
     def _lightgbm(self) -> bytes:
-        if not self.study.has_trees or self._schema is None:
-            raise OperatorError(
-                f"the study {self.entry.study} has no trees; use --format torch, or study new --model trees"
-            )
+        assert self._schema is not None, "see validate_export"  # noqa: S101 - otherwise a bug
         if not (forest := parse_forest(self.model)).finished:
             raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
         return to_lightgbm(forest, [*self._schema.numbers, *self._schema.categories])
@@ -165,15 +162,13 @@ class Export:
         from appliance.trainer.trees.model import load_model
 
         if self.form == "onnx":
-            if self.study.has_trees:
-                raise OperatorError("a study's boosted trees can't be exported to ONNX; use --format lightgbm or torch")
             require_onnx()
         study, task, layers = self.study, self._task, self._layer_store
         metadata = self.metadata(b"", TORCH_VERSION)
         personalized = None
         if self.own and not layers:
             personalized = load_personalized(trainer_dir(self.config), self.entry.study, self.entry.digest, task)
-        load = functools.partial(load_model, parse_options(study.task.options)) if study.has_trees else None
+        load = functools.partial(load_model, parse_options(study.task.options)) if study.kind.sums_histograms else None
         model, files = recalibrate(self.model, self.entry.metrics), {METADATA_FILE: metadata.decode()}
         seed = study.training.seed
         if self.form == "torch":
@@ -183,7 +178,7 @@ class Export:
 
     @property
     def _is_complete(self) -> bool:
-        return self.study.task.is_script or self.study.task.name in _COMPLETE_TASKS
+        return task_type(self.study.task).has_complete_model
 
     @functools.cached_property
     def _schema(self) -> Schema | None:
@@ -191,8 +186,6 @@ class Export:
 
     @functools.cached_property
     def _task(self) -> "Task":
-        if self.study.task.is_script:
-            raise OperatorError("only the sites' own program has this study's network; use --format safetensors")
         assert self.load_task is not None, "see needs_task"  # noqa: S101 - otherwise a bug
         task = self.load_task()
         if difference := find_schema_difference(self._schema or Schema(), task.model_schema()):

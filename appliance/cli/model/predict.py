@@ -16,7 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.config.config import load
-from appliance.protocol.settings import IMAGE_TASK
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
@@ -70,7 +70,7 @@ def predict(
     api = model_api(config, study)
     entry = api.lineage_entry(version, study)
     details = api.study(entry.study, archived=True)
-    if details.study.task.name not in {"tabular", IMAGE_TASK} or not details.study.task.is_built_in:
+    if not task_type(details.study.task).supports_predict or not details.study.task.is_built_in:
         raise OperatorError(
             f"the study {entry.study} does not use tabular data or the built-in task for images; export its model "
             "instead"
@@ -109,13 +109,14 @@ def predict(
 def _interval_warning(study: Study, entry: LineageEntry) -> str:
     """Return a warning if a regression's prediction interval may not cover 80 %; otherwise an empty string."""
     options = study.task.options
-    is_calibrated = study.has_trees or (options.get("calibrate") and study.privacy.epsilon is None)
+    is_widened = task_type(study.task).widens_interval
+    is_calibrated = not is_widened or (options.get("calibrate") and study.privacy.epsilon is None)
     if "classes" not in options and not is_calibrated:
         return "the interval may be far from 80 %: its calibration needs task.options.calibrate, and no epsilon"
 
     coverage = entry.metrics.own.get("share in range") if entry.metrics else None
     if coverage is None:
         return ""
-    if coverage > _MAX_COVERAGE or (study.has_trees and coverage < _MIN_COVERAGE):  # a network's is widened
+    if coverage > _MAX_COVERAGE or (coverage < _MIN_COVERAGE and not is_widened):
         return f"the interval covers {100 * coverage:.0f} % of the validation rows, not 80 %"
     return ""

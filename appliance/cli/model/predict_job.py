@@ -13,7 +13,7 @@ from appliance.cli.shared.model_options import can_read_trainer_dir, trainer_dir
 from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
-from appliance.protocol.settings import IMAGE_TASK
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
@@ -99,7 +99,7 @@ class PredictJob(Job[Predictions], frozen=True):
         return Predictions(rows=rows, summary=summary, lines=report, predictor=predictor)
 
     def _find_function(self) -> Callable[..., tuple[int, dict[str, float]]]:
-        if self.study.task.name == IMAGE_TASK:
+        if task_type(self.study.task).source == "images":
             from appliance.trainer.images.predict import predict_images
 
             return partial(predict_images, self.study, code_dir=self.config.studies.code)

@@ -24,8 +24,9 @@ from appliance.config.bundle_files import (
     write_bundle,
 )
 from appliance.config.study_file import load_study
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import LISTING_FILE, Bundle
-from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK, Training
+from appliance.protocol.settings import SCRIPT_TASK, Training
 from appliance.system.files import state_errors
 
 _MAX_SHOWN_OMITTED = 12
@@ -53,7 +54,7 @@ def inherit_bundle(draft: Draft, out: Path, study_file: Path) -> Draft:
     if (folder := find_bundle_folder(study, study_file.parent)) is None:
         return draft
     files, source = read_bundle(folder, study.task.bundle or "").files, (folder / SOURCE_LINK).resolve()
-    if study.task.name == FLOWER_TASK or not source.is_dir():
+    if task_type(study.task).has_server_app or not source.is_dir():
         return with_bundle(draft, files, source if source.is_dir() else None, [])
     return bundle_draft(draft, out, source, [glob.escape(name) for name in files if (source / name).exists()])
 

@@ -15,10 +15,11 @@ from appliance.cli.scaffold.study_text import Target, comment, pair, render
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.config.study_file import load_study, parse_study
+from appliance.config.task_types.registry import task_type
 from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
 from appliance.protocol.settings import SCRIPT_TASK, TaskSettings, Training
-from appliance.trainer.task_code import code_digest, is_statistics
+from appliance.trainer.task_code import code_digest
 
 TEMPLATES = ("pytorch", "script", "lora")
 _TRAINING = Training(learning_rate=0.003, epochs=2, batch_size=32)
@@ -133,9 +134,11 @@ def _replace_string(text: str, old: str, new: str, is_wanted: Callable[[dict[str
 def _current_digest(task: TaskSettings, study_file: Path, code_dir: Path | None) -> Digest | None:
     if task.bundle:
         return None
-    if task.name != SCRIPT_TASK:
-        return None if is_statistics(task) else code_digest(task.name, code_dir)
-    return task.code and script_digest(task, study_file)
+    if task_type(task).imports_code:
+        return code_digest(task.name, code_dir)
+    if task_type(task).runs_program and task.code:
+        return script_digest(task, study_file)
+    return None
 
 
 def script_digest(task: TaskSettings, study_file: Path) -> Digest:

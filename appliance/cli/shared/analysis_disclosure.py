@@ -8,9 +8,9 @@ from appliance.analysis.versions import VERSION, find_version
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.sdk.views.studies import StudyDetails
-from appliance.trainer.task_code import STATISTICS
 
 
 def disclosure_sections(details: StudyDetails, studies: Iterable[StudyDetails], site: NodeName) -> dict[str, list[str]]:
@@ -44,7 +44,7 @@ def _describe_sites(details: StudyDetails) -> str:
 
 
 def _describe_rows(task: TaskSettings) -> str:
-    if task.name != STATISTICS:
+    if not task_type(task).declares_totals:
         return f"those that the code of {task.name} selects"
     try:
         return describe_where(parse_options(task.options))
@@ -53,7 +53,7 @@ def _describe_rows(task: TaskSettings) -> str:
 
 
 def _describe_totals(task: TaskSettings, version: int) -> list[str]:
-    if task.name != STATISTICS:
+    if not task_type(task).declares_totals:
         return [
             "unknown: a plug-in can sum anything, even the values of a single row. Reviewing its code is the only "
             "control"

@@ -61,20 +61,20 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
         else:
             yield "if this site misses a round, the others can estimate its validation rows, also per class"
         return
-    update = "noisy histograms of gradients and row counts" if study.has_trees else "the trained weights"
+    update = "noisy histograms of gradients and row counts" if study.kind.sums_histograms else "the trained weights"
     yield f"once: {statistics}" if study.is_evaluation_only else f"each round: {update}, and {statistics}"
     if study.privacy.shares_site_metrics:
         count = "exact " if study.privacy.epsilon is None else ""
-        norm = "" if study.is_evaluation_only or study.has_trees else " and update norm"
+        norm = "" if study.is_evaluation_only or study.kind.sums_histograms else " and update norm"
         yield f"by name, to all members: this site's {count}row count, validation metrics{norm}"
         if study.privacy.epsilon is not None:
             yield "the built-in trainer adds noise to these values; a custom program must add its own"
     elif study.privacy.exchange == "sum" and not study.is_evaluation_only:
         yield "if this site misses a round, the others can estimate its sample count, also per class"
     if details.columns:
-        columns = "numeric column and its logarithm" if study.has_trees else f"of {details.columns} columns"
+        columns = "numeric column and its logarithm" if study.kind.sums_histograms else f"of {details.columns} columns"
         yield f"once: the sum, sum of squares and count of each {columns}"
-        if study.has_trees and not study.task.options.get("classes"):
+        if study.kind.sums_histograms and not study.task.options.get("classes"):
             yield "once: the same for the target"
 
 
@@ -82,7 +82,7 @@ def remaining_risks(study: Study) -> Iterator[str]:
     """Yield what the study's differential privacy and secure aggregation do not prevent."""
     if study.privacy.epsilon is not None and not study.task.is_built_in:
         yield f"its epsilon is {AS_REPORTED}: nobody can verify the noise"
-    if study.has_trees and not study.is_evaluation_only:
+    if study.kind.sums_histograms and not study.is_evaluation_only:
         yield from _TREE_RISKS
         if not study.task.options.get("classes"):
             yield "the noise does not hide an extreme regression target"
@@ -90,7 +90,7 @@ def remaining_risks(study: Study) -> Iterator[str]:
             yield "with privacy.trusted_sites, the leader or the only other site can read this site's histograms"
     if study.privacy.exchange != "sum" or study.is_evaluation_only:
         return
-    if study.privacy.shares_site_metrics and not study.has_trees:
+    if study.privacy.shares_site_metrics and not study.kind.sums_histograms:
         yield "a Byzantine site within the norm limit can bias the model"
     elif not study.privacy.shares_site_metrics:
         yield "one faulty site can ruin the model or falsify its metrics"

@@ -17,8 +17,8 @@ from appliance.config.bundle_files import write_bundle
 from appliance.config.config import Config, load
 from appliance.config.privacy_limit import find_budget
 from appliance.config.study_file import render_study
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK
 from appliance.protocol.study import Study
 from appliance.sdk.approval import has_changed, record_review
 from appliance.sdk.client import NodeApi
@@ -125,11 +125,10 @@ def review_code(study: Study, config: Config) -> CodeReview:
         return CodeReview([("task", [f"{task.name}, built in"])])
     if not task.bundle:
         return CodeReview([*_unbundled_rows(study), *_risk_rows(study, config)])
-    kind = {SCRIPT_TASK: f"the script {task.options.get('script')}", FLOWER_TASK: "a Flower app"}.get(task.name)
-    rows = [("task", [f"{kind or task.name}, in the study's bundle"])]
+    rows = [("task", [f"{task_type(task).entry_point}, in the study's bundle"])]
     try:
         bundle = NodeApi(config.state).bundle(task.bundle)
-        bundle.require_entry(task)
+        task_type(task).validate_bundle(bundle)
     except OperatorError as error:
         return CodeReview([*rows, *_risk_rows(study, config)], error=str(error))
     more = [f"and {len(bundle.paths) - _MAX_LISTED_FILES} more files"] * (len(bundle.paths) > _MAX_LISTED_FILES)
@@ -147,15 +146,14 @@ def review_code(study: Study, config: Config) -> CodeReview:
 def _risk_rows(study: Study, config: Config) -> Iterator[tuple[str, list[str]]]:
     """Yield what code that is not built in can do at this site."""
     task = study.task
-    is_started_by_site = task.is_script and not task.bundle
-    user = "the user who starts it" if is_started_by_site else "this site's trainer"
+    user = "the user who starts it" if task_type(task).is_started_by_site else "this site's trainer"
     risks = [
         f"it can read all data of {user}, and put rows into what it shares",
         "it can change or delete every dataset and privacy ledger that this user can write",
     ]
     if task.bundle:
         risks.append("the installed packages that it imports are not verified")
-    if study.privacy.epsilon and task.is_script:
+    if study.privacy.epsilon and task_type(task).runs_program:
         risks.append("only its own code adds noise, and its epsilon is not charged to this site's ledger")
     if not study.kind.has_model:
         risks.append("all members read its result, and the text of an AnalysisError that it raises")
@@ -177,10 +175,10 @@ def read_command(study: Study) -> str:
 
 def _unbundled_rows(study: Study) -> Iterator[tuple[str, list[str]]]:
     task = study.task
-    if task.code and task.name != SCRIPT_TASK:
+    if task.code and not task_type(task).runs_program:
         yield "task", [f"{task.name}, code {short_digest(task.code)}"]
         yield "not verified", ["anything but the .py files of its module or package: other imports, and data files"]
-    elif not task.is_script:
+    elif not task_type(task).runs_program:
         yield "task", [f"{task.name}, as installed at each site"]
         yield "not verified", ["any of its code, because the study has no task.code"]
     else:

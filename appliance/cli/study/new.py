@@ -33,7 +33,8 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.config.local_sites import read_local_sites
 from appliance.config.study_file import parse_valid_study
-from appliance.protocol.settings import IMAGE_TASK, MIN_UPDATES, SCRIPT_TASK, Data
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import IMAGE_TASK, MIN_UPDATES, Data
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 
@@ -208,7 +209,7 @@ def _draft(job: DraftJob, site: LocalSite) -> Draft:
 
 def _write_draft(draft: Draft, study: Study, out: Path, *, asks: bool) -> None:
     if draft.bundle is not None:
-        draft.bundle.require_entry(study.task)
+        task_type(study.task).validate_bundle(draft.bundle)
         if asks and not click.confirm("Put these files into the study?", err=True):
             raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
         folder = write_copy(draft.bundle, draft.source, out, replaces=is_given("force") or out.exists())
@@ -394,7 +395,7 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
     if config is None:
         code = ", and this directory as studies.code (init --task-folder .)" if is_plugin else ""
         return [f"without --config, the study assumes {MIN_UPDATES} or more sites with the dataset {task.data}{code}."]
-    if task.data not in config.data and (task.bundle or task.name != SCRIPT_TASK):
+    if task.data not in config.data and not task_type(task).is_started_by_site:
         warnings.append(f"{file} has no dataset {task.data}: add [data.{task.data}] with its source and path.")
     if is_plugin and config.studies.code is None:
         warnings.append(
@@ -463,7 +464,7 @@ def _print_next_steps(study: Study, out: Path, config: Config | None) -> None:
     program, option = program_command(), config_argument()
     click.echo(f"Wrote {out}. Review it, and then:")
     click.echo(f"  {program} check {out}{option}")
-    if study.task.name == SCRIPT_TASK and not study.task.bundle:
+    if task_type(study.task).is_started_by_site:
         socket = shlex.quote(os.path.relpath(config.state / SOCKET)) if config else "STATE/site/site.sock"
         script = shlex.quote(str(study.task.options.get("script", "SCRIPT")))
         click.echo(f"  {program} run --no-trainer{option} &  # at each site")

@@ -7,10 +7,11 @@ from msgspec import Struct
 
 from appliance.cli.jobs.job import Caller, Job
 from appliance.config.config import Config
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.tables.read_mode import read_mode
-from appliance.trainer.task_code import find_mismatches, is_statistics
+from appliance.trainer.task_code import find_mismatches
 
 
 class Readiness(Struct, frozen=True):
@@ -45,7 +46,7 @@ class ReviewJob(Job[Readiness], frozen=True):
 
     def _report_columns(self) -> list[str]:
         task = self.study.task
-        if task.name != "tabular" and not is_statistics(task):
+        if task_type(task).source != "table":
             return []
         try:
             from appliance.trainer.tabular.schema_check import match_report
@@ -58,6 +59,6 @@ class ReviewJob(Job[Readiness], frozen=True):
             return []
         from appliance.trainer.programs.program import find_missing_packages
 
-        python = self.config.trainer.python if self.study.task.is_script else None
+        python = self.config.trainer.python if task_type(self.study.task).runs_program else None
         missing = find_missing_packages(str(python or ""), self.study.task, self.bundle)
         return [*missing.errors, *missing.warnings]

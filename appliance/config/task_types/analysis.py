@@ -8,3 +8,4 @@ class Analysis(TaskType):
 
     noun = "an analysis"
     local_model = None
+    imports_code = True

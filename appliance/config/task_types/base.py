@@ -5,6 +5,7 @@ from typing import ClassVar, Literal
 from appliance.aggregation.model_schema import Schema
 from appliance.common.errors import OperatorError
 from appliance.config.study_keys import STUDY_KEYS, KeyRules
+from appliance.protocol.bundle import Bundle, validate_paths
 from appliance.protocol.settings import SourceName, TaskSettings
 from appliance.protocol.study import Study
 
@@ -19,20 +20,32 @@ class TaskType:
         noun: the type's name in messages.
         source: the ``data.source`` that it reads; None if its code decides.
         needs_options: whether it can't run without ``task.options``, which describe the data.
+        has_feature_columns: whether its options are ``tabular_options.Options``, which name a label and features.
+        declares_totals: whether it is an analysis whose options alone show which rows and totals it uses.
+        imports_code: whether ``task.name`` refers to a user's module, which the trainer imports.
         runs_program: whether a program trains through the site API, instead of the built-in trainer.
+        program_imports: the packages that the program's interpreter needs, besides those that its code imports.
+        runner_module: the trainer's module that runs the program; None if the program runs by itself.
         has_server_app: whether the site that starts the study also runs code on each global model.
         has_complete_model: whether a committed model has the whole state dict, so that an export need not add to it.
         supports_predict: whether ``model predict`` can read its inputs.
+        widens_interval: whether a regression's prediction interval is widened if it covers too few validation rows.
         local_model: what a site trains on its own data for personalization; None if it trains nothing.
     """
 
     noun: ClassVar[str]
     source: ClassVar[SourceName | None] = None
     needs_options: ClassVar[bool] = False
+    has_feature_columns: ClassVar[bool] = False
+    declares_totals: ClassVar[bool] = False
+    imports_code: ClassVar[bool] = False
     runs_program: ClassVar[bool] = False
+    program_imports: ClassVar[tuple[str, ...]] = ()
+    runner_module: ClassVar[str | None] = None
     has_server_app: ClassVar[bool] = False
     has_complete_model: ClassVar[bool] = False
     supports_predict: ClassVar[bool] = False
+    widens_interval: ClassVar[bool] = False
     local_model: ClassVar[Literal["network", "trees"] | None] = "network"
 
     def __init__(self, task: TaskSettings) -> None:
@@ -48,6 +61,16 @@ class TaskType:
         """Whether the trainer starts a program from the study's bundle."""
         return self.runs_program and bool(self.task.bundle)
 
+    @property
+    def entry_point(self) -> str:
+        """What runs from a bundle, in the words of the review."""
+        return self.task.name
+
+    @property
+    def scaffold_arguments(self) -> list[str]:
+        """The arguments with which ``study new`` writes a study for this task."""
+        return ["--task", self.task.name]
+
     def validate(self, study: Study) -> None:
         """Raise OperatorError if the options are invalid, alone or with the study's other settings."""
 
@@ -58,6 +81,20 @@ class TaskType:
                 "task.options.class_weights can't be used with privacy.epsilon, since all samples must have equal "
                 "weight; remove one of the two"
             )
+
+    def validate_source(self, source: SourceName) -> None:
+        """Raise OperatorError if the task can't read the data that ``init`` was given."""
+
+    def validate_bundle(self, bundle: Bundle) -> None:
+        """Raise OperatorError unless the task starts from the bundle's files, rather than from an installed module."""
+        self._validate_entry_point(bundle)
+        validate_paths([*bundle.files, *self.task.files])
+
+    def _validate_entry_point(self, bundle: Bundle) -> None:
+        module = self.task.name.partition(":")[0].replace(".", "/")
+        has_module = f"{module}.py" in bundle.files or f"{module}/__init__.py" in bundle.files
+        if ":" not in self.task.name or not has_module:
+            raise OperatorError("task.name: must be MODULE:FACTORY, with a module among the files of task.bundle")
 
     def protocol_features(self) -> dict[str, int]:
         """Return the options in use that the trainers of protocol 1 can't read, each with the version that it needs."""

@@ -1,6 +1,8 @@
 """The built-in tasks for handwritten digits."""
 
+from appliance.common.errors import OperatorError
 from appliance.config.task_types.base import TaskType
+from appliance.protocol.settings import SourceName
 
 
 class Digits(TaskType):
@@ -8,3 +10,9 @@ class Digits(TaskType):
 
     noun = "the built-in task for digits"
     has_complete_model = True
+
+    def validate_source(self, source: SourceName) -> None:
+        if source == "images":
+            raise OperatorError(f"the task {self.task.name} needs digits or mnist; remove --task")
+        if source == "table":
+            raise OperatorError(f"the task {self.task.name} needs images, not a table; remove --task")

@@ -5,6 +5,7 @@ from appliance.common.errors import OperatorError
 from appliance.config.image_options import parse_image_options
 from appliance.config.study_keys import NEEDS_TRAINING, KeyRules, option_keys
 from appliance.config.task_types.base import TaskType
+from appliance.protocol.settings import SourceName
 from appliance.protocol.study import Study
 
 
@@ -29,3 +30,11 @@ class Images(TaskType):
         rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")
         rules["task.options.augment"] = (NEEDS_TRAINING,)
         return rules
+
+    def validate_source(self, source: SourceName) -> None:
+        if source != self.source:
+            raise OperatorError(f"the task {self.task.name} needs a directory of images; add --data images:DIR")
+
+    @property
+    def scaffold_arguments(self) -> list[str]:
+        return []  # it is the default for a directory of images

@@ -16,6 +16,7 @@ class Plugin(TaskType):
     """A task that is installed, pinned or bundled. Only its code knows its options."""
 
     noun = "a plug-in"
+    imports_code = True
 
     def validate(self, study: Study) -> None:
         if study.task.name == STATISTICS_TASK and study.task.code is None:

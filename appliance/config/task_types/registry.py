@@ -26,7 +26,7 @@ def task_type(task: TaskSettings) -> TaskType:
     """Return the type of a task. It never raises: a Byzantine member can start a study with any options."""
     if task.kind == "analysis":
         return Statistics(task) if task.name == STATISTICS_TASK else Analysis(task)
-    if task.name == "tabular" and task.options.get("model") == "trees":
+    if task.has_trees:
         return Trees(task)
     if task.name == FLOWER_TASK and task.bundle:  # an installed plug-in may have the same name
         return FlowerApp(task)

@@ -12,6 +12,8 @@ class Statistics(Analysis):
 
     source = "table"
     needs_options = True
+    declares_totals = True
+    imports_code = False
 
     def validate(self, study: Study) -> None:
         parse_options(study.task.options)

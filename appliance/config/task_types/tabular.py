@@ -5,6 +5,7 @@ from appliance.common.errors import OperatorError
 from appliance.config.study_keys import KeyRule, KeyRules, option_keys
 from appliance.config.tabular_options import find_privacy_conflict, parse_options
 from appliance.config.task_types.base import TaskType
+from appliance.protocol.settings import SourceName
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import SCHEMA_VERSION, TABULAR_MODELS_VERSION
 
@@ -26,6 +27,7 @@ class Tabular(TaskType):
     needs_options = True
     has_complete_model = True
     supports_predict = True
+    has_feature_columns = True
 
     def validate(self, study: Study) -> None:
         parse_options(study.task.options)
@@ -49,3 +51,11 @@ class Tabular(TaskType):
         rules |= option_keys("model", "held_out", "split", "class_weights", "range")
         rules["task.options.unlisted_buckets"] = (_NEEDS_LIST,)
         return rules
+
+    def validate_source(self, source: SourceName) -> None:
+        if source != self.source:
+            raise OperatorError("the task tabular needs a table; add --data table:FILE, once for each node")
+
+    @property
+    def scaffold_arguments(self) -> list[str]:
+        return ["--label", "COLUMN", "--model", "trees"]

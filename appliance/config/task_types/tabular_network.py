@@ -13,6 +13,7 @@ class TabularNetwork(Tabular):
     """A multilayer perceptron, for classification or regression."""
 
     noun = "a network"
+    widens_interval = True
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules() | option_keys("hidden")

@@ -8,14 +8,16 @@ import msgspec
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import StudyName
-from appliance.config.initial_schema import study_schema
+from appliance.config.task_types.registry import task_type
 from appliance.node.api.node_interface import NodeBackend
 
 
 async def encode_importance(node: NodeBackend, name: StudyName) -> bytes:
     """Return the best stored model's features with their shares of the gain, largest first. Raises OperatorError."""
-    details = next((each for each in node.studies() if each.study.name == name and each.study.has_trees), None)
-    if details is None or (schema := study_schema(details.study)) is None:
+    details = next(
+        (each for each in node.studies() if each.study.name == name and each.study.kind.sums_histograms), None
+    )
+    if details is None or (schema := task_type(details.study.task).schema()) is None:
         raise OperatorError("name a study with trees")
     if (found := await node.model(name)) is None:
         raise OperatorError(f"this node has no model of the study {name}")

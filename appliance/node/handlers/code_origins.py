@@ -40,7 +40,7 @@ class CodeOriginHandler(Handler):
 
     def tick(self) -> None:
         studies = self._core.studies.by_name.values()
-        with_code = [state for state in studies if state.study.task.bundle or state.study.task.code]
+        with_code = [state for state in studies if state.study.task.code_digest]
         current = {
             (state.digest, state.started_by, self._is_refused(state), self._has_bundle(state)) for state in with_code
         }

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from appliance.common.problems import studies as table
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.task_types.registry import task_type
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.state import StudyState
 from appliance.node.handlers.operator_requests import RequestHandler
@@ -16,7 +17,6 @@ from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY, REPORTED_PROPORTIONS
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
-from appliance.protocol.settings import FLOWER_TASK
 from appliance.sdk.views.studies import StudyView
 from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome, start_id
 from appliance.system.checksummed import read_or_default, write_checksummed
@@ -44,7 +44,7 @@ class ServerAppHandler(Handler):
 
     def _is_followed(self, state: StudyState) -> bool:
         task, node = state.study.task, self._core.node
-        is_own_app = task.is_script and task.name == FLOWER_TASK and state.started_by == node
+        is_own_app = task_type(task).has_server_app and state.started_by == node
         is_pending = start_id(state.digest, state.started_at) not in self._outcomes
         return is_own_app and is_pending and not state.study.is_evaluation_only and bool(state.approvals.get(node))
 

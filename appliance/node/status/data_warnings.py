@@ -9,6 +9,7 @@ from appliance.aggregation.serialization import Array
 from appliance.common.fault_registry import Fault
 from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.task_types.registry import task_type
 from appliance.node.status.data_checks import HIGH_RECALL, LOW_RECALL
 from appliance.protocol.study import Study
 
@@ -72,7 +73,7 @@ def _columns(study: Study, count: int) -> list[tuple[str, int, int | None]]:
     """Return each column's name, its index in the statistics, and the index of its logarithm if there is one."""
     names = _option(study, "numbers")
     target = [] if _option(study, "classes") else [escape_unprintable(str(study.task.options.get("label")))]
-    if study.task.name != "tabular" or count != 2 * len(names) + len(target):
+    if not task_type(study.task).has_feature_columns or count != 2 * len(names) + len(target):
         return [(f"column {index + 1}", index, None) for index in range(count)]
     return [
         *((name, index, len(names) + index) for index, name in enumerate(names)),

@@ -3,8 +3,8 @@
 from itertools import chain
 
 from appliance.common.errors import OperatorError
-from appliance.config.initial_schema import study_schema
 from appliance.config.study_file import render_study
+from appliance.config.task_types.registry import task_type
 from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import StudyState
@@ -38,7 +38,7 @@ def _residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView |
 
 def _class_names(study: Study) -> list[str]:
     try:
-        schema = study_schema(study)
+        schema = task_type(study.task).schema()
     except OperatorError:
         return []  # another site may have committed invalid options, which this site's trainer reports
     return list(schema.classes) if schema else []

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName
 from appliance.config.tabular_options import parse_options
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.store import LocalModelStore, ModelKind
@@ -69,7 +70,7 @@ def load_personalized(
 
 
 def _has_default_loss_and_schedule(study: Study, task: Task | None) -> bool:
-    if study.task.name == "tabular":
+    if task_type(study.task).has_feature_columns:
         return len(set(parse_options(study.task.options).class_weights or ())) <= 1
     return task is not None and all(
         inspect.getattr_static(task, hook) is getattr(Task, hook) for hook in ("loss", "schedule")

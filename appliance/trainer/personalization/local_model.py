@@ -17,6 +17,7 @@ from appliance.aggregation.serialization import Array
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, OperatorError, StateError
 from appliance.common.ids import Digest, compute_digest
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
@@ -75,7 +76,8 @@ class LocalModel:
     enabled: bool = True
 
     def __post_init__(self) -> None:
-        self.needs_idle_cluster = self.study.has_trees or is_large(self.trainer)
+        self._is_boosted = task_type(self.study.task).local_model == "trees"
+        self.needs_idle_cluster = self._is_boosted or is_large(self.trainer)
         self._store = LocalModelStore(self.directory)
         self._training: LocalTraining | LocalBoosting | None = None
         self._record: LocalModelRecord | None = None
@@ -96,7 +98,7 @@ class LocalModel:
         """The reason why the model is not trained between rounds, or an empty string if it is."""
         if not self.enabled:
             return TURNED_OFF
-        wait = TREES_NEED_IDLE_CLUSTER if self.study.has_trees else NEEDS_IDLE_CLUSTER
+        wait = TREES_NEED_IDLE_CLUSTER if self._is_boosted else NEEDS_IDLE_CLUSTER
         return (_skip_reason(self.trainer) or wait) if self.needs_idle_cluster else ""
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
@@ -197,7 +199,7 @@ class LocalModel:
     def _fit_trees(self, stop: Event) -> _Trained | None:
         """Fit gradient-boosted trees, which beat a network on tables; None if the task or site can't use them."""
         task = self.trainer.task
-        if self.study.task.name != "tabular" or not task.classes:
+        if not task_type(self.study.task).has_feature_columns or not task.classes:
             return None
         from appliance.trainer.tabular import boosting  # noqa: PLC0415 - needs PyArrow: other tasks don't
         from appliance.trainer.tabular.task import TabularTask  # noqa: PLC0415 - needs PyArrow, too
@@ -235,7 +237,7 @@ class LocalModel:
         return ("network", best, training.out_of_fold.to_bytes()) if training.has_learned else None
 
     def _start_training(self, columns: Array | None) -> "LocalTraining | LocalBoosting":
-        if self.study.has_trees:
+        if self._is_boosted:
             from appliance.trainer.trees.local_boosting import LocalBoosting  # noqa: PLC0415 - needs PyArrow
 
             return LocalBoosting(self.trainer, columns)

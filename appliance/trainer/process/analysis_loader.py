@@ -10,6 +10,7 @@ from appliance.analysis.interface import Analysis
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.versions import VERSION
 from appliance.common.errors import OperatorError
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer import task_code
 from appliance.trainer.import_errors import describe_import_error
@@ -24,7 +25,7 @@ log = logging.getLogger(__name__)
 def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERSION) -> Analysis:
     """Import an analysis, if this site has exactly the code that the study pins. Raises OperatorError."""
     task_code.verify_requirements(task, code_dir)
-    if task_code.is_statistics(task):
+    if task_type(task).declares_totals:
         from appliance.analysis.statistics.analysis import statistics  # noqa: PLC0415 - a node needs only its version
 
         return functools.partial(statistics, version=version)
@@ -51,7 +52,7 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
     """Read a site's table: only the study's columns if they are known in advance. Raises OperatorError."""
     from appliance.trainer.tabular.analysis_rows import TableRows  # noqa: PLC0415 - imports PyArrow
 
-    if task.name != task_code.STATISTICS:
+    if not task_type(task).declares_totals:
         return TableRows(data, is_legacy=version == 1)
     options = parse_options(task.options)
     rows = TableRows(data, [*options.declared_numbers, *options.declared_categories], is_legacy=version == 1)

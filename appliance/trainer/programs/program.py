@@ -17,8 +17,9 @@ import appliance
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.privacy_limit import find_budget_conflict
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.settings import FLOWER_TASK, Data, Machine, TaskSettings
+from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.system.files import state_errors
@@ -29,7 +30,6 @@ from appliance.trainer.programs.failures import Failure
 from appliance.trainer.scratch_directory import ScratchDirectory
 
 PROBE_TIMEOUT_S, TERMINATION_TIMEOUT_S = 60.0, 5.0
-_CLIENT_MODULES, _FLOWER_MODULES = ("msgspec", "numpy", "safetensors"), ("flwr", "numpy")
 _UNINHERITED = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")
 
 
@@ -83,8 +83,9 @@ class SiteSettings:
 def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> MissingPackages:
     """Ask an interpreter, by default this one, what it lacks for a task. None of the bundle's code runs."""
     python = python or sys.executable
-    modules = () if not task.is_script else _FLOWER_MODULES if task.name == FLOWER_TASK else _CLIENT_MODULES
-    packages = task.packages if task.is_script else {}  # ``task_code`` checks those of a task
+    runs_program = task_type(task).runs_program
+    modules = task_type(task).program_imports
+    packages = task.packages if runs_program else {}  # ``task_code`` checks those of a task
     request = json.dumps({"files": dict(bundle.files), "modules": modules, "packages": packages}).encode()
     try:
         output = subprocess.run(  # noqa: S603 - the operator's own Python
@@ -99,7 +100,9 @@ def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> Mi
     except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
         reason = getattr(error, "strerror", "it is not Python 3.11 or later, or can't parse the code")
         return MissingPackages([f"trainer.python: {python} can't be run ({reason})"])
-    where = f" in {python}{' (trainer.python)' * task.is_script}"
+    where = f" in {python}"
+    if runs_program:
+        where += " (trainer.python)"
     return MissingPackages([each + where for each in found.errors], found.warnings)
 
 
@@ -132,8 +135,8 @@ class Program:
     def start_training(self, workspace: Path, socket: Path, output: IO[bytes] | None = None) -> None:
         """Start the program that does the study's work."""
         task = self.study.task
-        if task.name == FLOWER_TASK:
-            self.start(["appliance.trainer.flower.rounds"], workspace, socket, output, python=sys.executable)
+        if runner := task_type(task).runner_module:
+            self.start([runner], workspace, socket, output, python=sys.executable)
         else:
             self.start([task.options["script"], self.study.name], workspace, socket, output)
 

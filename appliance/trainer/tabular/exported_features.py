@@ -8,6 +8,7 @@ from appliance.aggregation.serialization import Array
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.config.tabular_options import parse_options
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
@@ -31,7 +32,7 @@ def read_features(model: str | Path, table: str | Path, config: str | Path | Non
         raise OperatorError(f"{path}: can't be read ({error.strerror}); keep it beside the exported model") from None
     except msgspec.MsgspecError:
         task = TaskSettings()
-    if task.name != "tabular":
+    if not task_type(task).has_feature_columns:
         raise OperatorError(f"{path}: is not from a tabular model's export with --format lightgbm, onnx or torch")
     options, mapping = parse_options(task.options), None
     if config is not None:

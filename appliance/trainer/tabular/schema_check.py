@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options, parse_options
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
 from appliance.tables.read_mode import ReadMode
@@ -18,7 +19,6 @@ from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.feature_encoder import read_table
-from appliance.trainer.task_code import is_statistics
 
 _MAX_EXAMPLES = 3
 _MAX_LINES = 20
@@ -172,10 +172,10 @@ def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMod
 
     Reads the whole table.
     """
-    if not (task.name == "tabular" or is_statistics(task)) or data is None or data.path is None:
+    if task_type(task).source != "table" or data is None or data.path is None:
         return []
     try:
-        if is_statistics(task):
+        if task_type(task).declares_totals:
             return load_rows(task, data).report
         options = parse_options(task.options)
         return format_report(read_table(data.path, options, ColumnMapping(data), mode), options)

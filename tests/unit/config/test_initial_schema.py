@@ -14,10 +14,10 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.initial_schema import (
     missing_schema_warning,
-    study_schema,
     validate_initial_schema,
     with_exported_schema,
 )
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
@@ -39,7 +39,7 @@ def model(metadata=None):
     return serialize({"w": np.ones(2, np.float32)}, LAYOUT, metadata)
 
 
-SCHEMA = study_schema(study())
+SCHEMA = task_type(study().task).schema()
 SOURCES = {"own schema": (model(SCHEMA.to_metadata()), None), "its study's schema": (model(), study())}
 
 

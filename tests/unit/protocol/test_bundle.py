@@ -7,6 +7,7 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import MAX_BYTES, Bundle
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
@@ -59,7 +60,7 @@ def test_other_archive_is_rejected(archive):
     [
         TaskSettings("os:system"),
         TaskSettings("ann"),
-        TaskSettings("flower"),
+        TaskSettings("flower", bundle=Bundle(FILES).digest),
         TaskSettings("script", options={"script": "/usr/bin/x.py"}),
         TaskSettings("script", options={"script": "pkg/conf.yaml"}),
         TaskSettings("pkg.task:make", files={"../key": compute_digest(b"")}),
@@ -67,9 +68,9 @@ def test_other_archive_is_rejected(archive):
     ],
 )
 def test_task_must_start_from_the_bundle_and_stay_in_it(task):
-    Bundle(FILES).require_entry(TaskSettings("pkg.task:make"))
+    task_type(TaskSettings("pkg.task:make")).validate_bundle(Bundle(FILES))
     with pytest.raises(OperatorError):
-        Bundle(FILES).require_entry(task)
+        task_type(task).validate_bundle(Bundle(FILES))
 
 
 def test_only_lines_of_the_bundle_are_locations():

@@ -25,10 +25,7 @@ RESTRICTED = (
 )
 HARMLESS = (
     # These locate and hash a module, and never import it.
-    "appliance.trainer.task_code.BUILT_IN",
-    "appliance.trainer.task_code.STATISTICS",
     "appliance.trainer.task_code.code_digest",
-    "appliance.trainer.task_code.is_statistics",
     "appliance.trainer.task_code.resolve_factory",
     # These describe the result of a job.
     "appliance.local.simulation.simulation.Events",
