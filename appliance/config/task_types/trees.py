@@ -5,7 +5,7 @@ from appliance.config.study_keys import NEEDS_TRAINING, KeyRule, KeyRules
 from appliance.config.task_types.tabular import Tabular
 from appliance.protocol.study import Study
 
-_NOT_SEEDED = KeyRule(text="has no effect on trees, which have no random weights or batches")
+_NOT_SEEDED = KeyRule(text="has no effect on the global trees; it seeds at most each site's local model")
 _NO_NORM_LIMITS = KeyRule(text="does not protect trees, which have neither a robust strategy nor norm limits")
 
 
