@@ -11,21 +11,23 @@ from tests.end_to_end.process.cluster import NodeProcess, cli, plan
 from tests.end_to_end.process.systemd import Systemd
 from tests.end_to_end.process.waiting import pass_time, until
 
-WATCHDOG_S = 1.5
+WATCHDOG_S = 0.6
+"""So short that the pings always overflow the socket's queue unless it is read all the time."""
 
 
 def test_daemon_notifies_systemd_reloads_and_stops_on_signal(make_cluster: MakeCluster, systemd: Systemd) -> None:
-    """sd_notify(3): READY once it serves, STATUS as it changes, WATCHDOG in time, STOPPING at the end."""
+    """sd_notify(3): READY once it serves, STATUS as it changes, WATCHDOG repeatedly, STOPPING at the end."""
     cluster = make_cluster(plan(1, rounds=Rounds(interval_s=3600.0, deadline_s=20.0)))
     node = cluster["node0"]
     node.start({"NOTIFY_SOCKET": str(systemd.path), "WATCHDOG_USEC": str(int(WATCHDOG_S * 1e6))})
     until(lambda: "READY=1" in systemd.poll(), "READY=1", within_s=60)
     assert node.status() is not None, "READY was sent before the API was serving"
     assert systemd.received[0] == "READY=1"
-    until(lambda: systemd.poll() and cluster.latest_version() >= 1, "version 1", within_s=60)  # its socket holds few
+    until(lambda: cluster.latest_version() >= 1, "version 1", within_s=60)
     until(lambda: any(line.startswith("STATUS=leader of term 1, round ") for line in systemd.poll()), "STATUS")
     pings = systemd.poll().count("WATCHDOG=1")
-    until(lambda: systemd.poll().count("WATCHDOG=1") >= pings + 3, "three pings", within_s=3 * WATCHDOG_S)
+    # Their interval depends on the machine's load, so tests/simulated/virtual/test_watchdog.py checks it.
+    until(lambda: systemd.poll().count("WATCHDOG=1") >= pings + 3, "three pings")
 
     _check_idle_cpu(node)
     _check_reload(node)
