@@ -6,6 +6,7 @@ Only valid studies get here, so no rule repeats a combination that ``study_valid
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from appliance.protocol.model_metadata import MIN_COMPRESSED_VALUES
 from appliance.protocol.study import Study
 
 
@@ -67,6 +68,11 @@ _BELOW_PRIVACY_MINIMUM = KeyRule(
     "privacy.colluding",
     holds=lambda study: (study.rounds.quorum or 0) < study.privacy.min_updates,
 )
+_NEEDS_LARGE_TENSORS = KeyRule(
+    text=f"in a sum, applies only to the model's tensors of {MIN_COMPRESSED_VALUES:,} values or more",
+    holds=lambda study: study.privacy.exchange == "sum",
+    is_warning=False,
+)
 _OBSOLETE_LYING = KeyRule(text="has no effect; privacy.colluding also covers Byzantine members")
 
 STUDY_KEYS: KeyRules = {
@@ -106,7 +112,7 @@ STUDY_KEYS: KeyRules = {
     "aggregation.most_drop": (NEEDS_TRAINING, _NEEDS_PROPORTION),
     "delivery.mode": ALWAYS_APPLIES,
     "delivery.window_s": ALWAYS_APPLIES,
-    "delivery.compression": (NEEDS_TRAINING,),
+    "delivery.compression": (NEEDS_TRAINING, _NEEDS_LARGE_TENSORS),
     "privacy.exchange": ALWAYS_APPLIES,
     "privacy.trusted_sites": ALWAYS_APPLIES,
     "privacy.colluding": (_SEALED_AND_TRUSTED, _SEALED),

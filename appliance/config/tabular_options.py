@@ -115,6 +115,14 @@ class Options(Section, frozen=True):
         return [1 + (each if isinstance(each, int) else len(each) + unlisted) for each in self.categories.values()]
 
     @property
+    def layer_widths(self) -> list[int]:
+        """The sizes of a network's encoded input, its hidden layers and its output."""
+        numeric = 3 * len(self.numbers)  # the value, its logarithm, and whether it is missing
+        one_hot = sum(count - 1 for count in self.code_counts)
+        outputs = len(self.classes) or 3  # regression has the mean and two quantiles
+        return [numeric + one_hot, *self.hidden, outputs]
+
+    @property
     def bounds(self) -> tuple[float | None, float | None]:
         """The min and max of the regression target; None where there is no bound."""
         if isinstance(self.range, Bounds):

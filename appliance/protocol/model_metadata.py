@@ -38,6 +38,8 @@ MetricNames = Annotated[tuple[MetricName, ...], Meta(max_length=MAX_METRICS)]
 
 Encoding = Literal["float32", "float16", "int8"]
 """The wire encoding of an update's weights (``sealed.compression`` and ``secagg.quantization``)."""
+MIN_COMPRESSED_VALUES = 4096
+"""In a sum, smaller tensors, such as biases and normalization layers, stay exact. They cost few bytes."""
 ENCODING_BITS: dict[Encoding, int] = {"float32": 32, "float16": 16, "int8": 8}
 
 

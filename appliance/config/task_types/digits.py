@@ -1,6 +1,7 @@
 """The built-in tasks for handwritten digits."""
 
 from appliance.common.errors import OperatorError
+from appliance.config.study_keys import NEEDS_TRAINING, KeyRules
 from appliance.config.task_types.base import TaskType
 from appliance.protocol.settings import SourceName
 
@@ -16,3 +17,8 @@ class Digits(TaskType):
             raise OperatorError(f"the task {self.task.name} needs digits or mnist; remove --task")
         if source == "table":
             raise OperatorError(f"the task {self.task.name} needs images, not a table; remove --task")
+
+    def key_rules(self) -> KeyRules:
+        rules = super().key_rules()
+        rules["delivery.compression"] = (NEEDS_TRAINING,)  # both networks have large tensors
+        return rules
