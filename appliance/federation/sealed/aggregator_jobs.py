@@ -8,20 +8,10 @@ import itertools
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from appliance.aggregation.column_statistics import ColumnSums, with_statistics
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.counts import Counts
-from appliance.aggregation.lazy_arrays import Weights, flatten_arrays
-from appliance.aggregation.serialization import (
-    Metadata,
-    parse_model,
-    read_metadata,
-    serialize_arrays,
-    with_metadata,
-)
-from appliance.aggregation.strategies.factory import create_study_strategy, update_layout
-from appliance.aggregation.strategies.fedavg import FedAvg
+from appliance.aggregation.lazy_arrays import Weights
 from appliance.aggregation.strategies.strategy import Strategy
-from appliance.aggregation.update_validation import check_samples
 from appliance.cluster.crypto.envelope.header import EnvelopeKind, parse_header
 from appliance.cluster.crypto.envelope.keys import ROUND_KEY_BYTES, RecipientKey, Suite, load_recipient, public_der
 from appliance.cluster.crypto.envelope.seal import seal_parts, seal_under_key
@@ -33,8 +23,8 @@ from appliance.federation.rounds.aggregator_state import AggregationResult
 from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.federation.sealed.actions import UpdateDecrypted
 from appliance.federation.sealed.blind_tokens import Token, TokenIssuer
-from appliance.federation.sealed.compression import parse_encoded
 from appliance.federation.sealed.received_update_file import SealedUpdate
+from appliance.federation.sealed.round_aggregation import RoundAggregation
 from appliance.federation.storage.models import ModelStore
 from appliance.protocol.messages import (
     EnvelopeMessage,
@@ -43,12 +33,10 @@ from appliance.protocol.messages import (
     ToParticipant,
     Update,
 )
-from appliance.protocol.model_metadata import MAX_SAMPLES, Encoding, ModelLayout, RoundKind
+from appliance.protocol.model_metadata import RoundKind
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.versioning import EXACT_ROUNDS_VERSION, PROTOCOL_VERSION
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.system.files import prepare_directory
-
-_NO_STATISTICS_METADATA = {"column_statistics": "none"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +75,6 @@ class SealedAggregatorJobs:
         self._models = models
         self._keys = keys
         self._random = random
-        self._max_samples = MAX_SAMPLES
         self._directory = directory
         prepare_directory(directory)
         self._suite = suite
@@ -97,16 +84,10 @@ class SealedAggregatorJobs:
         self._round_key = random(ROUND_KEY_BYTES)
         self._token_issuer: TokenIssuer | None = None
         self._strategy: Strategy | None = None
-        self._encoding: Encoding = "float32"
-        self._base_weights: Weights = {}
+        self._aggregation: RoundAggregation | None = None
         self._decrypted: dict[int, _DecryptedUpdate] = {}
         self._added_updates: list[SealedUpdate] = []
-        self._layout: ModelLayout = ()
-        self._kind: RoundKind = "train"
-        self._protocol = PROTOCOL_VERSION
         self._base: Digest = ""
-        self._base_metadata: Metadata = {}
-        self._empty_statistics: Counts | ColumnSums = Counts.none(0)
         self._site_statistics: list[Counts | ColumnSums] = []
 
     def end_term(self) -> None:
@@ -117,7 +98,7 @@ class SealedAggregatorJobs:
         self._drop_updates()
         self.round = 0
         self._token_issuer = None
-        self._base_weights = {}
+        self._aggregation = None
         self._round_key = self._random(ROUND_KEY_BYTES)
 
     def start_round(
@@ -140,20 +121,16 @@ class SealedAggregatorJobs:
         Raises:
             ApplianceError: the base model is missing or corrupt. The round then cannot be aggregated.
         """
-        self.round, self._protocol = round_, protocol
+        self.round = round_
         self._round_key = self._random(ROUND_KEY_BYTES)
         self._drop_updates()
-        counts = Counts.empty_for(initial_model)
-        self._empty_statistics = ColumnSums.zeros(initial_model.columns) if kind == "describe" else counts
-        self._max_samples = study.aggregation.most_samples
-        self._kind, self._base, is_training = kind, base, kind == "train"
-        layout = self._layout = self._read_layout(study, base) if is_training else ()
-        keeps_metadata = is_training and protocol >= EXACT_ROUNDS_VERSION
-        self._base_metadata = read_metadata(self._models.open_unverified(base)) if keeps_metadata else {}
-        encoding = self._encoding = study.delivery.compression if is_training else "float32"
-        read_base = functools.cache(lambda: self._read_model(base))
-        self._base_weights = {} if encoding == "float32" else flatten_arrays(parse_model(read_base(), layout))
-        self._strategy = create_study_strategy(study, layout, read_base) if is_training else FedAvg(layout)
+        self._base = base
+        aggregation = RoundAggregation(study, initial_model, kind, protocol)
+        self._strategy = aggregation.start(
+            open_base=functools.partial(self._models.open_unverified, base),
+            read_base=functools.partial(self._read_model, base),
+        )
+        self._aggregation = aggregation
         token_key = self._keys.acquire_token_key()
         self._token_issuer = TokenIssuer(token_key, self._random)
         return public_der(token_key)
@@ -179,16 +156,19 @@ class SealedAggregatorJobs:
         """
         reply_to = load_recipient(update.reply_key, self._suite, update.reply_secret)
         handle = next(self._handles)
-        stored, statistics, rejection, token = None, self._empty_statistics, "", b""
+        aggregation = self._aggregation
+        statistics: Counts | ColumnSums = Counts.none(0)
+        stored = None
+        rejection = ""
+        token = b""
         try:
-            token = self._verify_token(update)
-            statistics = self._empty_statistics.parsed(update.counts)
-            check_samples(update.samples, self._max_samples)
-            if update.encoding != self._encoding:
-                raise RemoteError(f"it is encoded as {update.encoding}, but this round uses {self._encoding}")
-            encoded = parse_encoded(update.weights, self._layout, self._encoding)
+            if self._token_issuer is None or aggregation is None:
+                raise RemoteError("token: no round is open")
+            token = self._token_issuer.verify(Token(update.nonce, update.token))
+            statistics = aggregation.empty_statistics.parsed(update.counts)
+            encoded = aggregation.parse_update(update.weights, update.samples, update.encoding)
             sealed = SealedUpdate(self._directory, envelope, content_key, parse_header(envelope))
-            stored = sealed, sealed.weights(encoded, payload, self._base_weights)
+            stored = sealed, sealed.weights(encoded, payload, aggregation.base_weights)
         except RemoteError as error:
             rejection = error.reason
         self._decrypted[handle] = _DecryptedUpdate(update.update_id, update.samples, reply_to, stored, statistics)
@@ -200,11 +180,6 @@ class SealedAggregatorJobs:
         for sealed in self._added_updates:
             sealed.close()
         self._added_updates.clear()
-
-    def _verify_token(self, update: Update) -> bytes:
-        if self._token_issuer is None:
-            raise RemoteError("token: no round is open")
-        return self._token_issuer.verify(Token(update.nonce, update.token))
 
     def add_update(self, handle: int) -> None:
         """Add a decrypted update to the round. After a failure here, the round can no longer be aggregated.
@@ -242,45 +217,20 @@ class SealedAggregatorJobs:
             StateError: a disk error.
         """
         strategy, self._strategy = self._strategy, None
-        if strategy is None:
+        if strategy is None or self._aggregation is None:
             raise ApplianceError("the round could not start, or an accepted update could not be added")
         try:
-            if isinstance(self._empty_statistics, ColumnSums):
-                sums = sum(
-                    (statistics for statistics in self._site_statistics if isinstance(statistics, ColumnSums)),
-                    start=self._empty_statistics,
-                )
-                return AggregationResult(self._models.put(self._with_column_sums(sums)))
-            metrics = sum(
-                (statistics for statistics in self._site_statistics if isinstance(statistics, Counts)),
-                start=self._empty_statistics,
-            ).metrics(by_class=self._protocol >= EXACT_ROUNDS_VERSION)
-            if self._kind == "judge":
+            read_base = functools.partial(self._read_model, self._base)
+            model, metrics = self._aggregation.finish(strategy, self._site_statistics, read_base)
+            if model is None:
                 return AggregationResult(self._base, metrics)
-            model = serialize_arrays(strategy.result(), self._base_metadata)
             return AggregationResult(self._models.put(model), metrics)
         finally:
             self._drop_updates()
 
-    def _with_column_sums(self, sums: ColumnSums) -> bytes:
-        """Return the model that results from a statistics round."""
-        base = self._read_model(self._base)
-        model = with_statistics(base, sums.pooled_statistics())
-        if self._protocol >= EXACT_ROUNDS_VERSION:
-            return b"".join(with_metadata(model, read_metadata(base)))
-        # Protocol 1 repeats the round until its result differs from the initial model, which too few rows prevent.
-        return b"".join(with_metadata(model, _NO_STATISTICS_METADATA)) if model == base else model
-
     def seal_proposed(self, digest: Digest) -> bytes:
         """Encrypt a proposed model under the round key, which participants get with their receipts."""
         return seal_under_key(self._read_model(digest), self._round_key, term=self.term, round=self.round)
-
-    def _read_layout(self, study: Study, base: Digest) -> ModelLayout:
-        try:
-            return update_layout(study, self._models.open_unverified(base), self._protocol)
-        except ApplianceError:
-            self._read_model(base)  # raises if the model is missing or corrupt, and deletes a corrupt one
-            raise
 
     def _read_model(self, digest: Digest) -> bytes:
         return self._models.require(digest, "a model of this round")

@@ -252,9 +252,9 @@ class Observer:
             counted.append(update.update_id)
 
         def watched_aggregate() -> Any:
-            content = ModelInputs(jobs.round, base, tuple(counted), jobs._encoding)
             made = aggregate()
-            if jobs._kind != "judge":  # an evaluation round produces no model
+            content = ModelInputs(jobs.round, base, tuple(counted), jobs._aggregation.encoding)
+            if jobs._aggregation.kind != "judge":  # an evaluation round produces no model
                 self.aggregated[content.round, made.digest] = content
             return made
 

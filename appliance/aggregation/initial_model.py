@@ -1,0 +1,34 @@
+"""Turns a trainer's first result into a study's initial model, for a start, ``check`` and ``simulate`` alike."""
+
+from collections.abc import Iterator
+
+from msgspec import UNSET
+
+from appliance.aggregation.column_statistics import columns_to_report
+from appliance.aggregation.counts import TaskOutputs
+from appliance.aggregation.model_description import read_description, with_weights_of
+from appliance.common.ids import Digest
+from appliance.common.zero_copy import Buffer, read_chunks
+from appliance.protocol.study import InitialModel, Study
+
+
+def initial_model_chunks(study: Study, base: Buffer | None, submitted: Buffer) -> Iterator[bytes | memoryview]:
+    """Yield the initial model. ``base`` is the model that ``study.initial`` names."""
+    if base is None or study.kind.sums_histograms:
+        return read_chunks(submitted)
+    return with_weights_of(base, submitted)  # a program may submit its untrained model
+
+
+def describe_initial_model(model: Buffer, digest: Digest, fingerprint: str, outputs: TaskOutputs) -> InitialModel:
+    description = read_description(model)
+    has_roles = description is not None and description.has_roles
+    return InitialModel(
+        digest=digest,
+        task=fingerprint,
+        classes=outputs.classes,
+        columns=columns_to_report(model),
+        model_bytes=len(model),
+        metrics=tuple(outputs.metrics),
+        multi_label=outputs.is_multi_label or UNSET,
+        has_roles=has_roles or UNSET,
+    )

@@ -1,0 +1,87 @@
+"""The validation and aggregation of one round's decrypted updates, for an aggregator and ``simulate`` alike."""
+
+import functools
+from collections.abc import Callable
+
+from appliance.aggregation.column_statistics import ColumnSums, with_statistics
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.lazy_arrays import Weights, flatten_arrays
+from appliance.aggregation.serialization import Metadata, parse_model, read_metadata, serialize_arrays, with_metadata
+from appliance.aggregation.strategies.factory import create_study_strategy, update_layout
+from appliance.aggregation.strategies.fedavg import FedAvg
+from appliance.aggregation.strategies.strategy import Strategy
+from appliance.aggregation.update_validation import check_samples
+from appliance.common.errors import ApplianceError, RemoteError
+from appliance.common.zero_copy import Buffer
+from appliance.federation.sealed.compression import EncodedUpdate, parse_encoded
+from appliance.protocol.model_metadata import Encoding, Metrics, ModelLayout, RoundKind
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
+
+_NO_STATISTICS_METADATA = {"column_statistics": "none"}
+
+
+class RoundAggregation:
+    """The rules of one round. It holds no updates, so it can still validate those that arrive late.
+
+    Attributes:
+        layout: that of an update; empty unless the round trains.
+        base_weights: the weights from which compressed updates differ; empty without compression.
+    """
+
+    def __init__(self, study: Study, initial: InitialModel, kind: RoundKind, protocol: int) -> None:
+        self._study = study
+        self._protocol = protocol
+        self._metadata: Metadata = {}
+        self.kind = kind
+        self.encoding: Encoding = study.delivery.compression if kind == "train" else "float32"
+        self.layout: ModelLayout = ()
+        self.base_weights: Weights = {}
+        self.empty_statistics = ColumnSums.zeros(initial.columns) if kind == "describe" else Counts.empty_for(initial)
+
+    def start(self, open_base: Callable[[], Buffer], read_base: Callable[[], bytes]) -> Strategy:
+        """Return the strategy to which the updates are added. ``read_base`` is called only if weights are needed."""
+        if self.kind != "train":
+            return FedAvg(self.layout)
+
+        try:
+            self.layout = update_layout(self._study, open_base(), self._protocol)
+        except ApplianceError:
+            read_base()  # raises if the model is missing or corrupt, and deletes a corrupt one
+            raise
+        if self._protocol >= EXACT_ROUNDS_VERSION:
+            self._metadata = read_metadata(open_base())
+
+        read_once = functools.cache(read_base)
+        if self.encoding != "float32":
+            self.base_weights = flatten_arrays(parse_model(read_once(), self.layout))
+        return create_study_strategy(self._study, self.layout, read_once)
+
+    def parse_update(self, weights: bytes | memoryview, samples: int, encoding: Encoding) -> EncodedUpdate:
+        """Raises RemoteError with the reason for rejecting the update."""
+        check_samples(samples, self._study.aggregation.most_samples)
+        if encoding != self.encoding:
+            raise RemoteError(f"it is encoded as {encoding}, but this round uses {self.encoding}")
+        return parse_encoded(weights, self.layout, self.encoding)
+
+    def finish(
+        self, strategy: Strategy, statistics: list[Counts | ColumnSums], read_base: Callable[[], bytes]
+    ) -> tuple[bytes | None, Metrics | None]:
+        """Return the new model, which is None if the round only evaluates, and the base model's metrics."""
+        empty = self.empty_statistics
+        if isinstance(empty, ColumnSums):
+            sums = sum((each for each in statistics if isinstance(each, ColumnSums)), start=empty)
+            return self._with_column_sums(read_base(), sums), None
+
+        counts = sum((each for each in statistics if isinstance(each, Counts)), start=empty)
+        metrics = counts.metrics(by_class=self._protocol >= EXACT_ROUNDS_VERSION)
+        if self.kind == "judge":
+            return None, metrics
+        return serialize_arrays(strategy.result(), self._metadata), metrics
+
+    def _with_column_sums(self, base: bytes, sums: ColumnSums) -> bytes:
+        model = with_statistics(base, sums.pooled_statistics())
+        if self._protocol >= EXACT_ROUNDS_VERSION:
+            return b"".join(with_metadata(model, read_metadata(base)))
+        # Protocol 1 repeats the round until its result differs from the initial model, which too few rows prevent.
+        return b"".join(with_metadata(model, _NO_STATISTICS_METADATA)) if model == base else model

@@ -1,0 +1,59 @@
+"""What a node accepts from its own trainer, and what it passes on. ``check`` and ``simulate`` apply the same rules."""
+
+from collections.abc import Callable
+
+from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.model_description import read_description
+from appliance.aggregation.serialization import read_layout
+from appliance.aggregation.strategies.factory import update_layout
+from appliance.aggregation.update_validation import validate_frozen, validate_update
+from appliance.common.errors import RemoteError
+from appliance.common.ids import Digest
+from appliance.common.zero_copy import Buffer
+from appliance.protocol.model_metadata import ModelLayout
+from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.site.work_orders import WorkOrder, WorkResult
+
+
+def validate_result(order: WorkOrder, samples: int, weights: Buffer, open_model: Callable[[Digest], Buffer]) -> None:
+    """Raise RemoteError unless a trainer's result fits its work order."""
+    if order.kind != "first" and not order.is_validation_only and not samples:
+        raise RemoteError("samples is missing: give the number of training samples")
+
+    layout = _expected_layout(order, weights, open_model)
+    validate_update(weights, layout)
+    if order.base is not None and any(tensor.role == "frozen" for tensor in layout):
+        validate_frozen(weights, open_model(order.base), layout)
+
+
+def _expected_layout(order: WorkOrder, weights: Buffer, open_model: Callable[[Digest], Buffer]) -> ModelLayout:
+    if order.kind in ("describe", "judge"):
+        return ()
+    if order.base is None:
+        return read_layout(weights)
+    # A described initial model may have other tensors than its base: layers can be frozen or unfrozen.
+    if order.kind == "first" and (read_description(weights) or order.study.kind.sums_histograms):
+        return read_layout(weights)
+    return update_layout(order.study, open_model(order.base), PROTOCOL_VERSION)
+
+
+def empty_statistics(order: WorkOrder) -> Counts | ColumnSums:
+    """Return the statistics of a site without rows."""
+    return ColumnSums.zeros(order.columns) if order.kind == "describe" else Counts.empty_for(order)
+
+
+def shared_result(order: WorkOrder, result: WorkResult) -> tuple[int, bytes]:
+    """Return the number of samples and the statistics that enter the round."""
+    if not order.is_validation_only:
+        return result.samples, result.counts
+    if order.kind == "describe":
+        return 0, empty_statistics(order).encode()  # its own sums only serve this site's data checks
+    return 0, result.counts
+
+
+def local_counts(order: WorkOrder, result: WorkResult) -> Counts:
+    """Return the base model's evaluation statistics, including those that never leave the site."""
+    empty = Counts.empty_for(order)
+    parts = [empty.parsed(part) for part in (result.counts, result.kept) if part]
+    return sum(parts, start=empty)

@@ -1,0 +1,41 @@
+"""Builds a site's work order for a round from the replicated state, for a node, ``check`` and ``simulate`` alike."""
+
+from appliance.common.ids import Digest, NodeName, Round
+from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.state_machine import Studies
+from appliance.node.handlers.origins import find_site_origins, may_have_trained
+from appliance.protocol.model_metadata import RoundKind
+from appliance.site.work_orders import WorkOrder
+
+
+def build_work_order(
+    studies: Studies,
+    state: StudyState,
+    site: NodeName,
+    *,
+    kind: RoundKind,
+    round_: Round,
+    base: Digest,
+    min_updates: int,
+) -> WorkOrder:
+    initial = state.initial
+    trains = state.study.trains_at(site)
+    is_training_round = kind == "train"
+    return WorkOrder(
+        kind="judge" if is_training_round and not trains else kind,
+        round=round_,
+        base=base,
+        study=state.study,
+        task=initial.task,
+        classes=initial.classes,
+        columns=initial.columns,
+        metrics=initial.metrics,
+        is_multi_label=initial.is_multi_label,
+        study_round=state.trained_rounds + 1 if is_training_round else 0,
+        schedule_round=studies.schedule_round(state) if is_training_round else 0,
+        is_validation_only=not trains,
+        started_at=state.started_at,
+        min_updates=min_updates,
+        origins=find_site_origins(studies.by_name, state, site),
+        has_trained=may_have_trained(state, site),
+    )
