@@ -20,8 +20,8 @@ def print_analysis(job: AnalysisSimulationJob, outcome: AnalysisOutcome, folder:
         click.echo(wrap_warning(warning_line(escape_unprintable(warning))), err=True)
 
     study = job.study
-    result = build_result(study.name, job.site_names, outcome.sums, outcome.tables, outcome.error)
-    origin = "one for each table" if len(job.tables) > 1 else "random shards of one table"
+    result = build_result(study.name, job.sites.names, outcome.sums, outcome.tables, outcome.error)
+    origin = "random shards of one table" if job.sites.is_partition else "one for each table"
     sums = f"{result.sums} sum{'s' * (result.sums != 1)}"
     click.echo(f"{study.name} on {len(result.sites)} simulated sites ({origin}), in {sums}\n")
     print_tables(result.tables, result.sites)

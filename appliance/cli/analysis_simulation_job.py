@@ -4,16 +4,20 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.subgroups import SITE_NAME_BYTES
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.shared.task_errors import task_errors
+from appliance.cli.simulation_sites import SimulatedSites
+from appliance.local.simulation.site import naming_site
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.trainer.bundle_folder import code_folder
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
+from appliance.trainer.process.analysis_session import find_analysis_data
 
 
 class AnalysisOutcome(Struct, frozen=True):
@@ -26,15 +30,11 @@ class AnalysisOutcome(Struct, frozen=True):
 
 
 class AnalysisSimulationJob(Job[AnalysisOutcome], frozen=True):
-    """``tables`` has each site's table by its name, or one table to divide into ``shards``."""
-
     result_type: ClassVar[Any] = AnalysisOutcome
 
     study: Study
     bundle: Bundle | None
-    code_dir: Path | None
-    tables: dict[str, Data]
-    shards: int
+    sites: SimulatedSites
 
     @property
     def code(self) -> Code | None:
@@ -46,34 +46,46 @@ class AnalysisSimulationJob(Job[AnalysisOutcome], frozen=True):
 
     @property
     def inputs(self) -> Inputs:
-        of_task = Inputs.of_task(self.study.task, self.code_dir)
-        of_data = Inputs.of_data(self.tables.values())
-        return Inputs(paths=(*of_task.paths, *of_data.paths), code_dir=of_task.code_dir)
-
-    @property
-    def site_names(self) -> list[str]:
-        if len(self.tables) > 1:
-            return list(self.tables)
-        return [f"site{number}" for number in range(self.shards)]
+        return self.sites.inputs(self.study)
 
     def run(self, _: Caller) -> AnalysisOutcome:
         task = self.study.task
+        datasets = self._datasets()
+        code_dir = self.sites.code_dir
+        if code_dir is None and self.sites.configs:
+            code_dir = self.sites.configs[0].studies.code
+
         with (
-            code_folder(self.bundle, task, self.code_dir) as code,
+            code_folder(self.bundle, task, code_dir) as code,
             task_errors(f"the analysis {task.name} fails", code),
         ):
             analysis = load_analysis(task, code)
-            tables = {name: load_rows(task, data) for name, data in self.tables.items()}
+            tables = {name: load_rows(task, data) for name, data in datasets.items()}
             sites = tables
-            if len(tables) == 1:
+            if self.sites.is_partition:
                 (whole,) = tables.values()
-                sites = dict(zip(self.site_names, whole.split(self.shards), strict=True))
+                sites = dict(zip(self.sites.names, whole.split(len(self.sites.names)), strict=True))
             for name, rows in sites.items():
                 rows.site = name.encode()[-SITE_NAME_BYTES:].decode(errors="ignore")  # it may be a long path
-            transcript, error = run_locally(analysis, task.options, sites)
+            transcript, error = run_locally(analysis, task.options, sites, self.study.digest)
 
         warnings = [f"{name}: {text}" for name, rows in tables.items() for text in rows.warnings]
         warnings += [f"{name}: {text}" for name, rows in sites.items() for text in rows.findings]
         return AnalysisOutcome(
             tables=transcript.result or b"{}", sums=len(transcript.sums), error=error, warnings=warnings
         )
+
+    def _datasets(self) -> dict[str, Data]:
+        """Return each site's table by its name, or the one table that all sites divide."""
+        sites = self.sites
+        if sites.is_partition:
+            whole = replace(sites.shards[0], shards=1)
+            return {Path(whole.path or "").stem: whole}
+        if sites.shards:
+            return dict(zip(sites.names, sites.shards, strict=True))
+
+        datasets = {}
+        for config in sites.configs:
+            with naming_site(config.node):
+                datasets[config.node] = find_analysis_data(self.study, config.data)
+        return datasets

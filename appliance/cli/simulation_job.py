@@ -1,33 +1,40 @@
 """The part of ``p2pfl-node simulate`` that trains."""
 
 import contextlib
+import dataclasses
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
+from appliance.cli.jobs.site_python import trainer_python
+from appliance.cli.shared.model_options import trainer_dir
+from appliance.cli.simulation_sites import SimulatedSites
 from appliance.common.errors import OperatorError
-from appliance.local.simulation.program_site import ProgramSite
-from appliance.local.simulation.simulation import Events, Simulation
+from appliance.config.base_model import BaseModel
+from appliance.config.start_rules import ClusterFacts
+from appliance.config.task_types.registry import task_type
+from appliance.local.simulation.events import Events
+from appliance.local.simulation.simulation import Simulation
+from appliance.local.simulation.site import SiteSetup
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metric_noise import Margins, with_margins
 from appliance.protocol.model_metadata import Gain, Metrics
-from appliance.protocol.settings import Aggregation, Data, Machine, StrategyName
+from appliance.protocol.settings import Aggregation, Machine, StrategyName
 from appliance.protocol.study import Study
 from appliance.tables.errors import InvalidValueError
 from appliance.trainer.bundle_folder import code_folder
-from appliance.trainer.programs.program import SiteSettings
 
 Curve = dict[int, tuple[Metrics, Margins]]
 """The metrics of the model after each training round; at 0, those of the initial model."""
 
 
 class SimulationResult(Struct, frozen=True):
-    """``names`` are those of the simulated sites, and ``gains`` has each site's gain and number of samples."""
+    """``names`` are those of the simulated sites, and ``gains`` has each training site's gain and number of samples."""
 
     names: list[str]
     curves: dict[StrategyName, Curve]
@@ -42,13 +49,12 @@ class SimulationJob(Job[SimulationResult], frozen=True):
 
     study: Study
     bundle: Bundle | None
-    code_dir: Path | None
-    python: Path | None
-    shards: list[Data]
+    base: BaseModel | None
+    sites: SimulatedSites
+    cluster: ClusterFacts
     rounds: int
     patience: int | None
     aggregations: dict[StrategyName, Aggregation]
-    computes_gains: bool
 
     @property
     def code(self) -> Code | None:
@@ -60,54 +66,68 @@ class SimulationJob(Job[SimulationResult], frozen=True):
 
     @property
     def inputs(self) -> Inputs:
-        of_task = Inputs.of_task(self.study.task, self.code_dir)
-        paths = [*of_task.paths, *Inputs.of_data(self.shards).paths]
-        for data in self.shards:
-            paths += _find_paths(data.node_config or {})
-        return Inputs(paths=tuple(dict.fromkeys(paths)), code_dir=of_task.code_dir, python=self.python)
+        return self.sites.inputs(self.study)
 
     def run(self, caller: Caller) -> SimulationResult:
         study = replace(self.study, rounds=replace(self.study.rounds, last=self.rounds, patience=self.patience))
-        program = self.bundle if study.task.is_script else None
-        curves: dict[StrategyName, Curve] = {}
+        program = self.bundle if task_type(study.task).runs_program else None
+
+        with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache, contextlib.ExitStack() as stack:
+            setups = list(self._site_setups())
+            if program is None and self.bundle is not None:
+                # A process imports the bundle once, so all sites need the same directory.
+                code_dir = stack.enter_context(code_folder(self.bundle, study.task, setups[0].code_dir))
+                setups = [dataclasses.replace(setup, code_dir=code_dir) for setup in setups]
+
+            simulation = Simulation(study, setups, Path(cache), bundle=program, base=self.base, cluster=self.cluster)
+            try:
+                return self._compare_strategies(simulation, study, caller)
+            except InvalidValueError as error:
+                if not error.needs_format or self.sites.configs:
+                    raise
+                raise OperatorError(f"{error}. Without --config, pass --decimal or --date-format") from None
+
+    def _compare_strategies(self, simulation: Simulation, study: Study, caller: Caller) -> SimulationResult:
+        curves: dict[StrategyName, Curve] = {name: {} for name in self.aggregations}
         events: dict[StrategyName, Events] = {}
-
-        with (
-            code_folder(None if program else self.bundle, study.task, self.code_dir) as code,
-            _open_simulation(study, self.shards, code, program, Machine(python=self.python)) as simulation,
-        ):
-            for name, aggregation in self.aggregations.items():
-                for metrics in simulation.run(self.rounds, aggregation):
+        for name, aggregation in self.aggregations.items():
+            results: dict[int, Metrics] = {}
+            with contextlib.closing(simulation.run(self.rounds, aggregation)) as run:
+                for metrics in run:
                     trained = simulation.trained_rounds[-1]
-                    events[name] = simulation.events
                     caller.progress(f"{name}: {trained} of {self.rounds} rounds", trained, self.rounds)
-                    # A repeat after a rollback evaluates an earlier round's model.
-                    curves.setdefault(name, {}).setdefault(trained, with_margins(study, metrics, len(self.shards)))
-            gains = list(simulation.gains()) if self.computes_gains else []
-        return SimulationResult(names=list(simulation.names), curves=curves, events=events, gains=gains)
+                    results.setdefault(trained, metrics)  # a repeat after a rollback evaluates an earlier model
 
+            events[name] = simulation.events
+            if not results:
+                raise OperatorError(f"the study was paused {simulation.events.pause}")
+            for trained, metrics in results.items():
+                if simulation.events.unaccounted:  # nothing shows that there is noise, or how much
+                    curves[name][trained] = metrics, {}
+                else:
+                    curves[name][trained] = with_margins(study, metrics, len(simulation.names))
 
-def _find_paths(node_config: Mapping[str, object]) -> list[Path]:
-    """Return the absolute paths among the values, except top-level directories such as /tmp."""
-    paths = [Path(value) for value in node_config.values() if isinstance(value, str)]
-    return [path for path in paths if path.is_absolute() and len(path.parents) > 1]
+        # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
+        has_own_data = len(simulation.names) > 1 and not self.sites.is_partition
+        has_local_model = task_type(study.task).local_model is not None and not study.is_evaluation_only
+        gains = simulation.gains() if has_own_data and has_local_model else []
+        return SimulationResult(names=simulation.names, curves=curves, events=events, gains=gains)
 
-
-@contextlib.contextmanager
-def _open_simulation(
-    study: Study, shards: Sequence[Data], code: Path | None, program: Bundle | None, machine: Machine
-) -> Iterator[Simulation]:
-    """Load the data and yield the simulation. The data cache is deleted on exit."""
-    with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache, contextlib.ExitStack() as stack:
-        programs = []
-        for number, data in enumerate(shards) if program else ():
-            name, settings = f"site{number}", SiteSettings(data, machine, code)
-            site = ProgramSite(study, cast(Bundle, program), settings, name, Path(cache, name))
-            programs.append(stack.enter_context(site.serving()))
-        try:
-            simulation = Simulation(study, shards, Path(cache), code, programs)
-        except InvalidValueError as error:
-            if not error.needs_format:
-                raise
-            raise OperatorError(f"{error}. A simulation has no node.toml: pass --decimal or --date-format") from None
-        yield simulation
+    def _site_setups(self) -> Iterator[SiteSetup]:
+        sites = self.sites
+        for number, data in enumerate(sites.shards):
+            yield SiteSetup(
+                name=f"site{number}",
+                datasets={self.study.task.data: data},
+                machine=Machine(python=sites.python),
+                code_dir=sites.code_dir,
+            )
+        for config in sites.configs:
+            python = sites.python or config.trainer.python or trainer_python(config)
+            yield SiteSetup(
+                name=config.node,
+                datasets=config.data,
+                machine=replace(config.trainer, python=Path(python) if python else None),
+                code_dir=sites.code_dir or config.studies.code,
+                trainer_dir=trainer_dir(config),
+            )

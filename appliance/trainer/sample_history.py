@@ -4,8 +4,10 @@ trained-samples/STUDY_DIGEST    the ``WorkOrder.origins`` of the study's latest 
 trained-samples/START_ID        the keys of the samples that trained in that start, and of those that validated
 """
 
+import contextlib
 import logging
 import re
+import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
@@ -68,6 +70,7 @@ class SampleHistory:
 
     Attributes:
         overlap: the result of ``remove_trained``, which other sites may learn.
+        removed_samples: the number of samples that it has removed, which they may not.
     """
 
     def __init__(self, trainer_dir: Path, study: Study) -> None:
@@ -79,6 +82,7 @@ class SampleHistory:
         self._candidates = np.empty(0, np.uint64)
         self._recorded = "", False
         self.overlap: Overlap = "none"
+        self.removed_samples = 0
 
     def begin(self, order: WorkOrder) -> bool:
         """Store a study's origins at its first work; return whether they differ from those of an earlier start.
@@ -93,6 +97,24 @@ class SampleHistory:
         origins = order.origins or {UNKNOWN_ORIGIN: True}
         self._write(self._origins_file, _Origins(order.started_at, origins))
         return stored is None or stored.origins != origins
+
+    def copy_records(self, trainer_dir: Path, parent: Study, started_at: float) -> None:
+        """Take the place of ``begin`` without a node: copy a real trainer's records of a study and of its origins.
+
+        Only the copies are parsed, because that may move a damaged file. A file that can't be copied counts as missing.
+        """
+        prepare_directory(self._directory)
+        earlier = SampleHistory(self._directory.parent, parent)
+        self._copy(trainer_dir, earlier._origins_file)
+
+        origins = earlier._origins_of_models(started_at)
+        for name in filter(_FILE_NAME.fullmatch, origins):
+            self._copy(trainer_dir, name)
+        self._write(self._origins_file, _Origins(started_at=0.0, origins=origins))
+
+    def _copy(self, trainer_dir: Path, name: str) -> None:
+        with contextlib.suppress(OSError):
+            shutil.copyfile(trainer_dir / TRAINED_SAMPLES_DIR / name, self._directory / name)
 
     def identify(self, task: Task, data: Data) -> None:
         """Compute the keys of a task's samples, as it was loaded.
@@ -144,6 +166,7 @@ class SampleHistory:
                 "trained-rows",
             )
         log.warning("%s, and are left out", text)
+        self.removed_samples = int(is_trained.sum())
         dataset = task.held_out
         task.held_out = Samples(*next(dataset.batches([kept]))) if type(dataset) is Samples else _Subset(dataset, kept)
 
@@ -164,14 +187,17 @@ class SampleHistory:
 
     def find_trained(self, started_at: float, table: Path, keys: Keys) -> tuple[NDArray[np.bool_], str]:
         """Return a mask of a table's rows that trained the study's models, and why it may be incomplete, or ""."""
-        own = {start_id(self._study.digest, started_at): not self._study.is_evaluation_only}
         try:
-            records, doubt = self._find_records(own | self._origins(started_at))
+            records, doubt = self._find_records(self._origins_of_models(started_at))
         except StateError as error:  # prediction needs no access to the trainer's directory
             return np.zeros(len(keys), np.bool_), str(error)
         is_trained = _find_trained(records, keys, keys)
         has_changed = _has_changed(records, keys[~is_trained], keys, frozenset([str(table.absolute())]))
         return is_trained, doubt or _CHANGED * has_changed
+
+    def _origins_of_models(self, started_at: float) -> dict[str, bool]:
+        own = {start_id(self._study.digest, started_at): not self._study.is_evaluation_only}
+        return own | self._origins(started_at)
 
     def _origins(self, started_at: float | None) -> dict[str, bool]:
         if self._study.initial is None:

@@ -71,7 +71,7 @@ def compression_hints(
 ) -> Iterator[str]:
     """Yield a suggestion to compress an exact sum, if that would shorten its transfers enough."""
     is_exact_sum = study.privacy.exchange == "sum" and study.delivery.compression == "float32"
-    if not is_exact_sum or study.has_trees or study.is_evaluation_only:
+    if not is_exact_sum or study.kind.sums_histograms or study.is_evaluation_only:
         return
     links = _Links.observe(config, network)
     half, quarter = (replace(study, delivery=Delivery(compression=each)) for each in _WIDTHS)

@@ -3,39 +3,58 @@
 import tempfile
 from pathlib import Path
 
-from appliance.aggregation.model_description import with_weights_of
+from msgspec.structs import replace
+
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.site_python import trainer_python
+from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.run_warnings import unaccounted_warning
 from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.base_model import BaseModel
 from appliance.config.config import Config
+from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.secagg.encoding import incompressible_bytes
+from appliance.federation.validation.work_results import local_counts
+from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
+from appliance.local.simulation.site import SiteSetup, create_initial_model
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.study import InitialModel, Study
-from appliance.trainer.programs.program import SiteSettings
+from appliance.protocol.study import Study
 
 
-def dry_run_program(config: Config, study: Study, bundle: Bundle, initial: bytes | None) -> DryRun:
+def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseModel | None) -> DryRun:
     """Raises OperatorError."""
-    settings = SiteSettings.of_node(config, study).with_python(config.trainer.python or trainer_python(config))
+    machine = config.trainer
+    if python := machine.python or trainer_python(config):
+        machine = replace(machine, python=Path(python))
+    setup = SiteSetup(name=config.node, datasets=config.data, machine=machine, code_dir=config.studies.code)
+
     with (
         tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as folder,
-        ProgramSite(study, bundle, settings, config.node, Path(folder)).serving() as site,
+        ProgramSite(study, bundle, setup, Path(folder)).serving() as site,
     ):
-        _, model = site.initial_model(initial)
-        model = b"".join(with_weights_of(initial, model)) if initial else model
-        trains = study.trains_at(config.node) and not study.is_evaluation_only
-        weights, samples, _, _ = site.train(model, 1) if trains else (b"", 0, b"", None)
-        metrics = site.judge(weights or model)[-1].metrics()
-    evaluation = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows" if metrics else "no metrics"
-    rows = {
-        "python": escape_unprintable(settings.python),
-        "model": f"{format_size(len(model))} per update",
-        "one round": f"{f'an update with the weight {samples}; then ' * trains}{evaluation}",
-    }
-    order = site.order
-    report = "\n".join(row for heading, text in rows.items() for row in report_rows(heading, [text]))
-    metadata = InitialModel(compute_digest(model), order.task, order.classes, 0, len(model), order.metrics)
-    return DryRun(report, metadata, incompressible_bytes(model))
+        initial, model = create_initial_model(site, study, base)
+        log = SimulatedLog(study, initial, model, [config.node])
+        update = None
+        if study.trains_at(config.node) and not study.is_evaluation_only:
+            update = site.execute(log.work_order(config.node, "train", initial.digest), model)
+
+        weights = model if update is None else update.weights
+        order = log.work_order(config.node, "judge", compute_digest(weights))
+        metrics = local_counts(order, site.execute(order, weights).result).metrics()
+
+    summary = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows" if metrics else "no metrics"
+    if update is not None:
+        summary = f"an update with the weight {update.result.samples}; then {summary}"
+    lines = [
+        *report_rows("python", [escape_unprintable(site.settings.python)]),
+        *report_rows("model", [f"{format_size(len(model))} per update"]),
+        *report_rows("one round", [summary]),
+    ]
+
+    budget = study.privacy.epsilon
+    if update is not None and budget is not None and is_unaccounted(update.result.epsilon, budget, has_trained=True):
+        lines.append(format_warning(unaccounted_warning(update.result.epsilon, budget)))
+    return DryRun(report="\n".join(lines), model=initial, exact_bytes=incompressible_bytes(model))

@@ -1,23 +1,22 @@
 """The part of ``p2pfl-node check`` that applies the rules of ``study start`` without starting anything."""
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName, compute_digest
+from appliance.config.base_model import BaseModel, KnownStudy, Producer, find_producer, resolve_reference
 from appliance.config.config import Config
-from appliance.config.exported_model import source_digest
 from appliance.config.initial_schema import validate_initial_schema
 from appliance.config.start_rules import (
     ClusterFacts,
     find_membership_error,
-    resolve_initial,
     validate_initial_model,
     validate_start,
 )
-from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails
 
 
@@ -52,50 +51,55 @@ class StartCheck:
 
     def validate_study(self, study: Study) -> None:
         """Check the study's name, its settings for a cluster of this size, and the protocol that it needs."""
-        validate_start(study, self._facts)
+        validate_start(study, self.facts)
 
     def size_warning(self, study: Study) -> str:
         """Return why a single node, on which studies for larger clusters are tried, could not start this one."""
-        problem = self._facts.members is None and find_membership_error(study, self.members)
+        problem = self.facts.members is None and find_membership_error(study, self.members)
         return f"this single node can't start the study: {problem}" if problem else ""
 
     @property
-    def _facts(self) -> ClusterFacts:
+    def facts(self) -> ClusterFacts:
         members = None if len(self.members) == 1 else self.members  # see ``size_warning``
         started_by = {name: details.by for name, details in self._by_name.items()}
         return ClusterFacts(members, self.protocol, self.config.max_message_bytes, started_by)
 
-    def base_model(self, study: Study, from_file: bytes | None) -> tuple[bytes | None, Study | None]:
-        """Return the model that a study starts from, if it is available, and the study that produced it, if known."""
-        api, model, origin = NodeApi(self.config.state), from_file, None
+    def base_model(self, study: Study, from_file: bytes | None) -> BaseModel | None:
+        """Return the model that a study starts from; None if it has none, or that needs a running node."""
+        api = NodeApi(self.config.state)
         if from_file is not None:
-            origin = None if self.studies is None else find_origin(api, from_file)
+            model = from_file
+            origin = None if self.studies is None else find_origin(api, model)
         elif study.initial is not None and self.studies is not None:
-            name, entry = resolve_initial(study.initial, self._find_best, lambda entry: entry.here)
-            model, origin = api.model(entry), self._by_name[name].study
-        if model is not None:
-            validate_initial_schema(study, model, origin)
-        return model, origin
+            named = [each for each in self.studies if STUDY_REF_PREFIX + each.study.name == study.initial]
+            digest, origin = resolve_reference(study.initial, _known_studies(api, named))
+            model = api.model(next(entry for entry in api.lineage(origin.name) if entry.digest == digest))
+        else:
+            return None
+
+        validate_initial_schema(study, model, origin)
+        if origin is None:
+            return BaseModel(content=model)
+        return BaseModel(content=model, producer=Producer(study=origin, started_at=api.study(origin.name).at))
 
     def validate_model(self, study: Study, model: InitialModel) -> None:
         """Check that the initial model suits the study and the cluster's protocol."""
-        validate_initial_model(study, self._facts, model)
+        validate_initial_model(study, self.facts, model)
 
     @property
     def _by_name(self) -> dict[StudyName, StudyDetails]:
         return {details.study.name: details for details in self.studies or ()}
 
-    def _find_best(self, name: StudyName) -> LineageEntry | None:
-        other = self._by_name.get(name)
-        if other is None or (best := other.view.best or other.view.model) is None:
-            return None
-        return NodeApi(self.config.state).lineage_entry(best.version, name)
-
 
 def find_origin(api: NodeApi, model: bytes) -> Study | None:
     """Return the study of this cluster that produced a model, if any."""
-    digests = (compute_digest(model), source_digest(model))
-    for details in api.studies():
-        if any(entry.digest in digests and entry.base for entry in api.lineage(details.study.name)):
-            return details.study
-    return None
+    return find_producer(model, compute_digest(model), _known_studies(api, api.studies()))
+
+
+def _known_studies(api: NodeApi, studies: Iterable[StudyDetails]) -> Iterator[KnownStudy]:
+    for details in studies:
+        models = api.lineage(details.study.name)
+        digests = {entry.version: entry.digest for entry in models}
+        best = None if details.view.best is None else digests.get(details.view.best.version)
+        stored = {entry.digest for entry in models if entry.here}
+        yield KnownStudy(study=details.study, models=models, best=best, stored=stored)

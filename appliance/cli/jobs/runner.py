@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from appliance.cli.jobs import transient_unit
 from appliance.cli.jobs.child_process import child_worker
 from appliance.cli.jobs.connection import Connection
-from appliance.cli.jobs.consent import require_consent
-from appliance.cli.jobs.job import Job, Result
+from appliance.cli.jobs.consent import ConsentError, require_consent
+from appliance.cli.jobs.job import Code, Job, Result
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.jobs.trainer_links import require_trusted_output
@@ -27,7 +27,7 @@ from appliance.system.output_files import replacing
 _ACCESS_ERRORS = ("No such file", "Permission denied", "Read-only file system")
 
 
-def run_job(job: Job[Result], site: LocalSite, *, digest: str = "") -> Result:
+def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites: Sequence[LocalSite] = ()) -> Result:
     """Run a job, and return its result, which is untrusted. Raises OperatorError.
 
     Another member's code needs this site's consent. For root on an installed node, the job has the user, the
@@ -35,10 +35,14 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "") -> Result:
 
     Args:
         digest: the value of ``--digest``, by which the user consents to this one run.
+        other_sites: further nodes whose data the job reads. Each must consent too.
     """
+    sites = [site, *other_sites]
+    site = next((each for each in sites if each.is_installed), site)
     is_own_code = False
     if job.code is not None:
-        is_own_code = not require_consent(job.code, site, digest)
+        is_foreign = [_require_consent_of(each, job.code, digest, is_named=bool(other_sites)) for each in sites]
+        is_own_code = not any(is_foreign)
         # Another configuration, such as a tutorial's, does not make the code of the installed node's members a draft.
         installed = site.find_other_installed()
         if installed is not None and require_consent(replace(job.code, is_from_node=False), installed, digest):
@@ -54,6 +58,15 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "") -> Result:
                 return worker.execute(job, caller, output, bar.log)
     except OperatorError as error:
         error.args = (_add_remedy(str(error), job, site),)
+        raise
+
+
+def _require_consent_of(site: LocalSite, code: Code, digest: str, *, is_named: bool) -> bool:
+    try:
+        return require_consent(code, site, digest)
+    except ConsentError as error:
+        if is_named:
+            raise ConsentError(f"{site.file}: {error}") from None
         raise
 
 

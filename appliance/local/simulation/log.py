@@ -7,16 +7,19 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from appliance.common.ids import NodeName, compute_digest
+from appliance.common.ids import Digest, NodeName, compute_digest
+from appliance.federation.rounds import rollbacks
 from appliance.federation.studies.best_model import EvaluatedModel
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state import Origin, Progress, StudyState
 from appliance.federation.studies.state_machine import Studies
+from appliance.node.handlers.round_orders import build_work_order
 from appliance.protocol.guarantee import UNTRAINED
-from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, SiteReport
+from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind, SiteReport
 from appliance.protocol.settings import Models
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.site.work_orders import WorkOrder
 
 _COHORT_ID = bytes(32)
 
@@ -35,6 +38,7 @@ class SimulatedLog:
         self._studies = Studies()
         self._studies.protocol = PROTOCOL_VERSION
         self.state = StudyState(study, initial, self._sites[0], 0.0, progress=Progress(origin=Origin(UNTRAINED)))
+        self.state.approvals = dict.fromkeys(sites, True)
         self._studies.by_name[study.name] = self.state
         self._commit(self._entry(self.plan))
 
@@ -54,11 +58,36 @@ class SimulatedLog:
         best = self.state.lineage.tracker.best
         return self.head if best is None else self._models.get(best.digest, self.head)
 
+    @property
+    def updates_needed(self) -> int:
+        """The quorum. Unlike a cluster, a simulation also runs with fewer sites."""
+        trainers = self.state.study.training_sites(self._sites)
+        return min(len(trainers), self.plan.updates_needed(self._sites))
+
+    def work_order(self, site: NodeName, kind: RoundKind, base: Digest) -> WorkOrder:
+        """Return the order that a site's node would give in the next round."""
+        round_ = self._studies.next_round
+        return build_work_order(
+            self._studies, self.state, site, kind=kind, round_=round_, base=base, min_updates=self.updates_needed
+        )
+
     def commit_sum(self, reports: dict[NodeName, SiteReport]) -> None:
         """Commit the round's masked sum, which carries the sites' reports."""
-        plan, sites = self.plan, self._sites
-        fields = plan.study.name, plan.round, 1, sites[0], plan.base, _COHORT_ID, plan.base, sites, sites, len(sites)
-        self._studies.apply_masked_sum(MaskedSum(*fields, reports=reports))
+        plan = self.plan
+        masked_sum = MaskedSum(
+            study=plan.study.name,
+            round=plan.round,
+            term=1,
+            leader=self._sites[0],
+            base=plan.base,
+            roster=_COHORT_ID,
+            digest=plan.base,
+            members=self._sites,
+            holders=self._sites,
+            voters=len(self._sites),
+            reports=reports,
+        )
+        self._studies.apply_masked_sum(masked_sum)
 
     def commit_result(self, model: bytes | None, metrics: Metrics | None) -> str:
         """Commit the round's model, or a rollback if the base model's metrics call for one. Return its reason, if any.
@@ -66,13 +95,14 @@ class SimulatedLog:
         Args:
             model: None if the round only evaluates.
         """
-        plan, best = self.plan, self.state.lineage.tracker.best
+        plan = self.plan
         entry = replace(self._entry(plan), judged=metrics, is_better=plan.is_better(metrics))
-        if metrics is not None and plan.kind == "train" and best is not None and best.digest in self._models:
+        if metrics is not None and plan.kind == "train":
             head = EvaluatedModel(entry.version - 1, plan.base, metrics, frozenset(), len(self._sites))
-            if reason := self.state.rollback_reason(head, plan.vote):
-                self._commit(replace(entry, digest=best.digest, rolled_back_to=best.version, because=reason))
-                return reason
+            if target := rollbacks.for_metrics(self._studies, plan, self._models, head):
+                best = target.model
+                self._commit(replace(entry, digest=best.digest, rolled_back_to=best.version, because=target.reason))
+                return target.reason
         if model is not None:
             entry = replace(entry, digest=compute_digest(model))
             self._models[entry.digest] = model

@@ -53,8 +53,9 @@ class SimulatedSum:
         headers, total = [], np.zeros(layout.words - layout.header.size, np.uint32)
         parts = [slice(0, layout.header.size), *(slice(block.start, block.stop) for block in layout.blocks)]
         rounding = random.Random(f"{layout.plan.study.training.seed} {layout.plan.round}")  # noqa: S311 - not a secret
+        trainers = len(layout.plan.study.training_sites(encoders))
         for site, encoder in encoders.items():
-            vector = encoder.vector(site, self.reports, ranges, len(encoders), random=rounding.randbytes)
+            vector = encoder.vector(site, self.reports, ranges, trainers, random=rounding.randbytes)
             chunks, offset = behavior.vector(site, layout.plan, map(vector.__getitem__, parts)), 0
             headers.append(next(chunks))
             for chunk in chunks:
@@ -66,4 +67,6 @@ class SimulatedSum:
             words, total = total[:count], total[count:]
             return words
 
-        return decode_sum(layout, layout.header.add(headers), read, len(encoders), self.reports, store=b"".join)
+        header = layout.header.add(headers)
+        validating = len(encoders) - trainers
+        return decode_sum(layout, header, read, len(encoders), self.reports, store=b"".join, validating=validating)

@@ -71,7 +71,7 @@ def test_server_momentum_is_identified_and_simulated(tmp_path):
     (tmp_path / "app.toml").write_text(text.replace('sites = ["a", "b", "c", "d"]', ""))
     status, output = run(tmp_path, "simulate", "app.toml", "--python", OLDEST, "--rounds", "2", *sites)
     assert status == 0, output
-    *_, first, _, second = output.split()
+    *_, first, _, second = output.partition("Differences from")[0].split()
     assert float(second) < float(first)
 
 

@@ -113,7 +113,7 @@ def test_simulate_reports_benefit_of_federation_per_site(banks: list[Data], tmp_
 def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: Path) -> None:
     text = 'name = "a"\n[task]\nname = "cnn"\n[privacy]\nexchange = "sum"\nsite_metrics = "shared"'
     words = ["--sites", "3", "--rounds", "1", "--strategy", "mean", "--strategy", "median"]
-    with mock.patch("appliance.local.simulation.simulation.limited_sites", return_value=["site1"]):
+    with mock.patch("appliance.local.simulation.leader.limited_sites", return_value=["site1"]):
         result = _run(tmp_path, text, *words)
     assert result.exit_code == 0, result.output
     assert [line.partition(":")[0] for line in result.stdout.splitlines() if "site1" in line] == ["mean"]
@@ -129,7 +129,7 @@ def test_simulate_names_limited_site_only_for_strategy_that_is_summed(tmp_path: 
         ('name = "a"\nprivacy.exchange = "sum"\ndelivery.compression = "int8"', ["--sites", "33"], "too narrow"),
         ('name = "A"', [], "name: "),
         ('name = "a"', ["--data", "digits", "--data", "table:a.csv"], "--data can be repeated only with tables"),
-        ('name = "a"\ninitial = "m"\n[rounds]\nlast = 0', [], "rounds.last is 0"),
+        ('name = "a"\ninitial = "m"\n[rounds]\nlast = 0', [], "initial: "),
     ],
 )
 def test_simulate_rejects_invalid_study_or_options(tmp_path: Path, text: str, words: list[str], expected: str) -> None:

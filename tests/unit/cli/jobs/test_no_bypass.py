@@ -28,7 +28,7 @@ HARMLESS = (
     "appliance.trainer.task_code.code_digest",
     "appliance.trainer.task_code.resolve_factory",
     # These describe the result of a job.
-    "appliance.local.simulation.simulation.Events",
+    "appliance.local.simulation.events.Events",
     "appliance.trainer.flower.capture.",
     "appliance.trainer.flower.plan.",
     # It tests a permission, and opens nothing.

@@ -14,8 +14,9 @@ from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.aggregation.wide_ring import Words
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.federation.studies.round_plan import RoundPlan
+from appliance.local.simulation.events import Events
 from appliance.local.simulation.secure_sum import SiteBehavior
-from appliance.local.simulation.simulation import Events, Simulation
+from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Aggregation, Data, Privacy, TaskSettings, Training
 from appliance.protocol.study import Study
 
@@ -70,6 +71,8 @@ class _FixedUpdates(SiteBehavior):
     """Site 0 has 1,535 rows and adds 1 to every weight. The others have 1,024 rows and subtract 1."""
 
     def result(self, site: str, plan: RoundPlan, base: bytes, result: LocalResult) -> LocalResult:
+        if plan.kind != "train":
+            return result
         change, samples = (1, 1535) if site == "site0" else (-1, 1024)
         arrays = {name: values + change for name, values in _arrays(base).items()}
         return LocalResult(serialize(arrays, read_network_layout(base)), samples, result.statistics)

@@ -1,0 +1,23 @@
+"""The warnings that follow from a site's results, which ``check`` and ``simulate`` both print."""
+
+OVERLAP_WARNING = (
+    "initial: validation samples may have trained this model, so the metrics may be too good. A site can leave them "
+    "out only if its built-in trainer has a record of the study that made the model."
+)
+
+
+def unaccounted_warning(reported: float, budget: float) -> str:
+    """``reported`` is the epsilon that a program has submitted with its update, or 0."""
+    if reported:
+        return (
+            f"privacy.epsilon: the program reports epsilon {reported:g}, which exceeds the budget of {budget:g}, so "
+            "the models have no known guarantee. Let it spend less, or raise the budget."
+        )
+    return (
+        "privacy.epsilon: the program reports no epsilon, so the models have no known guarantee. It must train with "
+        "differential privacy itself, and pass epsilon= to work.submit; otherwise remove this key."
+    )
+
+
+def describe_removed(samples: int) -> str:
+    return f"{samples} validation samples trained the initial model, and are left out"

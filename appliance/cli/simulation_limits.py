@@ -1,0 +1,75 @@
+"""Names what a simulation of a study can't reproduce."""
+
+from collections.abc import Iterator, Sequence
+
+from appliance.cli.jobs.site_python import trainer_python
+from appliance.cli.simulation_sites import SimulatedSites
+from appliance.common.absence_reasons import format_names
+from appliance.config.start_rules import ClusterFacts
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Delivery, Rounds
+from appliance.protocol.study import Study
+from appliance.protocol.study_validation import find_study_error
+from appliance.protocol.versioning import PROTOCOL_VERSION
+
+
+def find_limits(study: Study, variants: Sequence[Study], sites: SimulatedSites, cluster: ClusterFacts) -> list[str]:
+    """Return how a cluster would differ. ``variants`` are the studies that have run in place of ``study``."""
+    limits = [*_site_limits(study, sites, cluster), *_task_limits(study, sites)]
+    for variant in variants:
+        if cluster.members is None and (problem := find_study_error(variant, len(sites.names))):
+            limits.append(f"These sites alone can't start the study: {problem}.")
+        if variant.privacy.exchange != study.privacy.exchange:
+            limits.append('The robust strategies ran with privacy.exchange = "sealed", which they need.')
+        if variant.privacy.exchange == "sum" and variant.delivery.compression != "float32":
+            limits.append("delivery.compression rounds a sum at random, so a cluster's models differ slightly.")
+
+    if keys := _timing_keys(study):
+        limits.append(f"No site is late or absent, and nothing is sent. Not simulated: {', '.join(keys)}.")
+    return list(dict.fromkeys(limits))
+
+
+def _site_limits(study: Study, sites: SimulatedSites, cluster: ClusterFacts) -> Iterator[str]:
+    if not sites.configs:
+        if study.privacy.sites:
+            yield "privacy.sites is not applied, because only --config gives the sites their names."
+        return
+
+    members = study.privacy.sites or cluster.members or ()
+    if missing := set(members).difference(sites.names):
+        yield f"This result lacks {format_names(missing)}. Repeat --config to add a site."
+    if cluster.protocol < PROTOCOL_VERSION:
+        yield f"The cluster has protocol {cluster.protocol}, but these rounds follow protocol {PROTOCOL_VERSION}."
+
+    has_budget = any(data.epsilon is not None for config in sites.configs for data in config.data.values())
+    if has_budget and study.privacy.epsilon is not None:
+        yield "The sites' privacy ledgers are neither read nor charged. To test what is left of a budget, run check."
+
+
+def _task_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
+    task = task_type(study.task)
+    if task.has_server_app:
+        yield "The ServerApp does not run, so nothing compares it with these models."
+    if task.runs_program:
+        return
+
+    if study.privacy.epsilon is not None:
+        yield "The noise of privacy.epsilon has no seed, so every run gives other results."
+    if study.kind.sums_histograms and not study.is_evaluation_only:
+        yield "The noise in the sites' histograms has no seed, so every run gives slightly different trees."
+    if study.kind.has_model and not study.task.is_built_in:
+        yield "Simulated sites share processes, and so any global variables of the task's module."
+    if any(map(trainer_python, sites.configs)):
+        yield "The task ran in this Python, and not in that of P2PFL_PYTHON."
+
+
+def _timing_keys(study: Study) -> list[str]:
+    """Return the keys in use that decide which updates a round gets, or how they travel."""
+    is_set = {
+        "rounds.quorum": study.rounds.quorum != Rounds().quorum,
+        "rounds.deadline_s": study.rounds.deadline_s != Rounds().deadline_s,
+        "rounds.grace_s": study.rounds.grace_s != Rounds().grace_s,
+        "delivery.mode": study.delivery.mode != Delivery().mode,
+        "delivery.window_s": study.delivery.window_s != Delivery().window_s,
+    }
+    return [key for key in is_set if is_set[key]]

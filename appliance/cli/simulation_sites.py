@@ -1,0 +1,112 @@
+"""The sites of ``p2pfl-node simulate``: those of node.toml files, or those that its data flags describe."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import cast
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from appliance.cli.jobs.job import Inputs
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.shared.bundles import parse_flower_config
+from appliance.common.errors import OperatorError
+from appliance.config.config import Config
+from appliance.protocol.settings import Data, SourceName
+from appliance.protocol.study import Study
+
+Sources = Sequence[tuple[str, Path | None]]
+
+
+class SimulatedSites(Struct, frozen=True, kw_only=True):
+    """Either ``configs`` or ``shards`` has one item for each site.
+
+    Attributes:
+        names: the sites' names in the output.
+        is_partition: whether the sites are parts of one source.
+        code_dir, python: the values of ``--code`` and ``--python``, which override those of a node.toml.
+        installed: the name of the site that is this machine's installed node.
+    """
+
+    names: list[str]
+    configs: list[Config] = []
+    shards: list[Data] = []
+    is_partition: bool = False
+    code_dir: Path | None = None
+    python: Path | None = None
+    installed: str | None = None
+
+    def inputs(self, study: Study) -> Inputs:
+        """Return the paths that the job needs beyond those that the trainer service can read."""
+        datasets = list(self.shards)
+        code_dir = self.code_dir
+        python = self.python
+        paths: list[Path] = []
+        for config in self.configs:
+            if config.node == self.installed or study.task.data not in config.data:
+                continue
+            datasets.append(config.data[study.task.data])
+            paths += Inputs.of_task(study.task, self.code_dir or config.studies.code).paths
+            code_dir = code_dir or config.studies.code
+            python = python or config.trainer.python
+
+        of_task = Inputs.of_task(study.task, code_dir)
+        paths += [*of_task.paths, *Inputs.of_data(datasets).paths]
+        for data in datasets:
+            paths += _node_config_paths(data)
+        return Inputs(paths=tuple(dict.fromkeys(paths)), code_dir=of_task.code_dir, python=python)
+
+
+def _node_config_paths(data: Data) -> list[Path]:
+    """Return the absolute paths among the values, except top-level directories such as /tmp."""
+    paths = [Path(value) for value in (data.node_config or {}).values() if isinstance(value, str)]
+    return [path for path in paths if path.is_absolute() and len(path.parents) > 1]
+
+
+def sites_of_nodes(study: Study, nodes: Sequence[LocalSite]) -> SimulatedSites:
+    """Return the nodes that take part in the study. Raises OperatorError."""
+    configs: dict[str, Config] = {}
+    installed = None
+    for node in nodes:
+        if node.config is None or not study.includes(node.config.node):
+            continue
+        if node.config.node in configs:
+            raise OperatorError(f"--config names the site {node.config.node} twice, so its rows would count twice")
+        configs[node.config.node] = node.config
+        if node.is_installed:
+            installed = node.config.node
+
+    if not configs:
+        raise OperatorError("privacy.sites: has no site of --config; give the node.toml of the sites that it names")
+    if not study.training_sites(configs):
+        raise OperatorError("rounds.validation_only: has every site of --config; add the node.toml of one that trains")
+    return SimulatedSites(names=list(configs), configs=list(configs.values()), installed=installed)
+
+
+def sites_of_sources(
+    sources: Sources, count: int, alpha: float | None, formats: dict[str, str], node_configs: Sequence[str]
+) -> SimulatedSites:
+    """Return one site for each source, or ``count`` parts of a single one. Raises OperatorError."""
+    shards = [replace(Data(cast(SourceName, source), path), **formats) for source, path in sources]
+    if len(sources) == 1:
+        count = len(node_configs) or count
+        names = [f"site{number}" for number in range(count)]
+        shards = [replace(shards[0], shard=number, shards=count, alpha=alpha) for number in range(count)]
+    elif alpha is None and {source for source, _ in sources} in ({"table"}, {"images"}):
+        names = _file_names(sources)
+    else:
+        raise OperatorError(
+            "--data can be repeated only with tables or with images (one per site), and not together with --alpha"
+        )
+
+    if node_configs and len(node_configs) != len(shards):
+        raise OperatorError("give --node-config as often as --data, once for each site")
+    for number, text in enumerate(node_configs):
+        shards[number] = replace(shards[number], node_config=parse_flower_config("--node-config", [text]))
+    return SimulatedSites(names=names, shards=shards, is_partition=len(sources) == 1)
+
+
+def _file_names(sources: Sources) -> list[str]:
+    files = [path for _, path in sources if path is not None]
+    stems = [file.stem for file in files]
+    return stems if len(set(stems)) == len(files) else list(map(str, files))

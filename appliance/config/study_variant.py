@@ -1,0 +1,18 @@
+"""The study that a simulation runs for its ``--rounds`` and one ``--strategy``."""
+
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from appliance.protocol.settings import Aggregation
+from appliance.protocol.study import Study
+
+
+def study_variant(study: Study, rounds: int, aggregation: Aggregation) -> Study:
+    """Return the study with these settings, and without the keys that their strategy would refuse."""
+    defaults = asdict(Aggregation())
+    aggregation = replace(aggregation, **{key: defaults[key] for key in aggregation.unused_keys})
+
+    privacy = study.privacy
+    if aggregation.tolerated_attackers:  # a robust strategy compares single updates
+        privacy = replace(privacy, exchange="sealed", site_metrics=UNSET)
+    return replace(study, rounds=replace(study.rounds, last=rounds), aggregation=aggregation, privacy=privacy)

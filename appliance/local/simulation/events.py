@@ -1,0 +1,32 @@
+"""What happened in a simulated run, besides its metrics."""
+
+from dataclasses import dataclass, field
+
+from appliance.common.ids import NodeName
+
+
+@dataclass(slots=True)
+class Events:
+    """What the rules of a study did in one run.
+
+    Attributes:
+        rollbacks: a message for each rollback or invalid sum, with its round and reason.
+        limited: for each site whose update exceeded the norm limit, the rounds in which it did.
+        rejected: for each site whose sealed update was rejected, the latest reason.
+        outliers: for each site whose shared metrics stood apart, the latest evidence.
+        unaccounted: for each site that leaves the privacy guarantee unknown, the epsilon that it reported, or 0.
+        removed_samples: for each site that has some, the validation samples that trained the initial model.
+        may_overlap: whether a site can't tell which of its validation samples did.
+        pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
+        best_round: the round that produced the best model, if ``rounds.patience`` ended the run.
+    """
+
+    rollbacks: list[str] = field(default_factory=list)
+    limited: dict[NodeName, list[int]] = field(default_factory=dict)
+    rejected: dict[NodeName, str] = field(default_factory=dict)
+    outliers: dict[NodeName, str] = field(default_factory=dict)
+    unaccounted: dict[NodeName, float] = field(default_factory=dict)
+    removed_samples: dict[NodeName, int] = field(default_factory=dict)
+    may_overlap: bool = False
+    pause: str = ""
+    best_round: int | None = None

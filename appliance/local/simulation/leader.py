@@ -1,0 +1,131 @@
+"""Runs the rounds of one simulated study: gives out the work orders, aggregates the results, and commits them."""
+
+from collections.abc import Iterable, Mapping
+
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.norm_limits import limited_sites
+from appliance.aggregation.serialization import Arrays
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
+from appliance.federation.rounds.participation import is_unaccounted
+from appliance.federation.secagg.decoding import InvalidSumError
+from appliance.federation.secagg.encoding import LocalResult
+from appliance.federation.studies.site_outliers import find_outliers
+from appliance.federation.validation.work_results import local_counts, shared_result
+from appliance.local.simulation.events import Events
+from appliance.local.simulation.log import SimulatedLog
+from appliance.local.simulation.sealed_round import SealedRound
+from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
+from appliance.local.simulation.site import SiteTrainer, Submission
+from appliance.local.simulation.site_group import SiteGroup
+from appliance.site.work_orders import WorkOrder
+from appliance.system.temp_files import SpoolFile
+
+_Results = Iterable[tuple[NodeName, LocalResult]]
+
+
+class SimulatedLeader:
+    def __init__(
+        self, log: SimulatedLog, group: SiteGroup, sites: Mapping[NodeName, SiteTrainer], behavior: SiteBehavior
+    ) -> None:
+        self.log = log
+        self.events = Events()
+        self._group = group
+        self._sites = sites
+        self._behavior = behavior
+        self._residuals: dict[NodeName, Arrays] = {}
+
+    def run_round(self) -> Counts:
+        """Run the next round. Return its base model's statistics on all validation samples. Raises OperatorError."""
+        log = self.log
+        plan = log.plan
+        base = log.head
+        orders = {name: log.work_order(name, plan.kind, plan.base) for name in self._sites}
+        total = Counts.empty_for(plan.initial)
+
+        def results() -> _Results:
+            nonlocal total
+            submissions = self._group.map(lambda name: self._sites[name].execute(orders[name], base), list(orders))
+            for (name, order), submission in zip(orders.items(), submissions, strict=True):
+                self._record_submission(name, order, submission)
+                if plan.kind != "describe":
+                    total += local_counts(order, submission.result)
+                samples, statistics = shared_result(order, submission.result)
+                result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
+                yield name, self._behavior.result(name, plan, base, result)
+
+        round_ = 0 if plan.kind == "describe" else log.state.trained_rounds + 1
+        rollback = self._sum(results(), round_) if plan.uses_secagg else self._aggregate(results())
+        self._record_round(round_, rollback)
+        return total
+
+    def _aggregate(self, results: _Results) -> str:
+        """Commit a round of the sealed exchange. Return the reason for a rollback, if there is one."""
+        log = self.log
+        sealed = SealedRound(log.plan, log.head, self._residuals)
+        for site, result in results:
+            sealed.add(site, result)
+
+        self.events.rejected |= sealed.rejections
+        if len(self._sites) - len(sealed.rejections) < log.updates_needed:
+            site, reason = next(iter(sealed.rejections.items()))
+            raise OperatorError(
+                f"{log.plan.name} can't reach its quorum of {log.updates_needed}, because the update of {site} is "
+                f"rejected: {reason}; see aggregation.most_samples"
+            )
+
+        model, metrics = sealed.finish()
+        rollback = log.commit_result(model, metrics)
+        if not rollback:
+            self._residuals = sealed.residuals
+        return rollback
+
+    def _sum(self, results: _Results, round_: int) -> str:
+        """Like ``_aggregate``, with secure aggregation."""
+        log = self.log
+        plan = log.plan
+        secure_sum = SimulatedSum(plan, log.head, self._spool(results) if plan.kind == "train" else dict(results))
+        log.commit_sum(secure_sum.reports)
+        if secure_sum.reports:
+            for site in limited_sites(plan.study.of_training_sites(secure_sum.reports), plan.study.aggregation):
+                self.events.limited.setdefault(site, []).append(round_)
+
+        try:
+            decoded = secure_sum.decode(self._behavior)
+        except InvalidSumError as error:
+            log.commit_invalid_sum(str(error))
+            return f"the sum is invalid: {error}"
+        return log.commit_result(decoded.model, decoded.metrics)
+
+    def _spool(self, results: _Results) -> dict[NodeName, LocalResult]:
+        """Move the updates to a temporary file: none can be encoded until the ranges of all are known."""
+        file = SpoolFile(self._group.directory)
+        start = 0
+        parts = []
+        for site, result in results:
+            file.write(bytes(result.weights[:]))
+            parts.append((site, slice(start, start + len(result.weights)), result.samples, result.statistics))
+            start += len(result.weights)
+        content = file.content()
+        return {site: LocalResult(content[part], samples, statistics) for site, part, samples, statistics in parts}
+
+    def _record_submission(self, site: NodeName, order: WorkOrder, submission: Submission) -> None:
+        budget = order.study.privacy.epsilon
+        epsilon = submission.result.epsilon
+        if budget is not None and is_unaccounted(epsilon, budget, has_trained=order.kind == "train"):
+            self.events.unaccounted[site] = epsilon
+        if submission.removed_samples:
+            self.events.removed_samples[site] = submission.removed_samples
+        self.events.may_overlap |= submission.may_overlap
+
+    def _record_round(self, round_: int, rollback: str) -> None:
+        state = self.log.state
+        if rollback:
+            self.events.rollbacks.append(f"in round {round_}: {rollback}")
+        self.events.outliers |= find_outliers(state.progress.sites, state.study)
+
+        is_early = state.trained_rounds < (state.study.rounds.last or 0)
+        if state.state == "paused":
+            self.events.pause = f"in round {round_}: {state.state_reason}"
+        elif state.state == "finished" and is_early and state.lineage.best:
+            self.events.best_round = dict(state.study_rounds())[state.lineage.best[0].version]

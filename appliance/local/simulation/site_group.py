@@ -1,0 +1,102 @@
+"""The sites of one simulated run. All of their state is in a new directory, so that no run affects another."""
+
+import contextlib
+import tempfile
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from appliance.common.ids import NodeName
+from appliance.config.base_model import Producer
+from appliance.local.simulation import workers
+from appliance.local.simulation.program_site import ProgramSite
+from appliance.local.simulation.site import SiteSetup, SiteTrainer, naming_site
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+from appliance.trainer import datasets
+
+T = TypeVar("T")
+
+
+class SiteGroup:
+    """Gives work to several sites at once.
+
+    Attributes:
+        task_sites: the sites, unless a program does their work.
+    """
+
+    def __init__(
+        self,
+        study: Study,
+        setups: Sequence[SiteSetup],
+        cache: Path,
+        *,
+        program: Bundle | None,
+        producer: Producer | None,
+        needs_new_process: bool,
+    ) -> None:
+        """``needs_new_process``: whether the task's module may have state from an earlier run."""
+        cache.mkdir(parents=True, exist_ok=True)
+        self.directory = Path(tempfile.mkdtemp(prefix="", dir=cache)).absolute()
+        self.task_sites: dict[NodeName, workers.WorkerSite] = {}
+        self._study = study
+        self._setups = setups
+        self._program = program
+        self._parallel_sites = workers.count_cores()
+        if program is not None:
+            return
+
+        if needs_new_process:
+            workers.stop_workers()
+        self._parallel_sites = workers.count_workers(needs_new_process=needs_new_process)
+        shards = []
+        for number, setup in enumerate(setups):
+            directory = self.directory / str(number)
+            worker = number % self._parallel_sites if self._parallel_sites else None
+            self.task_sites[setup.name] = workers.WorkerSite(
+                study=study, setup=setup, directory=directory, producer=producer, worker=worker
+            )
+            with naming_site(setup.name):
+                shards.append((datasets.find_data(study, setup.datasets), directory / "data"))
+        datasets.prepare_all(shards)
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[dict[NodeName, SiteTrainer]]:
+        """Yield the sites. Afterwards, end their programs, and any work that an error has interrupted."""
+        sites: dict[NodeName, SiteTrainer] = dict(self.task_sites)
+        with contextlib.ExitStack() as stack:
+            if self._program is not None:
+                for number, setup in enumerate(self._setups):
+                    with naming_site(setup.name):
+                        site = ProgramSite(self._study, self._program, setup, self.directory / str(number))
+                    sites[setup.name] = stack.enter_context(site.serving())
+            try:
+                yield sites
+            except (Exception, KeyboardInterrupt):
+                workers.stop_workers()
+                raise
+
+    def map(self, work: Callable[[NodeName], T], names: Sequence[NodeName]) -> Iterator[T]:
+        """Yield each site's result, in order. Only a few are in memory at once."""
+
+        def run(name: NodeName) -> T:
+            with naming_site(name):
+                return work(name)
+
+        if not self._parallel_sites:
+            yield from map(run, names)
+            return
+
+        threads = ThreadPoolExecutor(self._parallel_sites)
+        pending: deque[Future[T]] = deque()
+        try:
+            for name in names:
+                pending.append(threads.submit(run, name))
+                if len(pending) > 2 * self._parallel_sites:
+                    yield pending.popleft().result()
+            while pending:
+                yield pending.popleft().result()
+        finally:
+            threads.shutdown(wait=False, cancel_futures=True)

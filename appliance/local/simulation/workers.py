@@ -1,0 +1,129 @@
+"""The worker processes of a simulation. A site always has the same one, so its task keeps its state between rounds."""
+
+import functools
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+from joblib import parallel
+from joblib.externals import loky  # type: ignore[import-untyped]  # joblib has no annotations
+
+from appliance.common.errors import OperatorError
+from appliance.config.base_model import Producer
+from appliance.local.simulation.site import SiteSetup, Submission
+from appliance.protocol.model_metadata import Gain
+from appliance.protocol.study import Study
+from appliance.site.work_orders import WorkOrder
+
+if TYPE_CHECKING:
+    from appliance.local.simulation.task_site import TaskSite
+
+MAX_LOADED_SITES = 50
+"""Bounds a worker's memory. Its further sites are loaded for each work order, like a trainer that restarts."""
+_PARENT_POLL_INTERVAL_S = 1.0
+T = TypeVar("T")
+
+_workers: dict[int, loky.ProcessPoolExecutor] = {}
+"""They outlive a run, because each takes seconds to import PyTorch."""
+_workers_lock = threading.Lock()
+_loaded: dict[Path, "TaskSite"] = {}
+
+
+def count_cores() -> int:
+    return len(os.sched_getaffinity(0))
+
+
+def count_workers(*, needs_new_process: bool) -> int:
+    """Return 0 if the sites run in this process: on one core, or if ``joblib.parallel_config`` rules out others."""
+    backend, _ = parallel.get_active_backend()
+    if not isinstance(backend, parallel.LokyBackend):
+        return 0
+    if count_cores() == 1 and not needs_new_process:
+        return 0
+    return count_cores()
+
+
+def stop_workers() -> None:
+    """Kill the workers. New ones start when they are needed."""
+    with _workers_lock:
+        while _workers:
+            _, worker = _workers.popitem()
+            worker.shutdown(kill_workers=True)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerSite:
+    """A ``TaskSite`` in the worker with the number ``worker``, or in this process if that is None.
+
+    The directories of one run's sites must have the same parent.
+    """
+
+    study: Study
+    setup: SiteSetup
+    directory: Path
+    producer: Producer | None
+    worker: int | None
+
+    def execute(self, order: WorkOrder, base: bytes | None) -> Submission:
+        """See ``SiteTrainer.execute``."""
+        return self._call(functools.partial(_execute, self, order, base))
+
+    def gain(self, global_model: bytes) -> tuple[Gain, int]:
+        """See ``TaskSite.gain``."""
+        return self._call(functools.partial(_gain, self, global_model))
+
+    def _call(self, function: Callable[[], T]) -> T:
+        if self.worker is None:
+            return function()
+
+        try:
+            result: T = _get_worker(self.worker).submit(function).result()
+        except loky.BrokenProcessPool:
+            raise OperatorError(
+                "the process that trains has ended, perhaps for lack of memory; try p2pfl-node check, or fewer sites"
+            ) from None
+        return result
+
+
+def _get_worker(number: int) -> loky.ProcessPoolExecutor:
+    with _workers_lock:
+        if number not in _workers:
+            _workers[number] = loky.ProcessPoolExecutor(
+                max_workers=1, initializer=_exit_with_parent, initargs=(os.getpid(),), env={"OPENBLAS_NUM_THREADS": "1"}
+            )
+        return _workers[number]
+
+
+def _exit_with_parent(parent: int) -> None:
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(_PARENT_POLL_INTERVAL_S)
+        os._exit(1)
+
+    threading.Thread(target=watch, daemon=True).start()
+
+
+def _execute(site: WorkerSite, order: WorkOrder, base: bytes | None) -> Submission:
+    return _load(site).execute(order, base)
+
+
+def _gain(site: WorkerSite, global_model: bytes) -> tuple[Gain, int]:
+    return _load(site).gain(global_model)
+
+
+def _load(site: WorkerSite) -> "TaskSite":
+    from appliance.local.simulation.task_site import TaskSite  # noqa: PLC0415 - only the workers import PyTorch
+
+    if site.directory in _loaded:
+        return _loaded[site.directory]
+    if any(directory.parent != site.directory.parent for directory in _loaded):
+        _loaded.clear()  # they belong to an earlier run
+
+    loaded = TaskSite(site.study, site.setup, site.directory, site.producer)
+    if len(_loaded) < MAX_LOADED_SITES:
+        _loaded[site.directory] = loaded
+    return loaded
