@@ -21,6 +21,7 @@ from tests.end_to_end.flower.environments import (
     run_config_option,
 )
 from tests.end_to_end.process.bundle_cluster import BundleCluster
+from tests.end_to_end.process.simulated_models import assert_simulation_equals_cluster
 from tests.end_to_end.process.waiting import until
 
 pytestmark = pytest.mark.timeout(600)
@@ -102,6 +103,11 @@ class TestNumPy:
         name, run_config = case.lower(), {"case": case, "rounds": 2}
         start(cluster, name, CASES, run_config)
         assert difference_from_flower(cluster, name, CASES, run_config) < TOLERANCE
+
+    def test_simulation_equals_the_cluster(self, cluster):
+        (cluster.work_dir / "crashed").touch()  # otherwise one ClientApp crashes once
+        start(cluster, "simulated", CASES, {"case": "FedAvgM", "rounds": 2})
+        assert "ServerApp" in assert_simulation_equals_cluster(cluster, "simulated")
 
     @pytest.mark.parametrize("case", ["loss-threshold", "model-threshold"])
     def test_rule_that_the_capture_misses_pauses_the_study_until_it_is_resumed(self, cluster, case):

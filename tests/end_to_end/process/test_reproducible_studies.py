@@ -4,9 +4,6 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.ids import compute_digest
-from appliance.config.study_file import study_from_mapping
-from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
 from p2pfl_node import Node
 from tests.end_to_end.process.cluster import plan
@@ -48,7 +45,7 @@ def wait_for_digests(cluster, name):
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
-def test_study_gives_same_models_whenever_it_starts_and_in_simulation(make_cluster, tmp_path, exchange):
+def test_study_gives_same_models_whenever_it_starts(make_cluster, exchange):
     cluster, client = start_cluster(make_cluster, 3)
     client.start(make_study("early", exchange))
     expected = wait_for_digests(cluster, "early")
@@ -64,11 +61,6 @@ def test_study_gives_same_models_whenever_it_starts_and_in_simulation(make_clust
     cluster.wait_leader(other_than=leader)
     client.resume("late")
     assert wait_for_digests(cluster, "late") == expected
-
-    study = study_from_mapping(make_study("early", exchange))
-    simulation = Simulation(study, [node.config.data["rows"] for node in cluster.nodes.values()], tmp_path / "cache")
-    list(simulation.run(ROUNDS, study.aggregation))
-    assert compute_digest(simulation.last_model) == expected[-1]
 
 
 @pytest.mark.nightly
