@@ -11,7 +11,6 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
-from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK, TaskSettings
 
 MAX_BYTES, MAX_FILES, MAX_PATH_BYTES = 2**20, 1000, 200
 MAX_ARCHIVE_BYTES = MAX_BYTES + MAX_FILES * (MAX_PATH_BYTES + 16)
@@ -80,24 +79,6 @@ class Bundle:
         if 0 <= file < len(self.paths) and 1 <= line <= len(self.files[self.paths[file]].encode().splitlines()):
             return f"{self.paths[file]}, line {line}"
         return ""
-
-    def require_entry(self, task: TaskSettings) -> None:
-        """Raise OperatorError unless the task starts from these files, rather than from an installed module."""
-        module = task.name.partition(":")[0].replace(".", "/")
-        if task.name == SCRIPT_TASK:
-            script = str(task.options.get("script"))
-            is_found, problem = (
-                script.endswith(".py") and script in self.files,
-                "task.options.script: must name a .py file among",
-            )
-        elif task.name == FLOWER_TASK:
-            is_found, problem = "pyproject.toml" in self.files, "task.name: flower needs a pyproject.toml among"
-        else:
-            is_found = ":" in task.name and not {f"{module}.py", f"{module}/__init__.py"}.isdisjoint(self.files)
-            problem = "task.name: must be MODULE:FACTORY, with a module among"
-        if not is_found:
-            raise OperatorError(f"{problem} the files of task.bundle")
-        validate_paths([*self.files, *task.files])
 
 
 def validate_paths(paths: Collection[str]) -> None:

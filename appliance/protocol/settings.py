@@ -358,11 +358,6 @@ class TaskSettings(Section, frozen=True):
         pattern = re.escape(self.name) + r" \S+ \([0-9a-f]{12}\)"
         return self.is_built_in and re.fullmatch(pattern, fingerprint) is not None
 
-    @property
-    def is_script(self) -> bool:
-        """Whether a program trains through the site API: one that each site starts, or that of a bundle."""
-        return self.name == SCRIPT_TASK or (self.name == FLOWER_TASK and bool(self.bundle))
-
 
 class Data(Section, frozen=True):
     """This site's source for a named dataset.

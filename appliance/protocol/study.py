@@ -51,11 +51,6 @@ class Study(Section, frozen=True):
         return BOOSTING if self.task.has_trees else TRAINING
 
     @property
-    def has_trees(self) -> bool:
-        """Whether its model is gradient-boosted trees. Updates are then sums of gradients, not weights."""
-        return self.task.name == "tabular" and self.task.options.get("model") == "trees"
-
-    @property
     def tree_settings(self) -> TreeSettings:
         """Raises ``msgspec.ValidationError`` only for a study that can't be started."""
         return msgspec.convert(self.task.options.get("trees", {}), TreeSettings)
