@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.subgroups import SITE_NAME_BYTES
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
-from appliance.cli.shared.task_errors import task_errors
 from appliance.cli.simulation_sites import SimulatedSites
 from appliance.local.simulation.site import naming_site
 from appliance.protocol.bundle import Bundle
@@ -18,6 +17,7 @@ from appliance.protocol.study import Study
 from appliance.trainer.bundle_folder import code_folder
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 from appliance.trainer.process.analysis_session import find_analysis_data
+from appliance.trainer.task_errors import task_errors
 
 
 class AnalysisOutcome(Struct, frozen=True):

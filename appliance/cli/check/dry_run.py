@@ -15,7 +15,6 @@ from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
 from appliance.cli.shared.run_warnings import describe_removed
-from appliance.cli.shared.task_errors import task_errors
 from appliance.common.errors import OperatorError, StateError
 from appliance.config.base_model import BaseModel
 from appliance.config.config import Config
@@ -26,6 +25,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.trainer.bundle_folder import code_folder
 from appliance.trainer.task_code import CodeMismatchError
+from appliance.trainer.task_errors import task_errors
 
 
 class DryRunJob(Job[DryRun], frozen=True):

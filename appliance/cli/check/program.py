@@ -15,8 +15,8 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.base_model import BaseModel
 from appliance.config.config import Config
 from appliance.federation.rounds.participation import is_unaccounted
+from appliance.federation.runtime.work_results import local_counts
 from appliance.federation.secagg.encoding import incompressible_bytes
-from appliance.federation.validation.work_results import local_counts
 from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import SiteSetup, create_initial_model

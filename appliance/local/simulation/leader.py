@@ -8,10 +8,10 @@ from appliance.aggregation.serialization import Arrays
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.federation.rounds.participation import is_unaccounted
+from appliance.federation.runtime.work_results import local_counts, shared_result
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.encoding import LocalResult
 from appliance.federation.studies.site_outliers import find_outliers
-from appliance.federation.validation.work_results import local_counts, shared_result
 from appliance.local.simulation.events import Events
 from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.sealed_round import SealedRound

@@ -6,14 +6,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from threading import Event
 
-import torch
 from msgspec.structs import replace
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import compute_digest
 from appliance.config.base_model import Producer
-from appliance.federation.validation.work_results import empty_statistics, local_counts, validate_result
+from appliance.federation.runtime.work_results import empty_statistics, local_counts, validate_result
 from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
@@ -29,7 +28,6 @@ class TaskSite:
     def __init__(self, study: Study, setup: SiteSetup, directory: Path, producer: Producer | None) -> None:
         """Load the site's data. Raises OperatorError."""
         self._study = study
-        self._setup = setup
         self._directory = directory
         self.history = sample_history.SampleHistory(directory, study)
         if producer is not None and setup.trainer_dir is not None:
@@ -54,7 +52,7 @@ class TaskSite:
         """See ``SiteTrainer.execute``."""
         trainer = self.trainer
         model = base or b""
-        torch.set_num_threads(self._setup.machine.threads)  # another site in this process may have changed it
+        trainer.set_threads()  # another site in this process may have changed them
         try:
             done = self._session.execute(order, fetch=lambda: model, report=lambda *_: "")
             assert done is not None  # noqa: S101 - no report stops the work

@@ -18,6 +18,7 @@ from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
+from appliance.trainer.task_errors import task_errors
 
 if TYPE_CHECKING:
     from appliance.local.simulation.task_site import TaskSite
@@ -108,11 +109,13 @@ def _exit_with_parent(parent: int) -> None:
 
 
 def _execute(site: WorkerSite, order: WorkOrder, base: bytes | None) -> Submission:
-    return _load(site).execute(order, base)
+    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir):
+        return _load(site).execute(order, base)
 
 
 def _gain(site: WorkerSite, global_model: bytes) -> tuple[Gain, int]:
-    return _load(site).gain(global_model)
+    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir):
+        return _load(site).gain(global_model)
 
 
 def _load(site: WorkerSite) -> "TaskSite":

@@ -59,6 +59,11 @@ def table_task(**options):
     return {"name": "tabular", "data": "table", "options": columns | options}
 
 
+def plugin_task(**options):
+    name = "stateful:Stateful"
+    return {"name": name, "data": "table", "code": code_digest(name, TASKS), "options": options}
+
+
 def write_table(path, number):
     """Write a site's rows. The last site has its own names for a column and for the classes."""
     rows = np.random.default_rng(number).normal(number / 4, size=(300 + 70 * number, 2))
@@ -133,8 +138,7 @@ def test_images(cluster):
 
 
 def test_plugin_with_local_layers_and_state_between_rounds(cluster):
-    name = "stateful:Stateful"
-    compare(cluster, "plugin", task={"name": name, "data": "table", "code": code_digest(name, TASKS)})
+    compare(cluster, "plugin", task=plugin_task())
 
 
 def test_script(cluster):
@@ -186,8 +190,8 @@ def test_rollback_discards_the_compression_error(cluster):
         "rollback",
         privacy={},
         delivery={"compression": "int8", **NO_DELAY},
-        training={"learning_rate": 1.0},
-        aggregation={"most_drop": 0.0},
+        task=plugin_task(bad_round=2),
+        training={"learning_rate": 0.02},
         rounds={"last": 4},
     )
     assert any(entry.rolled_back_to for entry in cluster["node0"].api.lineage("rollback"))

@@ -146,6 +146,18 @@ def test_sealed_updates_are_compressed_and_their_error_ends_with_the_run():
     assert first == second != exact
 
 
+def test_task_that_exits_fails_the_run_with_its_site_and_file():
+    Path("code").mkdir()
+    source = (TASKS / "stateful.py").read_text().replace("self.steps += 1", "raise SystemExit(0)")
+    Path("code/exiting.py").write_text(source)
+    code = Path("code").absolute()
+    write(task=f'name = "exiting:Stateful"\ncode = "{code_digest("exiting:Stateful", code)}"')
+
+    output = simulate(*SHARDS, f"--code={code}", status=1)
+    assert "site0" in output
+    assert "exiting.py" in output
+
+
 def test_local_layers_and_the_state_of_a_task_end_with_the_run():
     write_plugin()
     first, second = last_models(runs=2)
