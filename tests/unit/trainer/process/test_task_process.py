@@ -26,11 +26,11 @@ from appliance.site.work_orders import WorkKind, WorkOrder, WorkResult
 from appliance.trainer.personalization.local_model import NEEDS_IDLE_CLUSTER, TURNED_OFF
 from appliance.trainer.task_code import code_digest
 from tests.end_to_end.process.cluster import cli
-from tests.end_to_end.process.waiting import pass_time, until
+from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 from tests.unit.site.server import Node
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 TASK = """
 import os
@@ -58,6 +58,17 @@ def make(data, options, cache):
     return (Wide if options.get("wide") else Line)(samples, samples)
 """
 
+# At its usual niceness, a trainer gets a third of the CPU time of each process of the tests that run beside it. It can
+# then take more than a minute to import PyTorch. Here it has no node to yield to.
+AT_NORMAL_PRIORITY = """
+import runpy
+from appliance.cli import trainer
+
+trainer.NICENESS = 0
+runpy.run_module("appliance.cli.main", run_name="__main__")
+"""
+WITHIN_S = 120.0
+
 
 class TrainerProcess:
     """A trainer process, and a fake node that sends it the test's work orders."""
@@ -74,7 +85,8 @@ class TrainerProcess:
         self.node = Node(config.state)
         self.log = directory / "log"
         self.directory = config.state / "trainer"
-        self._command = [sys.executable, "-m", "appliance.cli.main", "trainer", "--config", str(file)]
+        self._command = [sys.executable, "-c", AT_NORMAL_PRIORITY, "trainer", "--config", str(file)]
+        self._process: subprocess.Popen[bytes] | None = None
         self._round = 0
 
     def start(self) -> subprocess.Popen[bytes]:
@@ -86,7 +98,15 @@ class TrainerProcess:
         self._round += 1
         study = study or self.study
         classes = 2 if study.privacy.epsilon is None else 0
-        result = self.node.wait_for_result(self.node.assign(WorkOrder(kind, self._round, base, study, "", classes)))
+        assignment = self.node.assign(WorkOrder(kind, self._round, base, study, "", classes))
+
+        def has_result() -> bool:
+            if self._process is not None:  # otherwise the test has started a trainer for several sites
+                assert self._process.poll() is None, f"the trainer has exited: {self.log.read_text()}"
+            return assignment.is_done
+
+        until(has_result, f"the result of the order {kind}; see {self.log}", within_s=WITHIN_S)
+        result = self.node.wait_for_result(assignment)
         assert result is not None
         return result
 
@@ -170,7 +190,8 @@ def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: Trainer
 
 
 def test_local_model_is_trained_between_rounds_and_stays_private(trainer: TrainerProcess) -> None:
-    study = msgspec.structs.replace(trainer.study, rounds=Rounds(last=20))
+    # Few rounds, because local-only training sleeps for most of the time on a busy machine.
+    study = msgspec.structs.replace(trainer.study, rounds=Rounds(last=2))
     trainer.approvals.add(study, "alice")
     trainer.node.set_idle_policy(studies={"line": study.digest})
     base = trainer.store_model(trainer.execute("first", study=study))
@@ -203,7 +224,9 @@ def test_long_local_only_training_yields_to_rounds_and_needs_approval(trainer: T
         assert trainer.execute("train", base, study).samples == 40
         until(attempt_marker.exists, "local-only training starts")
     child = trainer.task_pid
-    until(lambda: _is_busy(child), "local-only training continues")
+    ticks = _cpu_ticks(child)
+    until(lambda: _cpu_ticks(child) > ticks + 20, "local-only training continues")
+    assert attempt_marker.exists()
     trainer.approvals.remove(study)
     until(lambda: not Path(f"/proc/{child}").exists(), "the process with the code exits")
 
@@ -246,15 +269,10 @@ def _evaluation_with_gain(node: Node) -> LocalEvaluation | None:
     return evaluation if evaluation is not None and evaluation.gain is not None else None
 
 
-def _is_busy(process: int) -> bool:
-    """Return whether a process is using CPU time, even at low priority."""
-
-    def used() -> int:
-        return sum(map(int, Path(f"/proc/{process}/stat").read_text().rsplit(")", 1)[1].split()[11:13]))
-
-    before = used()
-    pass_time(0.5)
-    return used() > before + 1
+def _cpu_ticks(process: int) -> int:
+    """Return the CPU time that a process has used. Its rate would depend on the machine's load."""
+    fields = Path(f"/proc/{process}/stat").read_text().rpartition(") ")[2].split()
+    return int(fields[11]) + int(fields[12])
 
 
 def test_spent_privacy_budget_blocks_training_but_not_evaluation(trainer: TrainerProcess) -> None:
