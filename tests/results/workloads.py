@@ -1,0 +1,142 @@
+"""The workloads whose cost ``work_counts.csv`` records. Each takes a directory and a number of sites."""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import msgspec
+import numpy as np
+
+from appliance.node.node import TICK_S, RunningNode
+from appliance.protocol.settings import Consensus, Data, Delivery, Privacy, Rounds, TaskSettings
+from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.trainer.trainer import Trainer
+from tests.results.work_meter import ROUND_TRIP_S, Meter
+from tests.simulated.virtual import cluster as virtual
+from tests.simulated.virtual import threads
+from tests.simulated.virtual.analyses import add_tables, analysis
+from tests.simulated.virtual.cluster import LARGE_TOY, Cluster
+from tests.simulated.virtual.operators import start
+
+ROUNDS = 2
+IDLE_S = 2
+TREE_COLUMNS = 10
+
+
+def _ignore(*_: object) -> None:
+    pass
+
+
+@contextlib.asynccontextmanager
+async def _metered(folder: Path, sites: int, last: int = 100, **plan: Any) -> AsyncIterator[tuple[Cluster, Meter]]:
+    """Run a cluster with the product's timers, and without the invariant checks, which would count as its work."""
+    plan.setdefault("privacy", Privacy("sum", site_metrics="shared"))
+    rounds = Rounds(last=last, interval_s=0.0, quorum=sites)
+    meter = Meter()
+
+    with (
+        mock.patch.multiple(virtual, TICK_S=TICK_S, CHECK_INTERVAL_S=ROUND_TRIP_S / 10, DurabilityChecker=_ignore),
+        mock.patch.object(threads, "JOB_DELAY_S", 1e-5),
+        mock.patch.object(virtual.Observer, "watch", _ignore),
+        mock.patch.multiple(virtual.Invariants, watch=_ignore, check=_ignore),
+        mock.patch.object(virtual.Disks, "patched", meter.installed),
+    ):
+        async with virtual.running(
+            folder, nodes=sites, start=False, consensus=Consensus(), rounds=rounds, **plan
+        ) as cluster:
+            cluster.invariants.effects.watch = _ignore
+            # A little jitter, because the event loop does not order simultaneous events.
+            cluster.network.delay_s = (ROUND_TRIP_S / 2, ROUND_TRIP_S / 2 * 1.001)
+            if "data" not in plan:
+                add_tables(cluster)
+            cluster.start()
+            yield cluster, meter
+
+
+async def training_round(folder: Path, sites: int, warm_up: int = 1, **plan: Any) -> dict[str, float]:
+    """One round in which all sites take part."""
+    async with _metered(folder, sites, **plan) as (cluster, meter):
+        await cluster.wait_for_round(warm_up)
+        counts = await meter.measure(cluster, cluster.wait_for_round(warm_up + ROUNDS), ROUNDS)
+        assert cluster[cluster.leader]._core.lineage.head.updates == sites
+        return counts
+
+
+async def tree_round(folder: Path, sites: int) -> dict[str, float]:
+    """One round of boosted trees, once trees of every depth are growing."""
+    rng = np.random.default_rng(0)
+    columns = [f"x{number}" for number in range(TREE_COLUMNS)]
+    tables = []
+    for site in range(sites):
+        features = rng.normal(size=(600, TREE_COLUMNS))
+        labels = features.sum(1) > rng.logistic(size=len(features))
+        path = folder / f"{site}.csv"
+        np.savetxt(path, np.c_[features, labels], "%.4g", ",", header=",".join([*columns, "y"]), comments="")
+        tables.append(Data("table", path))
+
+    options = {"label": "y", "numbers": columns, "classes": ["0", "1"], "model": "trees"}
+    task = TaskSettings("tabular", "table", options=options)
+    with (
+        # Noise would change the splits, and with them the size of the histograms.
+        mock.patch.object(SecureRandom, "normal", lambda _, count: np.zeros(count)),
+        # The virtual trainer evaluates each update as a model, which histograms are not.
+        mock.patch.object(Trainer, "evaluate", return_value=mock.Mock(accuracy=0, loss=0)),
+    ):
+        return await training_round(folder, sites, warm_up=8, task=task, data=tables[0], each=tuple(tables))
+
+
+async def whole_analysis(folder: Path, sites: int) -> dict[str, float]:
+    """An analysis of three sums, from its start to its result."""
+    study = analysis(rounds=Rounds(interval_s=0.0))
+    async with _metered(folder, sites, last=1) as (cluster, meter):
+        await _wait_until_idle(cluster)
+        core = cluster[cluster.leader]._core
+
+        async def analyze() -> None:
+            await start(cluster, cluster.leader, study)
+            await cluster.until(lambda: core.studies.by_name[study.name].progress.analysis.has_result)
+
+        return await meter.measure(cluster, analyze())
+
+
+async def idle_second(folder: Path, sites: int, studies: int = 1) -> dict[str, float]:
+    """One second without an active study. The leader has ``studies`` finished ones, and the followers have one."""
+    async with _metered(folder, sites, last=1) as (cluster, meter):
+        await _wait_until_idle(cluster)
+        _copy_study(cluster[cluster.leader], studies)
+        await cluster.run(1)
+        return await meter.measure(cluster, asyncio.sleep(IDLE_S), IDLE_S)
+
+
+async def _wait_until_idle(cluster: Cluster) -> None:
+    leader = cluster[await cluster.wait_for_leader()]
+    await cluster.until(lambda: [each.state for each in leader._core.studies.by_name.values()] == ["finished"])
+    await cluster.run(1)
+
+
+def _copy_study(node: RunningNode, count: int) -> None:
+    """Copy a node's only study until it has ``count``. To run as many would take minutes."""
+    studies = node._core.studies
+    state = msgspec.msgpack.decode(studies.encode())
+    [first] = state["studies"]
+    for number in range(1, count):
+        definition = {**first["study"], "name": f"copy{number}"}
+        state["studies"].append({**first, "study": definition})
+    studies.by_name = type(studies).decode(msgspec.msgpack.encode(state)).by_name
+
+
+WORKLOADS: dict[str, Callable[..., Any]] = {
+    "small_round": training_round,
+    "large_round": functools.partial(training_round, task=LARGE_TOY),
+    "sealed_round": functools.partial(
+        training_round, privacy=Privacy("sealed", trusted_sites=True), delivery=Delivery(window_s=0.0)
+    ),
+    "tree_round": tree_round,
+    "analysis": whole_analysis,
+    "idle_second": idle_second,
+    "idle_100_studies": functools.partial(idle_second, studies=100),
+}
