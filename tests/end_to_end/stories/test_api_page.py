@@ -13,7 +13,6 @@ from aiohttp import web
 from appliance.node.api.admin_routes import admin_routes
 from appliance.node.api.node_interface import BackendSlot
 from appliance.node.api.read_routes import read_routes
-from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Rounds
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import NodeProcess, cli, plan
@@ -59,12 +58,8 @@ def test_api_page_shell_examples_run(make_cluster: MakeCluster, tmp_path: Path) 
     until(lambda: cluster.leader() not in {None, node}, "the last example transfers leadership")
 
 
-def test_api_page_python_example_runs(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(plan(3))
-    cluster.start()
-    node = cluster.wait_leader()
-    cluster.wait_version(0)
-    node.api.submit_request(SetStudyState("ann", "pause"))
+def test_api_page_python_example_runs(shared_cluster) -> None:
+    node = shared_cluster["node0"]
     page = (Path(__file__).parents[3] / "docs/reference/python-api.md").read_text(encoding="utf-8")
     [program] = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}

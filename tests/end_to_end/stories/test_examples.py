@@ -17,13 +17,12 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.local.cluster import NodeProcess
 from appliance.local.cluster_checks import wait_until
-from appliance.local.demo.scenario import PAPER_PRIVACY
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster, default_privacy
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.sdk.views.status import Status
 from appliance.site.client import SOCKET
-from tests.end_to_end.conftest import MakeCluster
-from tests.end_to_end.process.cluster import PORTS_PER_NODE, cli, plan
+from p2pfl_node import Node
+from tests.end_to_end.process.cluster import PORTS_PER_NODE, cli
 from tests.ports import free_ports
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -66,10 +65,10 @@ def trainer_output(folder: Path) -> str:
     return "\n".join(log.read_text() for log in sorted(folder.glob("trainer*.log")))
 
 
-def check_adapter(node: NodeProcess, out: Path, loss: float) -> None:
+def check_adapter(node: NodeProcess, study: str, out: Path, loss: float) -> None:
     """Check that PEFT loads version 2 of lora.py's study, and that it has the loss that the sites reported."""
     command = ["model", "export", "2", "--format", "peft", "--out", str(out), "--config", str(node.config_path)]
-    result = CliRunner().invoke(main, command)
+    result = CliRunner().invoke(main, [*command, "--study", study])
     assert result.exit_code == 0, result.output
     losses = []
     for shard in range(SITES):
@@ -84,36 +83,28 @@ def check_adapter(node: NodeProcess, out: Path, loss: float) -> None:
     assert any(mean == pytest.approx(loss, abs=1e-4) for mean in means), (losses, loss)
 
 
+@pytest.mark.ci_cases("plain_pytorch-sum", "scikit_learn-sum")
 @pytest.mark.parametrize(
-    ("name", "privacy"),
-    [
-        ("plain_pytorch", None),
-        pytest.param("plain_pytorch", PAPER_PRIVACY, marks=pytest.mark.nightly),
-        ("scikit_learn", None),
-        ("lora", None),
-    ],
-    ids=["plain_pytorch", "plain_pytorch-sealed", "scikit_learn", "lora"],
+    ("name", "exchange"),
+    [("plain_pytorch", "sum"), ("plain_pytorch", "sealed"), ("scikit_learn", "sum"), ("lora", "sum")],
 )
-def test_example_trainer_participates_in_study(tmp_path: Path, name: str, privacy: Privacy | None) -> None:
-    with cluster_with_trainers(tmp_path, *[[str(EXAMPLES / f"{name}.py")]] * SITES, privacy=privacy) as nodes:
+def test_example_trainer_participates_in_study(script_cluster, tmp_path: Path, name: str, exchange: str) -> None:
+    study = f"{name}-{exchange}".replace("_", "-")
+    program = [EXAMPLES / f"{name}.py"]
+    with script_cluster.run(program, program, program):
+        script_cluster.start_study(study, {"exchange": exchange, "trusted_sites": True}, last=3, deadline_s=120.0)
+        script_cluster.finish(study)
 
-        def has_three_rounds() -> bool:
-            status = nodes[0].status()
-            return status is not None and status.model is not None and status.model.version >= 3
-
-        try:
-            wait_until(has_three_rounds, "three rounds", timeout_s=150)
-        finally:
-            print(trainer_output(tmp_path))
-        lineage = nodes[0].lineage()
-        if name == "lora":
-            check_adapter(nodes[0], tmp_path / "adapter", lineage[2].metrics.loss)
+    node = script_cluster["node0"]
+    lineage = node.lineage(study)[:4]
+    if name == "lora":
+        check_adapter(node, study, tmp_path / "adapter", lineage[2].metrics.loss)
     assert all(model.updates >= 2 for model in lineage[1:])
     assert len({model.digest for model in lineage}) == len(lineage)
     assert lineage[2].metrics.has_accuracy
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
     distributed = [*TORCHRUN, str(free_ports()), str(EXAMPLES / "torchrun.py")]
     single = [str(EXAMPLES / "plain_pytorch.py")]
@@ -131,17 +122,12 @@ def test_torchrun_example_trains_with_two_workers(tmp_path: Path) -> None:
     assert "2 workers have trained on 499 samples" in trainer_output(tmp_path)
 
 
-def test_sealed_example_study_finishes(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(plan(SITES, exchange="sum"))
-    cluster.start()
-    cluster.wait_version(1)
-    node = cluster["node1"]
-    for args in (("pause", "ann"), ("start", EXAMPLES / "sealed.toml")):
-        result = subprocess.run(
-            cli("study", *args, "--config", node.config_path), capture_output=True, text=True, timeout=60, check=False
-        )
-        assert result.returncode == 0, result.stderr
-        assert "privacy.exchange" not in result.stderr, "the file sets the exchange explicitly"
+def test_sealed_example_study_finishes(shared_cluster) -> None:
+    node = shared_cluster["node1"]
+    command = cli("study", "start", EXAMPLES / "sealed.toml", "--config", node.config_path)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    assert "privacy.exchange" not in result.stderr, "the file sets the exchange explicitly"
     name = "robust-median"
     finished = {name: "finished"}
     wait_until(lambda: finished.items() <= _states(node.status()).items(), f"{name} is finished", timeout_s=90)
@@ -154,23 +140,18 @@ def _states(status: Status | None) -> dict[str, str]:
     return {} if status is None else {study.name: study.state for study in status.studies}
 
 
-def test_compare_studies_example_runs(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster(plan(3))
-    cluster.start()
-    cluster.wait_version(1)
-    node = cluster["node1"]
+def test_compare_studies_example_runs(shared_cluster) -> None:
+    node = shared_cluster["node1"]
+    Node(node.config_path).resume("ann")
     program = [sys.executable, str(EXAMPLES / "compare_studies.py")]
     environment = {**os.environ, "P2PFL_CONFIG": str(node.config_path)}
     result = subprocess.run(program, env=environment, capture_output=True, text=True, timeout=150, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     first, second, *sites, prediction = result.stdout.splitlines()[-3 - SITES :]
-    assert [line.partition(":")[0] for line in sites] == list(cluster.nodes)
+    assert [line.partition(":")[0] for line in sites] == list(shared_cluster.nodes)
     assert first.startswith("small-steps: version ")
     assert second.startswith("large-steps: version ")
     assert prediction == "large-steps predicts 7"
     status = wait_until(node.status, "a status")
-    assert {study.name: study.state for study in status.studies} == {
-        "ann": "training",
-        "small-steps": "finished",
-        "large-steps": "finished",
-    }
+    expected = {"ann": "training", "small-steps": "finished", "large-steps": "finished"}
+    assert expected.items() <= _states(status).items()

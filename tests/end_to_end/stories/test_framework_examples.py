@@ -4,8 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.process.script_cluster import ScriptCluster
-
 EXAMPLES = Path(__file__).parents[3] / "examples"
 PASSIVE_SITE = """
 from p2pfl_node import Site
@@ -16,15 +14,10 @@ for work in Site().work():
 """A site without weight or metrics, which spares the time to import a framework."""
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with ScriptCluster.started(tmp_path_factory.mktemp("frameworks")) as cluster:
-        yield cluster
-
-
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("example", "validation_rows"), [("lightning_module", 119), ("hugging_face_trainer", 100)])
-def test_example_learns_and_reports_metrics(cluster, example, validation_rows):
+def test_example_learns_and_reports_metrics(script_cluster, example, validation_rows):
+    cluster = script_cluster
     name = example.replace("_", "-")
     with cluster.run([EXAMPLES / f"{example}.py"], ["-c", PASSIVE_SITE], ["-c", PASSIVE_SITE]):
         cluster.wait(lambda: "trainer" not in " ".join(cluster["node0"].status().faults), "the example is connected")
