@@ -1,15 +1,17 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
 # make test   the linters, the quick tests of every package, and one real cluster
+# make test-results   floors for the quality of models, counts of work, and the effect of each key of a study
 # make test-slow   the other tests of the code: simulated clusters, real processes, the browser, attacks
 # make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-flower   Flower apps against Flower's own results, with the oldest and the newest supported flwr
-# make test-lowest   the tests that need no PyTorch, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
+# make test-lowest   the tests that depend on versions of Python and libraries, on the newest Python 3.11 with the lowest allowed libraries; needs micromamba
 # make test-newest   the same tests on the newest Python 3.14 with the newest libraries
 # make test-wheels   checks that make demo and make test need no compiler on any supported Python and processor
 # make test-install   checks that pip, without constraints.txt, keeps an installed PyTorch or downloads one
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
+# make test-release   every test that .ci/run leaves out, except the long searches; as root, about two hours
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
 # make docs   builds the manual in build/site
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
@@ -28,9 +30,16 @@ READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer
 UPSTREAM := $(VENV)/upstream
 STORIES := tests/end_to_end/stories
-# Three workers on two cores, because many tests wait for their subprocesses. test-lowest and test-newest run the NumPy sites.
-# The order of sets is part of a seeded history, so the hash seed is fixed.
-PYTEST := PYTHONHASHSEED=0 $(BIN)/pytest -n 3 --dist worksteal --ignore $(STORIES) --ignore tests/end_to_end/flower --ignore tests/end_to_end/process/test_numpy_sites.py
+FLOWER := tests/end_to_end/flower
+# Everything but the directories that have their own targets.
+OTHER_TESTS := $(addprefix --ignore ,$(STORIES) $(FLOWER) tests/end_to_end/system tests/gpu tests/results)
+# The marks that the test targets select. test-release selects the rest.
+MARKS := not release and not nightly
+# The order of sets is part of a seeded history, so the hash seed is fixed. The report has each test's duration.
+PYTEST = PYTHONHASHSEED=0 $(BIN)/python -m pytest --junitxml build/reports/$@.xml
+# Three workers on two cores, because many tests wait for their subprocesses.
+THREE_WORKERS := -n 3 --dist worksteal
+TWO_WORKERS := -n 2 --dist worksteal
 KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
 # The tests that run on other Python versions. Tests in these places that import PyTorch are skipped, and pytest lists them.
@@ -49,10 +58,13 @@ SOURCE_ONLY := autograd-gamma sdnotify
 FLOWER_OLDEST := 1.23.0
 FLOWER_NEWEST := 1.42.0
 CPU_INDEX := https://download.pytorch.org/whl/cpu
+ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
 .PHONY: setup-flower test-flower setup-fuzz test-gpu test-install test-wheels nightly lint lock rpm repo clean
+.PHONY: setup-ci setup-debian setup-history setup-guests lint-workflow test-results test-stories-parallel test-stories-alone
+.PHONY: test-release test-rest
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -60,6 +72,28 @@ help:
 setup: $(READY)
 
 setup-fuzz: $(FUZZER)
+
+# Everything that .ci/run needs, with the downloads in parallel.
+setup-ci:
+	$(MAKE) --jobs 4 --keep-going setup-fuzz setup-debian setup-pythons setup-history setup-flower setup-guests $(ACTIONLINT)
+
+# Unlike tinyproxy, tinyproxy-bin installs no service. The story of examples/slurm starts its own daemons.
+setup-debian: export DEBIAN_FRONTEND := noninteractive
+setup-debian:
+ifeq ($(shell command -v apt-get >/dev/null && id -u),0)
+	-apt-get update -qq
+	apt-get install -y -qq --no-install-recommends $$(cat .ci/packages.txt) >/dev/null
+	apt-get install -y -qq $$(cat tests/end_to_end/system/packages.txt) >/dev/null
+else
+	@echo "make: not root on Debian; install the packages of .ci/packages.txt yourself"
+endif
+
+setup-guests: setup-debian $(READY)
+	$(MAKE) setup-system
+
+# Some stories run earlier releases.
+setup-history:
+	@test "$$(git rev-parse --is-shallow-repository)" = false || git fetch --unshallow
 
 # PyTorch is installed first, so that no other package pulls in a different build of it.
 $(RUNTIME): pyproject.toml constraints.txt
@@ -73,7 +107,7 @@ $(RUNTIME): pyproject.toml constraints.txt
 	@echo "For the CPU alone it is 0.2 GB:"
 	@echo "  PIP_EXTRA_INDEX_URL=$(CPU_INDEX) make $(MAKECMDGOALS)"
 	$(PYTHON) -m venv --clear $(VENV)
-	$(INSTALL) torch
+	$(INSTALL) $(if $(filter cpu,$(TORCH)),--extra-index-url $(CPU_INDEX)) torch
 	$(INSTALL) --editable .
 	@touch $@
 
@@ -106,23 +140,45 @@ lint: $(READY)
 	$(BIN)/mypy
 	$(BIN)/mypy --strict packaging/rpm
 
+$(ACTIONLINT):
+	micromamba create --yes --quiet --prefix "$(CURDIR)/$(PYTHONS)/actionlint" --override-channels --channel conda-forge actionlint
+
+lint-workflow: $(ACTIONLINT)
+	$(ACTIONLINT)
+
 # The optional raftos engine, for the one test that runs it. It is not a dependency, so it is installed separately.
 $(UPSTREAM)/raftos: | $(READY)
-	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6 \
-		|| echo "make: raftos 0.2.6 is not available; the test that runs it is skipped" >&2
+	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6
 
 test: lint
-	$(PYTEST) -m "not slow and not nightly"
+	$(PYTEST) $(THREE_WORKERS) -m "not slow and $(MARKS)" $(OTHER_TESTS)
 
-test-slow: $(READY) $(UPSTREAM)/raftos
-	$(PYTEST) -m "slow and not nightly"
+test-results: $(READY)
+	$(PYTEST) $(TWO_WORKERS) -m "$(MARKS)" tests/results
+
+# In CI, the one test of the fuzzer may not skip itself. Elsewhere, atheris may need a compiler.
+test-slow: $(if $(CI),$(FUZZER),$(READY)) $(UPSTREAM)/raftos
+	$(PYTEST) $(THREE_WORKERS) -m "slow and $(MARKS)" $(OTHER_TESTS)
 
 test-gpu: $(READY)
-	PYTHONHASHSEED=0 $(BIN)/python -m pytest -n 2 --dist worksteal -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
+	$(PYTEST) $(TWO_WORKERS) -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
 test-stories: $(READY)
-	$(BIN)/pytest -n 2 --dist worksteal -m "not alone and not nightly" $(STORIES)
-	$(BIN)/pytest -m alone $(STORIES)
+	$(MAKE) --jobs 1 --keep-going test-stories-parallel test-stories-alone
+
+# The stories of one xdist_group share a cluster.
+test-stories-parallel: $(READY)
+	$(PYTEST) -n 2 --dist loadgroup -m "not alone and $(MARKS)" $(STORIES)
+
+test-stories-alone: $(READY)
+	$(PYTEST) -m "alone and $(MARKS)" $(STORIES)
+
+test-rest: $(FUZZER) $(UPSTREAM)/raftos
+	$(PYTEST) $(THREE_WORKERS) -m "$(MARKS)" $(OTHER_TESTS)
+
+test-release: export CI := true
+test-release: setup-flower
+	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-rest test-results test-stories test-flower test-system
 
 # flwr conflicts with the node's libraries, so it has its own environments. The oldest has nothing else.
 setup-flower: $(PYTHONS)/flower-oldest/.ready $(PYTHONS)/flower-newest/.ready
@@ -135,7 +191,7 @@ $(PYTHONS)/flower-%/.ready: Makefile | $(READY)
 	@touch $@
 
 test-flower: setup-flower
-	$(BIN)/pytest -n 2 --dist loadscope -m "not nightly" tests/end_to_end/flower
+	$(PYTEST) -n 2 --dist loadscope -m "$(MARKS)" $(FLOWER)
 
 # $(1): the version of Python, which conda-forge has in its newest patch release; $(2): options of .ci/requirements.py
 define environment
@@ -150,7 +206,7 @@ endef
 define test_without_torch
 	$(<D)/bin/python -m pip install --quiet --root-user-action ignore --no-deps --editable .
 	$(<D)/bin/python --version
-	$(<D)/bin/python -m pytest -n 3 --dist worksteal -m "not nightly" --without-torch $(WITHOUT_TORCH)
+	$(<D)/bin/python -m pytest --junitxml build/reports/$@.xml $(THREE_WORKERS) -m "$(MARKS)" --without-torch $(WITHOUT_TORCH)
 endef
 
 setup-pythons: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready
@@ -190,11 +246,10 @@ nightly: $(FUZZER) setup-flower
 	$(BIN)/python -m tests.simulated.virtual.liveness --histories 2000
 	$(BIN)/python -m tests.simulated.virtual.outages --histories 1000
 	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/simulated/virtual/test_every_write.py
-	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 tests/unit
+	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 -m "not nightly" tests/unit
 	$(BIN)/python -m tests.security.fuzz --all --seconds 600 --at-once 2
 	$(BIN)/python -m tests.security.mutations
-	$(BIN)/pytest -m nightly tests/end_to_end/flower tests/end_to_end/process tests/security/anonymity
-	@! command -v podman >/dev/null || P2PFL_CONTAINERS=1 $(BIN)/pytest --timeout 3600 $(STORIES)/test_containers.py
+	$(PYTEST) -m nightly
 
 # Needs root and the packages of tests/end_to_end/system/packages.txt. Caches its builds in .system/.
 test-system: $(READY)

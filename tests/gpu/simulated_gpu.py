@@ -187,6 +187,7 @@ def pytest_configure():
 
 def pytest_runtest_setup(item):
     if any(part in item.name for part in _NOT_MODELLED):
+        item.add_marker(pytest.mark.may_skip)
         pytest.skip("the simulated GPU has no autocast, sparse tensors or lazy buffers")
     State.has_asserted = False
 

@@ -15,7 +15,7 @@ from tests.end_to_end.process.cluster import Cluster, plan
 from tests.end_to_end.process.waiting import until
 
 UPSTREAM = Path(__file__).parents[3] / ".venv" / "upstream"
-"""Where ``make test`` installs raftos, separately because it is not a dependency."""
+"""Where ``make test-slow`` installs raftos, separately because it is not a dependency."""
 
 LONG_TIMEOUTS = Consensus(engine="raftos", heartbeat_interval_s=0.2, election_timeout_s=3.0)
 """A second election before the first commit would leave upstream stuck for good (docs/internals/consensus.md)."""
@@ -42,7 +42,7 @@ def _start_uncontested(make_cluster: MakeCluster, plan: ClusterPlan) -> Cluster:
 
 @pytest.mark.timeout(500)
 @pytest.mark.skipif(
-    not (UPSTREAM / "raftos").is_dir(), reason=f"raftos is not installed in {UPSTREAM}; make test does it"
+    not (UPSTREAM / "raftos").is_dir(), reason=f"raftos is not installed in {UPSTREAM}; make test-slow does it"
 )
 def test_raftos_engine_elects_leader_and_commits_round(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

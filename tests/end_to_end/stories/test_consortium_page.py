@@ -171,7 +171,7 @@ def test_consortium_page_runs_as_written(sites: Sites) -> None:
     ]
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_cluster_with_shared_ca_migrates_and_a_member_rejoins_without_its_state(sites: Sites) -> None:
     paths = create_cluster(sites.root / "init", ClusterPlan(nodes=3, base_port=free_ports(30), accept="ask"))
     names = [path.parent.rename(sites.root / path.parent.name).name for path in paths]

@@ -5,7 +5,7 @@ The images are built on a locally bootstrapped Debian, because a test can't rely
 wheels that pip downloads first. If pip does not know PyTorch's CPU index, set PIP_EXTRA_INDEX_URL as for
 ``make setup``.
 
-This takes up to 15 minutes, so it runs only on request: P2PFL_CONTAINERS=1 pytest THIS_FILE
+This takes up to 15 minutes, so only ``make test-release`` runs it.
 """
 
 import os
@@ -82,7 +82,8 @@ p2pfl-node study start digits.toml
 """
 
 pytestmark = [
-    pytest.mark.skipif(os.environ.get("P2PFL_CONTAINERS") != "1", reason="it builds images: P2PFL_CONTAINERS=1"),
+    pytest.mark.release,
+    pytest.mark.alone,
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
     pytest.mark.skipif(bool(MISSING), reason=f"{', '.join(MISSING)} missing"),
     pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="it fetches wheels for the images' Python 3.11"),

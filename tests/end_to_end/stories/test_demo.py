@@ -101,7 +101,7 @@ def status_after_full_round(address: str, after: int = 0) -> dict[str, Any] | No
     return status_with_leader(address) if is_full else None
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_demo_kill_endpoint_fails_over_and_training_continues(address: str) -> None:
     before = until(lambda: status_after_full_round(address), "a round with all nodes", within_s=60)
     code, text = http_request(address, "POST", "/demo/kill")

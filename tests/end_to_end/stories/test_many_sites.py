@@ -14,7 +14,7 @@ from tests.simulated.virtual.loop import on_virtual_time
 SITES = 40
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 @on_virtual_time
 async def test_forty_sites_train_with_secure_aggregation(tmp_path: Path) -> None:
     task = msgspec.structs.replace(TOY, options={"more": 10_000})  # so that none is too small beside the others

@@ -150,7 +150,7 @@ def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
     return upgrade
 
 
-@pytest.mark.nightly  # test_releases.py finalizes the upgrade of a real release
+@pytest.mark.release  # test_releases.py finalizes the upgrade of a real release
 def test_rolling_upgrade_enables_new_features_only_after_finalization(story: UpgradeCluster) -> None:
     cluster = story.cluster
     story.restart("node2", NEXT)

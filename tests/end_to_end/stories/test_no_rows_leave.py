@@ -50,7 +50,7 @@ def _exports(node: NodeProcess, version: int, folder: Path) -> Iterator[tuple[st
     ("exchange", "bad_line"),
     [
         ("sum", f"{NAME},{TOWN},{BAD_CELL},no\n"),
-        pytest.param("sealed", f"{NAME},{TOWN},{INCOMES[0]},{BAD_CELL}\n", marks=pytest.mark.nightly),
+        pytest.param("sealed", f"{NAME},{TOWN},{INCOMES[0]},{BAD_CELL}\n", marks=pytest.mark.release),
     ],
     ids=["sum-bad number", "sealed-bad label"],
 )

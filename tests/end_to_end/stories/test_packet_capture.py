@@ -28,7 +28,7 @@ SLICES_PER_MODEL = 150
 IN_NAMESPACE = "P2PFL_TEST_IN_ITS_OWN_NETWORK"
 
 
-@pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.nightly), "sum"])
+@pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.release), "sum"])
 def test_no_weight_and_no_private_key_is_on_the_wire(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(NODES, exchange=exchange))
     ports = {node.config.me.mesh_port for node in cluster.nodes.values()}

@@ -11,7 +11,7 @@ from bench.personalization import measure
 SEEDS = 8
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_personalized_model_is_no_worse_than_local_only_at_any_site(tmp_path: Path) -> None:
     losses: dict[str, list[dict[str, float]]] = {}
     with joblib.parallel_config("threading"):
@@ -29,7 +29,7 @@ def test_personalized_model_is_no_worse_than_local_only_at_any_site(tmp_path: Pa
     assert statistics.fmean(global_excess) > 0.1, "the global model alone must be poor at this site"
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_global_model_with_inverted_labels_barely_hurts_personalized_model(tmp_path: Path) -> None:
     costs, global_excess = list[float](), list[float]()
     with joblib.parallel_config("threading"):

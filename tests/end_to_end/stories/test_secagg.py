@@ -11,7 +11,7 @@ from tests.end_to_end.process.cluster import plan
 
 @pytest.mark.parametrize(
     ("nodes", "privacy"),
-    [pytest.param(5, Privacy("sum"), marks=pytest.mark.nightly), (3, default_privacy(3))],
+    [pytest.param(5, Privacy("sum"), marks=pytest.mark.release), (3, default_privacy(3))],
     ids=["five", "quick-start"],
 )
 def test_secure_aggregation_continues_after_leader_is_killed(

@@ -11,7 +11,7 @@ import pytest
 PAGE = (Path(__file__).parents[3] / "docs/guides/strategies.md").read_text(encoding="utf-8")
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_strategies_page_matches_simulate_output(tmp_path: Path) -> None:
     [(script, documented)] = re.findall(r"^```sh\n(.*?)^```\n\n```\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

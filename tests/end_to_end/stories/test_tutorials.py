@@ -150,7 +150,7 @@ def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -
     assert "works only for the study" not in (tmp_path / "c" / "log").read_text(), "the trial must not delay the study"
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("page", "finished"),

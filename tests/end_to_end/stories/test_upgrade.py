@@ -138,7 +138,7 @@ def _values(file: Path) -> list[Any]:
     return list(json.loads(file.read_text()).values())
 
 
-@pytest.fixture(params=[None, pytest.param(8.0, marks=pytest.mark.nightly)], ids=["plain", "epsilon"])
+@pytest.fixture(params=[None, pytest.param(8.0, marks=pytest.mark.release)], ids=["plain", "epsilon"])
 def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradeCluster]:
     upgrade = UpgradeCluster(tmp_path, request.param)
     try:
@@ -148,7 +148,7 @@ def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradeClu
 
 
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-@pytest.mark.nightly
+@pytest.mark.release
 def test_rolling_upgrade_from_0_1_and_downgrade_from_backup(story: UpgradeCluster) -> None:
     fourth, third, second, first = story.nodes
     story.start_trainer(OLD, story.nodes)

@@ -12,7 +12,6 @@ from tests.end_to_end.system.control import Control
 from tests.end_to_end.system.guests import CACHE, Lab, sh
 
 ORDER = (
-    "test_unit_file",
     "test_founding",
     "test_packages",
     "test_trainer",
@@ -34,7 +33,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         items.sort(key=lambda item: ORDER.index(item.path.stem))
         return
     for item in items:
-        if Path(__file__).parent in item.path.parents and item.path.name != "test_unit_file.py":
+        if Path(__file__).parent in item.path.parents:
             item.add_marker(pytest.mark.skip(reason="needs root and guests of its own: make test-system"))
 
 

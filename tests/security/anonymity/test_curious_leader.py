@@ -32,7 +32,7 @@ def test_direct_delivery_reveals_every_author() -> None:
     assert success_rate(experiment, num_train=20, updates=20) == 1.0
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 def test_timing_reveals_authors_without_release_window() -> None:
     """Anonymous routing alone hides nothing from an aggregator that knows each machine's speed."""
     experiment = Experiment(5, anonymous_routing=True, broadcast=False, window_s=0.0, training_s=unequal_speeds)

@@ -13,7 +13,7 @@ from tests.unit.evidence.year import YEAR, measure
 from tests.unit.node.api.fake import FakeNode, served
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 def test_year_needs_no_more_memory_than_a_tenth_of_it(tmp_path_factory: pytest.TempPathFactory) -> None:
     tenth, year = (measure(tmp_path_factory.mktemp("year"), versions) for versions in (YEAR // 10, YEAR))

@@ -7,10 +7,12 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 
 ROOT = Path(__file__).parents[3]
 TESTS = [
     "test",
+    "test-results",
     "test-slow",
     "test-gpu",
     "test-stories",
@@ -20,23 +22,20 @@ TESTS = [
     "test-install",
     "test-system-smoke",
 ]
-STEPS = ["setup-fuzz", "docs", *TESTS]
+STEPS = ["setup-ci", "docs", "lint-workflow", *TESTS]
 
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
-    """A checkout with stub programs. Its make records each target, and fails for the one in $FAILS."""
+    """A checkout whose make records each target. It fails for the one in $FAILS, and unless $CI is set."""
     (tmp_path / ".ci").mkdir()
     (tmp_path / "bin").mkdir()
     shutil.copy(ROOT / ".ci/run", tmp_path / ".ci/run")
-    for name in ("bash", "dirname", "nice", "id"):
+    for name in ("bash", "dirname"):
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
-    scripts = {"make": 'echo "$1" >>targets; [ "$1" != "$FAILS" ]'}
-    scripts |= dict.fromkeys(("chromium", "prometheus", "curl", "jq", "tinyproxy"), "")
-    scripts |= dict.fromkeys(("ip", "munged", "slurmctld", "slurmd", "sbatch"), "")
-    for name, script in scripts.items():
-        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{script}\n")
-        (tmp_path / "bin" / name).chmod(0o755)
+    make = tmp_path / "bin/make"
+    make.write_text('#!/bin/sh\necho "$1" >>targets\n[ "$1" != "$FAILS" ] && [ "$CI" = true ]\n')
+    make.chmod(0o755)
     return tmp_path
 
 
@@ -64,12 +63,12 @@ def test_failed_step_fails_ci_and_remaining_steps_still_run(checkout: Path, step
     assert result.stdout.count(": passed") == len(STEPS) - 1
 
 
-@pytest.mark.parametrize("program", ["chromium", "slurmd"])
-def test_ci_fails_without_a_program_that_stories_need(checkout: Path, program: str) -> None:
-    (checkout / "bin" / program).unlink()
-    result = _run(checkout)
-    assert result.returncode == 1
-    assert f"ci: {program} is missing" in result.stdout
+def test_workflow_runs_only_make_and_has_every_step_of_ci() -> None:
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    [job] = workflow["jobs"].values()
+    targets = " ".join(job["strategy"]["matrix"]["targets"]).split()
+    assert sorted(["setup-ci", *targets]) == sorted(STEPS)
+    assert {step["run"].split()[0] for step in job["steps"] if "run" in step} == {"make"}
 
 
 def test_newest_requirements_pin_nothing() -> None:

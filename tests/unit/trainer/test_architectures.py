@@ -225,7 +225,7 @@ UNEXPORTABLE = {"packed gru", "sparse buffer"}
 
 
 def cases(quick):
-    return [pytest.param(name, marks=() if name in quick else pytest.mark.nightly) for name in TASKS]
+    return [pytest.param(name, marks=() if name in quick else pytest.mark.release) for name in TASKS]
 
 
 def build(name):

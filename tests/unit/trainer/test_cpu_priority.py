@@ -53,6 +53,7 @@ def _slice_s() -> float | None:
     return None if match is None else int(match[1]) / 1e9
 
 
+@pytest.mark.may_skip
 @pytest.mark.skipif(
     tuple(map(int, platform.release().split(".")[:2])) < (6, 12) or _slice_s() is None,
     reason="this kernel has no per-thread time slices, or does not expose them",

@@ -177,6 +177,7 @@ def test_loading_data_imports_neither_torch_nor_torchvision() -> None:
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+@pytest.mark.release
 @needs_mnist
 def test_real_mnist_splits_into_five_shards_of_12000(tmp_path: Path) -> None:
     shard = datasets.load(Data(source="mnist", path=ROOT, shard=4, shards=5), tmp_path)

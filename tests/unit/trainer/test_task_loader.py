@@ -148,12 +148,14 @@ def test_non_persistent_buffer_is_usable_but_not_shared() -> None:
     assert trainer.evaluate(trainer.initial_model()).samples == 4
 
 
+@pytest.mark.may_skip
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_cuda_device_is_rejected_when_unavailable() -> None:
     with pytest.raises(OperatorError, match=r"trainer\.device is cuda"):
         Trainer(Training(), _StubTask(_WithBuffer()), Machine(device="cuda"))
 
 
+@pytest.mark.may_skip
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_gpu_training_matches_cpu_training() -> None:
     task = task_loader.load(TaskSettings(), Data(shards=5), Path("unused"))

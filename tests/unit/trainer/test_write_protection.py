@@ -98,6 +98,7 @@ def test_other_changes_are_denied_without_landlock(tmp_path, code):
     assert "PermissionError" in run(tmp_path, code, with_landlock=False).stderr
 
 
+@pytest.mark.may_skip
 @pytest.mark.skipif(not landlock.abi_version(), reason="needs Landlock")
 def test_child_process_writes_only_in_the_working_directory_with_landlock(tmp_path):
     code = "subprocess.run(f'echo noise | tee own {real} {site}/new; rm {real}', shell=True)"

@@ -83,10 +83,10 @@ def write_weights(path, architecture, **arguments):
         ("mnasnet0_5", "classifier.1"),
         ("densenet121", "classifier"),
         ("squeezenet1_1", "classifier.1"),
-        pytest.param("convnext_tiny", "classifier.2", marks=pytest.mark.nightly),
-        pytest.param("googlenet", "fc", marks=pytest.mark.nightly),
-        pytest.param("swin_t", "head", marks=pytest.mark.nightly),
-        pytest.param("vit_b_32", "heads.head", marks=pytest.mark.nightly),
+        pytest.param("convnext_tiny", "classifier.2", marks=pytest.mark.release),
+        pytest.param("googlenet", "fc", marks=pytest.mark.release),
+        pytest.param("swin_t", "head", marks=pytest.mark.release),
+        pytest.param("vit_b_32", "heads.head", marks=pytest.mark.release),
     ],
 )
 def test_architecture_gets_the_backbone_and_a_new_head(tmp_path, architecture, head):
