@@ -11,7 +11,7 @@
 # make test-install   checks that pip, without constraints.txt, keeps an installed PyTorch or downloads one
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
-# make test-release   every test that .ci/run leaves out, except the long searches; as root, about two hours
+# make test-release   every test that .ci/run leaves out, except the long searches; as root, for hours
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
 # make docs   builds the manual in build/site
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
@@ -39,16 +39,16 @@ MARKS := not release and not nightly
 PYTEST = PYTHONHASHSEED=0 $(BIN)/python -m pytest --junitxml build/reports/$@.xml
 # Three workers on two cores, because many tests wait for their subprocesses.
 THREE_WORKERS := -n 3 --dist worksteal
-TWO_WORKERS := -n 2 --dist worksteal
 KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
-# The tests that run on other Python versions. Tests in these places that import PyTorch are skipped, and pytest lists them.
+# What can differ with the versions of Python and of the libraries: asyncio, TLS, cryptography, serialization, NumPy's
+# arithmetic, the file readers and system calls. Tests in these places that import PyTorch are skipped, and pytest lists them.
 # The tests that compare pages of docs/ with the code are slow, and the same on every Python.
 WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \
 	$(addprefix tests/unit/,aggregation/trees analysis/display cluster/crypto cluster/mesh cluster/pki common config) \
-	$(addprefix tests/unit/,federation node protocol sdk/test_node.py site system) \
-	tests/unit/tables/test_table.py tests/unit/trainer/tabular/test_boosting.py
+	$(addprefix tests/unit/,federation/secagg federation/storage node/api protocol sdk/test_node.py site system) \
+	tests/unit/tables/test_table.py
 # The trainer's tests that use the device. Those of whole architectures, clipping and tables take minutes on the simulated one.
 ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_samples.py test_custom_task_results.py) \
 	$(addprefix tests/unit/trainer/,test_evaluation.py test_fedprox.py test_gradient_checkpointing.py test_local_layers.py) \
@@ -75,7 +75,7 @@ setup-fuzz: $(FUZZER)
 
 # Everything that .ci/run needs, with the downloads in parallel.
 setup-ci:
-	$(MAKE) --jobs 4 --keep-going setup-fuzz setup-debian setup-pythons setup-history setup-flower setup-guests $(ACTIONLINT)
+	$(MAKE) --jobs 4 --keep-going setup setup-debian setup-pythons setup-history setup-flower setup-guests $(ACTIONLINT)
 
 # Unlike tinyproxy, tinyproxy-bin installs no service. The story of examples/slurm starts its own daemons.
 setup-debian: export DEBIAN_FRONTEND := noninteractive
@@ -154,14 +154,14 @@ test: lint
 	$(PYTEST) $(THREE_WORKERS) -m "not slow and $(MARKS)" $(OTHER_TESTS)
 
 test-results: $(READY)
-	$(PYTEST) $(TWO_WORKERS) -m "$(MARKS)" tests/results
+	$(PYTEST) -n 2 --dist loadscope -m "$(MARKS)" tests/results
 
-# In CI, the one test of the fuzzer may not skip itself. Elsewhere, atheris may need a compiler.
-test-slow: $(if $(CI),$(FUZZER),$(READY)) $(UPSTREAM)/raftos
-	$(PYTEST) $(THREE_WORKERS) -m "slow and $(MARKS)" $(OTHER_TESTS)
+# The tests of one file may share a cluster.
+test-slow: $(READY) $(UPSTREAM)/raftos
+	$(PYTEST) -n 3 --dist loadfile -m "slow and $(MARKS)" $(OTHER_TESTS)
 
 test-gpu: $(READY)
-	$(PYTEST) $(TWO_WORKERS) -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
+	$(PYTEST) -n 2 --dist worksteal -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)
 
 test-stories: $(READY)
 	$(MAKE) --jobs 1 --keep-going test-stories-parallel test-stories-alone
@@ -174,7 +174,7 @@ test-stories-alone: $(READY)
 	$(PYTEST) -m "alone and $(MARKS)" $(STORIES)
 
 test-rest: $(FUZZER) $(UPSTREAM)/raftos
-	$(PYTEST) $(THREE_WORKERS) -m "$(MARKS)" $(OTHER_TESTS)
+	$(PYTEST) -n 3 --dist loadfile -m "$(MARKS)" $(OTHER_TESTS)
 
 test-release: export CI := true
 test-release: setup-flower

@@ -39,6 +39,7 @@ def new(folder, case, *options, python=OLDEST):
     return run(folder, "study", "new", "app", *app, *sites, *options)
 
 
+@pytest.mark.ci_cases("own-noise-Postprocessing", "max-weight-Capping", "network-tracker.invalid")
 @pytest.mark.parametrize(("case", "cause"), REFUSED.items())
 def test_app_is_refused_with_its_cause(tmp_path, case, cause):
     status, output = new(tmp_path, case, python=(OLDEST, NEWEST)[[*REFUSED].index(case) % 2])
@@ -46,6 +47,7 @@ def test_app_is_refused_with_its_cause(tmp_path, case, cause):
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.ci_cases("plateau-lr")
 @pytest.mark.parametrize(
     ("case", "key"), [("sampling", "all-sites"), ("plateau", "lr"), ("echo", "peer"), ("parsing", "host")]
 )
@@ -57,11 +59,13 @@ def test_accepted_difference_is_recorded_and_the_replies_of_this_site_are_not(tm
     assert "secret" not in plan.lower()
 
 
+@pytest.mark.release
 def test_noise_in_a_last_round_that_no_message_shows_is_refused(tmp_path):
     status, output = new(tmp_path, "last-noise", "--run-config", "rounds=2")
     assert (status, "Postprocessing" in output) == (1, True), output
 
 
+@pytest.mark.release
 def test_server_momentum_is_identified_and_simulated(tmp_path):
     assert new(tmp_path, "FedAvgM")[0] == 0
     text = (tmp_path / "app.toml").read_text()
@@ -91,6 +95,7 @@ def test_app_that_saves_to_an_absolute_path_is_recorded_and_leaves_the_file_unch
     assert checkpoint.read_bytes() == b"real"
 
 
+@pytest.mark.release
 def test_app_that_deletes_a_file_is_refused_unless_that_is_accepted(tmp_path):
     checkpoint = tmp_path / "checkpoint.npy"
     checkpoint.touch()
@@ -109,6 +114,7 @@ def test_app_with_a_module_that_flower_has_imported_is_refused(tmp_path):
     assert (status, "random.py" in output) == (1, True), output
 
 
+@pytest.mark.release
 def test_missing_package_and_unknown_config_key_are_named(tmp_path):
     status, output = run(tmp_path, "study", "new", "app", "--flower", LOGISTIC, "--python", OLDEST)
     assert (status, "sklearn" in output, "logistic_app.py, line" in output) == (1, True, True), output

@@ -98,6 +98,7 @@ class TestNumPy:
             assert largest_difference(dict(own), dict(np.load(cluster.work_dir / "final_model.npz"))) < TOLERANCE
         assert "one round" in cluster.run("check", "momentum.toml", node="node1")
 
+    @pytest.mark.release
     @pytest.mark.parametrize("case", ["FedAvg", "FedProx", "other-weights", "schedule"])
     def test_case_is_reproduced(self, cluster, case):
         name, run_config = case.lower(), {"case": case, "rounds": 2}
@@ -109,6 +110,7 @@ class TestNumPy:
         start(cluster, "simulated", CASES, {"case": "FedAvgM", "rounds": 2})
         assert "ServerApp" in assert_simulation_equals_cluster(cluster, "simulated")
 
+    @pytest.mark.release
     @pytest.mark.parametrize("case", ["loss-threshold", "model-threshold"])
     def test_rule_that_the_capture_misses_pauses_the_study_until_it_is_resumed(self, cluster, case):
         start(cluster, case, CASES, {"case": case, "rounds": 3})
@@ -126,6 +128,7 @@ class TestFrameworks:
         with started(tmp_path_factory.mktemp("frameworks"), [NEWEST] * 4) as cluster:
             yield cluster
 
+    @pytest.mark.release
     @pytest.mark.parametrize(
         ("name", "app", "run_config"),
         [("logistic", LOGISTIC, {"sgd.rate": 0.02}), ("digits", DIGITS, {"num-server-rounds": 2})],

@@ -11,6 +11,7 @@ from tests.end_to_end.stories.test_tutorials import _blocks, _run_page
 PAGE = "tutorials/flower-app.md"
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_five_commands_give_a_trained_model_and_the_files_of_the_server_app(tmp_path):
     """Only the number of rounds is lowered."""

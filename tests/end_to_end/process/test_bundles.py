@@ -194,6 +194,7 @@ def test_task_can_not_import_from_the_code_directory_of_a_site(cluster):
     assert (result.returncode, "site_helper" in result.stdout) == (1, True)
 
 
+@pytest.mark.release
 def test_analysis_runs_survives_a_restart_and_is_recomputed_from_the_reviewed_files(cluster):
     cluster.run("study", "new", "mean", "--template", "analysis", "--bundle", "mean-source", "--yes")
     assert "23.33" in cluster.run("simulate", "mean.toml", "--data", "table:node0.csv", "--sites", "1")
@@ -213,6 +214,7 @@ def test_analysis_runs_survives_a_restart_and_is_recomputed_from_the_reviewed_fi
     assert "was edited" in cluster.invoke(*recompute).stdout
 
 
+@pytest.mark.release
 def test_analysis_that_fails_without_rows_keeps_its_message_at_the_site(cluster):
     cluster.run("study", "new", "empty", "--template", "analysis", "--bundle", "empty-source", "--yes")
     source = cluster.work_dir / "empty-source" / "empty_analysis.py"

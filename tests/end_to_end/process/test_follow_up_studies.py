@@ -16,6 +16,7 @@ from tests.end_to_end.process.cluster import plan
 from tests.end_to_end.process.test_model_schemas import make_study
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_follow_up_leaves_out_trained_rows_and_tells_the_starting_site(make_cluster, tmp_path):
     cluster = make_cluster(plan(2))

@@ -74,6 +74,7 @@ def tensorboard_scalars(log_dir, run, tag):
             server.kill()
 
 
+@pytest.mark.release
 def test_exports_and_residuals_agree_with_the_lineage(make_cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
     cluster = make_cluster(plan(1))

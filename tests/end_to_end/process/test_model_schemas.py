@@ -30,6 +30,7 @@ def make_study(name, last=0, initial=None, **options):
     }
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_model_is_accepted_only_with_its_own_columns(make_cluster, tmp_path, protocol):

@@ -76,6 +76,7 @@ def test_program_without_first_gets_the_model_of_initial_and_unknown_roles_are_s
     assert any("statistics=" in note for note in cluster["node1"].api.study("next").view.notes)
 
 
+@pytest.mark.release
 def test_layers_are_frozen_and_unfrozen_and_other_frozen_weights_are_refused(cluster):
     network = {"backbone": np.full(2, 10.0), "middle": np.full(2, 20.0), "head": np.zeros(2)}
 

@@ -4,6 +4,8 @@ import shutil
 import subprocess
 import types
 
+import pytest
+
 from appliance.protocol.operator_requests import SetStudyState
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import NodeProcess, cli, plan
@@ -23,6 +25,7 @@ def archived(node: NodeProcess) -> list[str]:
     return [each.view.name for each in node.api.studies(archived=True) if each.view.is_archived]
 
 
+@pytest.mark.release
 def test_site_keeps_a_deleted_study_until_its_operator_removes_it(make_cluster: MakeCluster, tmp_path):
     cluster = make_cluster(plan(3))
     configs = {name: node.config for name, node in cluster.nodes.items()}

@@ -113,6 +113,7 @@ def test_loop_continues_after_its_study_is_deleted(cluster):
     cluster.finish("next")
 
 
+@pytest.mark.release
 def test_loop_continues_after_the_node_restarts(cluster):
     node = cluster["node0"]
     with training_at_node0(cluster, "restarted"):

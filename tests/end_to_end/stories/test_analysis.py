@@ -113,6 +113,7 @@ def run(*command, status=0):
     return done
 
 
+@pytest.mark.release
 @pytest.mark.filterwarnings("ignore:Starting with pandas version 4")  # from lifelines
 def test_analyses_equal_pooled_references_survive_kills_and_can_be_recomputed(make_cluster, tmp_path):
     health = pytest.importorskip("statsmodels.datasets.randhie").load_pandas().data

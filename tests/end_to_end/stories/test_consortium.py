@@ -154,6 +154,7 @@ def _train(sites: list[Organisation], study: str) -> None:
     assert f" {len(sites)}/{len(sites)} " in sites[-1].wait_for(f"model list --study {study}", r"\n *\*? *3 ")
 
 
+@pytest.mark.release
 def test_consortium_founds_trains_admits_renews_and_audits(organisations, tmp_path: Path) -> None:
     sites, mailbox = organisations
     alpine, baltic, coastal, delta, eastern = sites.values()

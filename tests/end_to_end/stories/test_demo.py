@@ -116,6 +116,7 @@ def test_demo_kill_endpoint_fails_over_and_training_continues(address: str) -> N
     until(lambda: status_after_full_round(address, before["round"]), "all three nodes in a round again", within_s=90)
 
 
+@pytest.mark.release
 @pytest.mark.skipif(CHROMIUM is None, reason="needs chromium on the PATH")
 @pytest.mark.alone
 def test_demo_console_shows_new_leader_within_two_seconds_of_click(address: str) -> None:

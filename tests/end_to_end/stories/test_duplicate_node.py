@@ -3,6 +3,7 @@
 import shutil
 
 import msgspec
+import pytest
 
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import NodeProcess, plan
@@ -10,6 +11,7 @@ from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
 
 
+@pytest.mark.release
 def test_duplicate_node_is_reported_by_every_node(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3, exchange="sum"))
     cluster.start()

@@ -7,10 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.end_to_end.process.waiting import until
 from tests.end_to_end.stories.test_demo import find_processes
 
 
+@pytest.mark.release
 def test_table2_experiment_reproduces_paper(tmp_path: Path) -> None:
     out = tmp_path / "results"
     command = [sys.executable, "-m", "appliance.cli.main", "experiment", "table2", "--out", str(out)]

@@ -67,6 +67,7 @@ class Usage:
         return self
 
 
+@pytest.mark.release
 @pytest.mark.alone
 def test_rounds_continue_while_member_and_outsiders_flood_leader(
     make_cluster: MakeCluster, start_flood: StartFlood

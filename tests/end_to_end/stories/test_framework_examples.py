@@ -14,6 +14,7 @@ for work in Site().work():
 """A site without weight or metrics, which spares the time to import a framework."""
 
 
+@pytest.mark.release
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("example", "validation_rows"), [("lightning_module", 119), ("hugging_face_trainer", 100)])
 def test_example_learns_and_reports_metrics(script_cluster, example, validation_rows):

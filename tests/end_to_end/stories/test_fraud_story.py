@@ -8,6 +8,7 @@ from rich.console import Console
 from appliance.local.demo.fraud import payments, scenario
 
 
+@pytest.mark.release
 def test_fraud_demo_trains_and_survives_leader_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(payments, "TRAIN_SIZE", 4000)
     monkeypatch.setattr(payments, "VALIDATION_SIZE", 1000)

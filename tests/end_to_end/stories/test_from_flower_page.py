@@ -3,11 +3,13 @@
 import ast
 import json
 
+import pytest
 from safetensors.numpy import load_file
 
 from tests.end_to_end.stories.test_tutorials import _blocks, _run_script
 
 
+@pytest.mark.release
 def test_ported_client_runs_as_written(tmp_path):
     """Only the number of rounds is lowered."""
     *originals, client = _blocks("tutorials/from-flower.md", "python")

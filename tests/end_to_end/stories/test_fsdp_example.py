@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 import safetensors.torch
 import torch
 from sklearn.datasets import load_digits
@@ -86,6 +87,7 @@ def train_in_one_process(base: dict[str, torch.Tensor]) -> dict[str, torch.Tenso
     return model.state_dict()
 
 
+@pytest.mark.release
 def test_fsdp_on_two_hosts_equals_training_in_one_process(tmp_path: Path) -> None:
     programs = ["-c", "pass"], ["-c", SCALING_SITE], ["-c", SCALING_SITE]
     rounds = Rounds(interval_s=0.0, quorum=SITES, last=ROUNDS)

@@ -9,6 +9,7 @@ import pytest
 from tests.end_to_end.stories.test_tutorials import ROOT, _blocks, _run_script
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_tutorial_leads_from_three_directories_to_predictions(tmp_path: Path) -> None:
     """Only the number of rounds is lowered."""

@@ -92,7 +92,8 @@ def check_demo(command: Path, folder: Path, cwd: Path) -> None:
     until(lambda: not find_processes(folder), "all processes exit", within_s=2)
 
 
-@pytest.mark.parametrize("form", ["wheel", pytest.param("git", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("form", ["wheel", "git"])
 def test_pip_installs_working_node(form: str, address: str, tmp_path: Path, empty: Path) -> None:
     python = environment(tmp_path / "new", INSTALLED)
     requirement = address

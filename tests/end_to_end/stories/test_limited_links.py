@@ -54,6 +54,7 @@ def test_rounds_survive_cut_connections_and_a_silent_relay(programs):
         until(lambda: cluster.commits()[-1].updates == 4, "a round without node1", within_s=40)
 
 
+@pytest.mark.release
 @needs_namespaces
 @pytest.mark.alone
 def test_site_with_one_megabit_is_in_every_round_and_loses_no_transfer(programs):
@@ -67,6 +68,7 @@ def test_site_with_one_megabit_is_in_every_round_and_loses_no_transfer(programs)
         assert "retrying secure aggregation" not in logs
 
 
+@pytest.mark.release
 @needs_namespaces
 @pytest.mark.alone
 @pytest.mark.timeout(600)

@@ -24,6 +24,7 @@ def install_certificate(node: Node, lifetime: timedelta) -> None:
     write_atomically(files.certificate, certificate_pem(certificate))
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not has_code(RELEASE), reason="needs the repository's history")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("expiring", "others"), [(NEW, OLD), (OLD, NEW)])

@@ -33,6 +33,7 @@ def _wait_until(machine: Machine, command: str, expected: str) -> str:
     return until(matching_output, f"{command} prints {expected!r}", within_s=90, every_s=0.5)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_three_machines_tutorial_runs_as_written(tmp_path: Path) -> None:
     with machines(tmp_path, NODES.values()) as hosts:
@@ -97,6 +98,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
         yield Fleet(hosts)
 
 
+@pytest.mark.release
 def test_installation_and_operation_pages_run_as_written(fleet: Fleet) -> None:
     _install(fleet)
     _operate(fleet)

@@ -1,6 +1,7 @@
 """Real nodes, some of them outbound-only: their peers are configured with a port on which nothing listens."""
 
 import msgspec
+import pytest
 
 from appliance.sdk.views.status import Status
 from tests.end_to_end.conftest import MakeCluster
@@ -27,6 +28,7 @@ def _routes(node: NodeProcess) -> dict[str, str]:
     return {} if status is None else status.network.ways
 
 
+@pytest.mark.release
 def test_outbound_only_sites_train_lead_and_survive_loss_of_relay(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, exchange="sum"))
     _block_inbound(cluster)

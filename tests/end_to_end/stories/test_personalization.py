@@ -42,6 +42,7 @@ def test_global_model_with_inverted_labels_barely_hurts_personalized_model(tmp_p
     assert statistics.fmean(global_excess) > 0.5
 
 
+@pytest.mark.release
 def test_personalization_on_real_nodes_is_no_worse_than_local_only(tmp_path: Path) -> None:
     losses = dict(measure("hospitals", 0, tmp_path, on_nodes=True))
     assert len(losses) == 4

@@ -24,7 +24,8 @@ ROUNDS = Rounds(interval_s=0.0, deadline_s=20.0, quorum=3)
 STATE = "/var/lib/p2pfl-node"
 
 
-@pytest.mark.parametrize("exchange", [pytest.param("sealed", marks=pytest.mark.release), "sum"])
+@pytest.mark.release
+@pytest.mark.parametrize("exchange", ["sealed", "sum"])
 def test_three_survivors_of_five_recover_as_new_cluster(make_cluster: MakeCluster, exchange: ExchangeName) -> None:
     cluster = make_cluster(plan(5, rounds=ROUNDS, exchange=exchange))
     survivors = [cluster[name] for name in SURVIVORS]

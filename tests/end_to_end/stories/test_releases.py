@@ -43,6 +43,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]
         print((tmp_path / "log").read_text()[-5000:])  # shown if the test fails
 
 
+@pytest.mark.ci_cases("b76272b-clean", "f85c0870-killed")
 def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) -> None:
     studies = cluster.studies()
     for study in json.loads(cluster.folder.with_suffix(".json").read_text())["studies"]:
@@ -85,6 +86,7 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
+@pytest.mark.ci_cases("f85c0870")
 @pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
 def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Path, tmp_path: Path) -> None:
     shutil.unpack_archive(archive, tmp_path, **DATA_FILTER)

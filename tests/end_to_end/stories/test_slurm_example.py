@@ -47,6 +47,7 @@ def _waits(node):
     return "" if status is None else " ".join(wait.reason for wait in status.waiting)
 
 
+@pytest.mark.release
 def test_rounds_wait_for_queued_jobs(tmp_path):
     """node0 trains at once, node1 has jobs that reach its socket, and node2 runs the example."""
     with contextlib.ExitStack() as stack:

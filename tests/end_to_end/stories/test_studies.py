@@ -49,6 +49,7 @@ def _trains(study: StudyView) -> bool:
     return study.state == "training" and any(site.state in ("training", "finished") for site in study.sites.values())
 
 
+@pytest.mark.release
 @pytest.mark.alone
 def test_ten_queued_studies_finish_with_leader_killed_in_each(make_cluster: MakeCluster) -> None:
     settings = msgspec.structs.replace(plan(5, rounds=ROUNDS), training=Training(epochs=EPOCHS))

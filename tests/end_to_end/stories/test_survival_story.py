@@ -4,9 +4,12 @@ import os
 import re
 import subprocess
 
+import pytest
+
 from tests.end_to_end.process.cluster import cli
 
 
+@pytest.mark.release
 def test_survival_demo_equals_pooled_result_despite_leader_kill(tmp_path):
     command, environment = cli("demo", "--story", "survival", "--keep", "kept"), os.environ | {"COLUMNS": "80"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)

@@ -24,6 +24,7 @@ def run(command):
     return done.stdout
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -113,6 +113,7 @@ def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) ->
     assert (tmp_path / "paper" / "survival.pdf").exists()
 
 
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_custom_task_tutorial_runs_as_written(tmp_path: Path) -> None:
     """Only the number of rounds is lowered, which saves minutes."""
@@ -132,6 +133,7 @@ def _best_loss(study: str, printed: str) -> float:
     return float(losses[-1])
 
 
+@pytest.mark.release
 def test_script_template_trains_as_generated_and_after_an_edit(tmp_path: Path) -> None:
     script = """
     p2pfl-node init c --nodes 3
@@ -168,6 +170,7 @@ def test_tutorial_of_release_0_2_still_runs(tmp_path: Path, page: str, finished:
         assert re.search(rf"^{study} .* finished", printed, re.MULTILINE), printed
 
 
+@pytest.mark.release
 def test_studies_page_runs_as_written(tmp_path: Path) -> None:
     """The guide to exports begins with a study of this page, which is exported before the last one starts."""
     *studies, evaluation = _blocks("guides/studies.md")

@@ -138,7 +138,7 @@ def _values(file: Path) -> list[Any]:
     return list(json.loads(file.read_text()).values())
 
 
-@pytest.fixture(params=[None, pytest.param(8.0, marks=pytest.mark.release)], ids=["plain", "epsilon"])
+@pytest.fixture(params=[None, 8.0], ids=["plain", "epsilon"])
 def story(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[UpgradeCluster]:
     upgrade = UpgradeCluster(tmp_path, request.param)
     try:

@@ -76,6 +76,7 @@ def test_mutated_corpus_raises_only_documented_errors(name: str) -> None:
             raise AssertionError(f"{name} raises {error!r} for {content!r}") from error
 
 
+@pytest.mark.release
 @pytest.mark.skipif(importlib.util.find_spec("atheris") is None, reason="needs atheris: make setup-fuzz")
 def test_fuzzer_runs_without_findings(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.security.fuzz", "mesh", "--seconds", "1", "--log", str(tmp_path)]

@@ -79,6 +79,7 @@ async def test_totals_are_exact_and_ignore_the_default_interval(tmp_path):
         assert not cluster.faults()
 
 
+@pytest.mark.ci_cases("3", "5")
 @pytest.mark.parametrize("committed", range(1, 9))
 @on_virtual_time
 async def test_killing_the_leader_at_any_entry_changes_no_digit(tmp_path, committed):
@@ -117,6 +118,7 @@ async def test_member_outside_the_sites_needs_no_data_and_gets_the_result(tmp_pa
         await assert_exact(cluster, SITES[1:])
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_analysis_waits_for_every_site_while_training_goes_on(tmp_path):
     async with with_tables(tmp_path, asks=["node3"], rounds=Rounds(interval_s=1.0, deadline_s=30.0)) as cluster:
@@ -173,6 +175,7 @@ async def test_training_can_be_rolled_back_after_an_analysis(tmp_path):
         await cluster.until(lambda: lineage(cluster, "toy")[-1].rolled_back_to == 0)
 
 
+@pytest.mark.ci_cases("is removed")
 @pytest.mark.parametrize("how", ["withdraws", "is removed"])
 @on_virtual_time
 async def test_analysis_fails_rather_than_continue_without_a_site(tmp_path, how):

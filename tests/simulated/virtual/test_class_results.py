@@ -10,6 +10,7 @@ from tests.simulated.virtual.test_studies import lineage, wait_until_finished
 from tests.simulated.virtual.test_study_rounds import ONE_ROUND
 
 
+@pytest.mark.ci_cases("1-sum")
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 @pytest.mark.parametrize("protocol", [1, 2])
 @on_virtual_time

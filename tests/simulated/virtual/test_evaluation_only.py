@@ -72,6 +72,7 @@ async def test_evaluation_waits_for_crashed_leader_to_return(tmp_path: Path, exc
         assert_evaluated(cluster, {})
 
 
+@pytest.mark.ci_cases("sum")
 @both_exchanges
 @on_virtual_time
 async def test_site_that_stays_down_is_reported_absent_after_deadline(tmp_path: Path, exchange: Exchange) -> None:

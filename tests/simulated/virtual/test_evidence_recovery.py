@@ -122,6 +122,7 @@ async def test_invented_study_before_replayed_votes_is_rejected(tmp_path):
             report(file, None, trust=trust)
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("readmits_between", [False, True])
 @on_virtual_time
 async def test_two_recoveries_by_one_member_each_need_their_file(tmp_path, readmits_between):

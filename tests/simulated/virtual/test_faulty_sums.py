@@ -88,6 +88,7 @@ async def test_invalid_statistics_rounds_pause_study_that_has_no_rounds_left(tmp
         assert (study(cluster).state, study(cluster).state_reason) == ("paused", PAUSED_AFTER_FAILURES)
 
 
+@pytest.mark.ci_cases("refusal-3")
 @pytest.mark.parametrize(("release", "protocol"), [("removal", 2), ("refusal", 2), ("refusal", 3)])
 @on_virtual_time
 async def test_rollback_stands_and_waits_until_site_of_first_cohort_is_released(tmp_path, release, protocol):
@@ -237,6 +238,7 @@ async def test_leader_that_gives_members_different_ranges_commits_no_model(tmp_p
         assert (cluster.lineage[since].updates, cluster.lineage[since].digest) == (0, cluster.lineage[since - 1].digest)
 
 
+@pytest.mark.ci_cases("nothing")
 @pytest.mark.parametrize("instead", ["nothing", "confirmation", "accusation"])
 @on_virtual_time
 async def test_member_that_withholds_its_ranges_is_excluded(tmp_path, instead):
@@ -283,6 +285,7 @@ def _is_in(phase, core):
     }[phase]
 
 
+@pytest.mark.ci_cases("masking")
 @pytest.mark.parametrize("phase", ["training", "masking", "replicating the sum", "unmasking", "replicating the model"])
 @on_virtual_time
 async def test_upgrade_in_each_phase_of_round_loses_no_round(tmp_path, phase):

@@ -57,6 +57,7 @@ async def test_one_site_that_reports_no_epsilon_makes_the_guarantee_unknown(tmp_
         assert view.epsilon > 0
 
 
+@pytest.mark.ci_cases("0.0")
 @pytest.mark.parametrize("epsilon", [0.0, 50.0])
 @on_virtual_time
 async def test_guarantee_stays_unknown_if_the_leader_dies_after_the_sum(tmp_path, epsilon):

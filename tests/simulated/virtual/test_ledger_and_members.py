@@ -39,6 +39,7 @@ def reconciled_rounds(cluster, site):
     return recorded_studies(site, cluster[site].studies())[0].rounds
 
 
+@pytest.mark.ci_cases("sum")
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 @on_virtual_time
 async def test_reverted_ledger_is_found_after_another_site_is_readmitted(tmp_path, exchange):
@@ -56,6 +57,7 @@ async def test_reverted_ledger_is_found_after_another_site_is_readmitted(tmp_pat
         assert reconciled_rounds(cluster, "node4") == 1
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_readmitted_site_is_not_charged_for_the_rounds_without_it(tmp_path):
     async with idle_cluster(tmp_path, nodes=5, consensus=SLOW_HEARTBEATS) as cluster:

@@ -12,6 +12,7 @@ In 560326, a site finishes a round once, and never its repetition.
 """
 
 
+@pytest.mark.ci_cases("560326", "2")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_study_ends_or_every_member_shows_remedy_that_ends_it(seed: int) -> None:
     result = run_history(seed)

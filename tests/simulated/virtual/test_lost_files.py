@@ -11,6 +11,7 @@ from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
 
 
+@pytest.mark.ci_cases("deleted")
 @pytest.mark.parametrize(
     "damage", [b"", b"p2pfl-node kept update 1\nrubbish", None], ids=["empty", "garbage", "deleted"]
 )

@@ -34,6 +34,7 @@ async def follower_in_training(cluster):
     return min(cluster.configs.keys() - {cluster.leader})
 
 
+@pytest.mark.ci_cases("True-cut_off-sum", "False-cut_off-sealed")
 @EXCHANGES
 @pytest.mark.parametrize("outage", [cut_off, crash, restart, restart_trainer])
 @pytest.mark.parametrize("is_leader", [False, True])
@@ -46,6 +47,7 @@ async def test_site_that_returns_within_its_grace_period_is_in_the_round(tmp_pat
         assert [model.updates for model in cluster.lineage[1:4]] == [4, 4, 4]
 
 
+@pytest.mark.ci_cases("sum")
 @EXCHANGES
 @on_virtual_time
 async def test_site_that_stays_down_delays_one_round_also_under_a_new_leader(tmp_path, exchange):
@@ -114,6 +116,7 @@ async def flap(cluster, site):
         await cut_off(cluster, site, 10)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("exchange", "nodes", "deadline_s"), [("sum", 5, 45.0), ("sealed", 3, 600.0)])
 @on_virtual_time
 async def test_rounds_finish_on_a_flapping_link_with_few_more_bytes(tmp_path, exchange, nodes, deadline_s):
@@ -136,6 +139,7 @@ async def test_rounds_finish_on_a_flapping_link_with_few_more_bytes(tmp_path, ex
         flapping.cancel()
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("seed", range(6))
 def test_returning_sites_are_in_their_rounds_and_studies_that_can_run_do(seed):
     result = run_history(seed)

@@ -69,6 +69,7 @@ async def test_node_reports_timeouts_if_all_sites_are_outbound_only(tmp_path: Pa
         await cluster.until(lambda: cluster.lineage and cluster.lineage[-1].updates == 3)
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("nodes", [3, 5, 7])
 @on_virtual_time
 async def test_crashed_leader_is_replaced_immediately_in_one_election(tmp_path: Path, nodes: int) -> None:

@@ -72,6 +72,7 @@ async def assert_evidence_agrees(cluster: Cluster, name: str = "toy") -> None:
     assert lines == [f"participation: {site} {each.text}" for site, each in view(cluster, name).participation.items()]
 
 
+@pytest.mark.ci_cases("sum")
 @exchanges
 @on_virtual_time
 async def test_late_site_is_a_problem_until_it_takes_part(tmp_path: Path, privacy: Privacy) -> None:
@@ -156,6 +157,7 @@ async def test_only_named_sites_count_and_validation_site_evaluates(tmp_path: Pa
         await assert_evidence_agrees(cluster, "named")
 
 
+@pytest.mark.ci_cases("sum")
 @exchanges
 @on_virtual_time
 async def test_new_member_counts_from_its_approval_and_removal_changes_no_count(

@@ -91,6 +91,7 @@ async def test_rollback_applies_exactly_once_despite_leader_crash(tmp_path: Path
         cluster.invariants.effects.check()
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_membership_changes_apply_exactly_once_despite_leader_crash(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=5, rounds=Rounds(interval_s=5.0, deadline_s=60.0)) as cluster:

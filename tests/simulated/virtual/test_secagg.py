@@ -81,6 +81,7 @@ async def test_update_counts_if_site_crashes_after_masked_sum_is_committed(tmp_p
         assert cluster.lineage[round_].updates == 5
 
 
+@pytest.mark.ci_cases("AdvertiseKeys")
 @pytest.mark.parametrize("last", [AdvertiseKeys, SeedShare, MaskedRanges, SharesStored])
 @on_virtual_time
 async def test_round_completes_without_site_that_crashes_during_masking(
@@ -284,6 +285,7 @@ async def test_server_optimizer_step_is_reproduced_on_every_node(tmp_path: Path,
         assert not cluster.faults()
 
 
+@pytest.mark.ci_cases("3-None-updates from 3 sites")
 @pytest.mark.parametrize(("nodes", "quorum", "reason"), [(3, None, "updates from 3 sites"), (5, 5, "(quorum 5)")])
 @on_virtual_time
 async def test_round_waits_for_required_site(tmp_path: Path, nodes: int, quorum: int | None, reason: str) -> None:

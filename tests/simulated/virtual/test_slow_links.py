@@ -55,6 +55,7 @@ async def test_sharded_round_takes_about_the_all_reduce_bound(tmp_path):
         assert not [problem for node in cluster.up.values() for problem in node.status().problems]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("privacy", "protocol"), [(SEALED, 2), (SEALED, 1), (SUM, 1)])
 @on_virtual_time
 async def test_rounds_through_the_leader_include_all_sites(tmp_path, privacy, protocol):
@@ -67,6 +68,7 @@ async def test_rounds_through_the_leader_include_all_sites(tmp_path, privacy, pr
         assert not cluster.find_logs("retrying")
 
 
+@pytest.mark.ci_cases("privacy0")
 @pytest.mark.parametrize("privacy", [SUM, SEALED])
 @on_virtual_time
 async def test_cut_connections_resume_at_their_offset(tmp_path, privacy):
@@ -81,6 +83,7 @@ async def test_cut_connections_resume_at_their_offset(tmp_path, privacy):
         assert [model.updates for model in cluster.lineage[:3]] == [0, 3, 3]
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("is_leader", [False, True])
 @on_virtual_time
 async def test_short_outage_in_a_long_transfer_does_not_restart_it(tmp_path, is_leader):
@@ -119,6 +122,7 @@ def deleted_bytes(folder):
     return total
 
 
+@pytest.mark.ci_cases("delete-privacy0")
 @pytest.mark.parametrize("privacy", [SUM, SEALED])
 @pytest.mark.parametrize("action", ["pause", "delete"])
 @on_virtual_time
@@ -148,6 +152,7 @@ async def test_node_names_its_size_limit_once_a_server_optimizer_outgrows_it(tmp
         await cluster.until(lambda: "max_message_mib" in str(cluster.faults().get("node4")), within_s=20)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_on_a_tenth_of_the_rate_is_in_every_round_and_downloads_no_model_twice(tmp_path):
     async with slow_cluster(tmp_path) as cluster:
@@ -161,6 +166,7 @@ async def test_site_on_a_tenth_of_the_rate_is_in_every_round_and_downloads_no_mo
         assert len(cluster.find_logs("downloading model")) == downloads
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_that_is_too_slow_for_the_deadline_is_left_out_without_retraining(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=60.0) as cluster:
@@ -173,6 +179,7 @@ async def test_site_that_is_too_slow_for_the_deadline_is_left_out_without_retrai
         assert not cluster.find_logs("repeating training")
 
 
+@pytest.mark.ci_cases("rsa+mlkem768")
 @pytest.mark.parametrize("seal", ["rsa", "rsa+mlkem768"])
 @on_virtual_time
 async def test_node_catches_up_from_several_members_at_once(tmp_path, seal):
@@ -203,6 +210,7 @@ async def test_every_node_shows_each_sites_transfer(tmp_path):
                 assert "kbit/s" in view.text
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_followers_do_not_report_the_envelopes_that_they_relay(tmp_path):
     async with slow_cluster(tmp_path, SEALED, delivery=Delivery(window_s=0.5)) as cluster:
@@ -218,6 +226,7 @@ async def test_followers_do_not_report_the_envelopes_that_they_relay(tmp_path):
         assert has_relayed
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("owners", "models"), [(5, 1.6), (1, 8)])
 @on_virtual_time
 async def test_status_names_a_deadline_that_fits(tmp_path, owners, models):
@@ -242,6 +251,7 @@ def deadline_warning(node):
     return node.status().studies[0].slow_round
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("deadline_s", [20.0, 40.0, 50.0])
 @on_virtual_time
 async def test_deadline_warning_names_the_slow_site_and_stays_until_its_link_is_fast(tmp_path, deadline_s):
@@ -275,6 +285,7 @@ async def slow_site_returning(folder, deadline_s, training_s):
         yield cluster, slow
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_download_of_missed_models_yields_to_the_rounds_and_still_finishes(tmp_path):
     async with slow_site_returning(tmp_path, deadline_s=57.0, training_s=8.0) as (cluster, slow):
@@ -286,6 +297,7 @@ async def test_download_of_missed_models_yields_to_the_rounds_and_still_finishes
         assert all(model.updates == 5 and model.duration_s < 25 for model in cluster.lineage[returned:])
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_download_of_missed_models_causes_no_deadline_warning(tmp_path):
     async with slow_site_returning(tmp_path, deadline_s=40.0, training_s=8.0) as (cluster, slow):
@@ -297,6 +309,7 @@ async def test_download_of_missed_models_causes_no_deadline_warning(tmp_path):
             await cluster.run(2.0)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_deadline_warning_adds_the_training_time_to_a_download(tmp_path):
     """The download alone would fit."""
@@ -305,6 +318,7 @@ async def test_deadline_warning_adds_the_training_time_to_a_download(tmp_path):
         assert deadline_warning(cluster[cluster.leader]).sites == (slow,)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_slow_site_unmasks_the_sum_although_the_leader_has_rotated_its_key(tmp_path):
     async with slow_cluster(
@@ -319,6 +333,7 @@ async def test_slow_site_unmasks_the_sum_although_the_leader_has_rotated_its_key
         assert all(model.updates == 5 and model.duration_s < MODEL_BYTES / RATE for model in cluster.lineage[first:])
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_deadline_warning_counts_a_returning_sites_download_once(tmp_path):
     async with slow_site_returning(tmp_path, deadline_s=36.0, training_s=3.0) as (cluster, slow):
@@ -330,6 +345,7 @@ async def test_deadline_warning_counts_a_returning_sites_download_once(tmp_path)
         assert 36 < max(warning.training_s + warning.transfer_s for warning in warnings) < 50
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_estimate_that_a_round_has_refuted_raises_no_second_warning(tmp_path):
     """With sealed updates, the estimate assumes that the slow link is the leader's."""
@@ -342,6 +358,7 @@ async def test_estimate_that_a_round_has_refuted_raises_no_second_warning(tmp_pa
             assert not any(map(deadline_warning, cluster.up.values()))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_deadline_warning_follows_the_slow_link_to_another_site(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=20.0) as cluster:
@@ -358,6 +375,7 @@ async def test_deadline_warning_follows_the_slow_link_to_another_site(tmp_path):
         await cluster.until(lambda: named() == (second,), within_s=150)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_deadline_warning_names_no_site_on_equal_links(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=45.0) as cluster:
@@ -369,6 +387,7 @@ async def test_deadline_warning_names_no_site_on_equal_links(tmp_path):
             assert deadline_warning(cluster["node0"]).sites == ()
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_that_trains_too_long_or_fails_in_a_transfer_causes_no_deadline_warning(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=40.0) as cluster:
@@ -384,6 +403,7 @@ async def test_site_that_trains_too_long_or_fails_in_a_transfer_causes_no_deadli
             assert deadline_warning(cluster[observer]) is None
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rounds_that_fit_their_deadline_get_no_warning(tmp_path):
     async with slow_cluster(tmp_path, deadline_s=80.0) as cluster:
@@ -395,6 +415,7 @@ async def test_rounds_that_fit_their_deadline_get_no_warning(tmp_path):
         assert {model.updates for model in cluster.lineage[1:]} == {5}
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_eight_bits_need_a_quarter_of_the_bytes_and_survive_the_leaders_death(tmp_path):
     privacy = Privacy("sum", site_metrics="shared")
@@ -422,6 +443,7 @@ async def test_compressed_sum_is_refused_until_the_cluster_has_protocol_3(tmp_pa
             await start(cluster, cluster.leader, study)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_lagging_node_pulls_a_snapshot_that_takes_longer_than_any_timeout(tmp_path):
     async with running(tmp_path, rounds=Rounds(interval_s=0.0, last=12), compact_after=6) as cluster:
@@ -458,6 +480,7 @@ async def test_disk_without_room_for_a_round_is_named_and_refuses_a_study(tmp_pa
         assert cluster.lineage[-1].updates == 3
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_leader_that_is_cut_off_after_a_long_transfer_steps_down_when_its_grace_ends(tmp_path):
     async with slow_cluster(tmp_path, nodes=3, privacy=SEALED) as cluster:

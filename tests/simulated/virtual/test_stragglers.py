@@ -3,6 +3,8 @@
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from appliance.common.ids import NodeName
 from appliance.protocol.settings import Delivery, Rounds
 from tests.simulated.virtual.cluster import EVERY_OTHER_MINUTE, Cluster, running
@@ -109,6 +111,7 @@ async def test_training_resumes_in_next_window_of_training_hours(tmp_path: Path)
         assert cluster.find_logs("from its checkpoint", SLOW)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_rounds_do_not_wait_for_node_outside_training_hours(tmp_path: Path) -> None:
     """The deadline is ten minutes away, and trainings take seconds."""

@@ -206,6 +206,7 @@ async def test_deleting_study_removes_its_models(tmp_path: Path) -> None:
         await cluster.until(lambda: not any(cluster.has_model(name, models[-1]) for name in cluster.configs))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_runs_after_its_starting_site_is_lost(tmp_path: Path) -> None:
     """One starting site is the leader, and the other is a follower."""
@@ -248,6 +249,7 @@ async def test_large_study_definition_is_committed_despite_leader_crash(tmp_path
         assert [info.study for info in cluster[leader].studies()][-1] == study
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("emptied", [False, True])
 @on_virtual_time
 async def test_lagging_node_restores_all_studies_from_one_snapshot(tmp_path: Path, emptied: bool) -> None:

@@ -129,6 +129,7 @@ async def test_later_studies_with_the_same_name_and_settings_replace_no_records(
         assert await records(cluster, "node1", "toy") == second
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("compact_after", [4, 4096], ids=["snapshot", "log"])
 @on_virtual_time
 async def test_node_that_crashes_at_any_write_while_it_learns_of_the_deletion_keeps_the_study(tmp_path, compact_after):

@@ -28,6 +28,7 @@ def study_rounds(cluster, study):
     return [entry.study_round for entry in cluster["node0"].lineage(0, study)]
 
 
+@pytest.mark.ci_cases("sum")
 @both_exchanges
 @on_virtual_time
 async def test_study_gives_same_models_after_other_studies_and_a_pause(tmp_path, exchange):

@@ -103,6 +103,7 @@ async def test_approving_a_finished_study_gives_no_control(tmp_path):
             await submit_request(cluster, "node3", SetStudyState("toy", "delete"))
 
 
+@pytest.mark.ci_cases("sum")
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @on_virtual_time
 async def test_private_study_that_yields_spends_no_budget_on_its_interrupted_round(tmp_path, exchange):
@@ -148,6 +149,7 @@ def hang(cluster, site):
     cluster.observer.training_s = lambda random, name: 1e4 if name == site else draw(random, name)
 
 
+@pytest.mark.ci_cases("disk-sum", "hangs-sealed")
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @pytest.mark.parametrize(
     "fault",

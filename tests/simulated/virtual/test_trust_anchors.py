@@ -206,6 +206,7 @@ async def test_cluster_migrates_while_it_trains_and_the_shared_ca_loses_its_powe
         assert (cluster.lineage[-1].updates, cluster.faults()) == (4, {})
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("has_anchors", [True, False])
 @on_virtual_time
 async def test_restored_node_signs_nothing_until_it_is_a_learner(tmp_path: Path, has_anchors: bool) -> None:

@@ -30,6 +30,7 @@ def digests(cluster, study):
     return [model.digest for model in lineage(cluster, study)]
 
 
+@pytest.mark.ci_cases("site_metrics1")
 @pytest.mark.parametrize("site_metrics", ["shared", UNSET])
 @on_virtual_time
 async def test_validation_site_changes_metrics_but_not_models(tmp_path, site_metrics):

@@ -72,6 +72,7 @@ def test_wan_measures_real_nodes_and_keeps_their_logs(tmp_path: Path) -> None:
     assert "version 1" in (tmp_path / "custom/p2pfl-node/node0.log").read_text()
 
 
+@pytest.mark.release
 @needs_namespaces
 def test_round_cost_measures_real_nodes() -> None:
     output = run_benchmark("bench.round_cost", "--keep=2")

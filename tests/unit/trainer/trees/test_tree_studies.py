@@ -80,6 +80,7 @@ def send(trainer, model):
     return safetensors.numpy.load(trainer.train(model, stop=Event()).weights)
 
 
+@pytest.mark.ci_cases("binary")
 @pytest.mark.parametrize("label", LABELS)
 def test_trees_learn_other_sites_values_and_exports_agree(label, sites):
     study = make_study(label)
@@ -107,6 +108,7 @@ def test_trees_learn_other_sites_values_and_exports_agree(label, sites):
     torch.testing.assert_close(torch.export.load(io.BytesIO(program)).module()(rows), answers)
 
 
+@pytest.mark.ci_cases("many")
 @pytest.mark.parametrize("label", ["many", "amount"])
 def test_small_site_sees_gain_over_its_own_trees_without_lightgbm(label, sites, monkeypatch):
     monkeypatch.setattr("appliance.trainer.tabular.boosting.is_available", lambda: False)
