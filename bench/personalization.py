@@ -187,7 +187,7 @@ def _run_simulation(study: Study, data: Sequence[Data], directory: Path, *, swap
             arrays[name] = arrays[name][::-1].copy()
         simulation.best_model = serialize(arrays, layout)
     simulation.gains()
-    return simulation.best_model, [directory / "cache" / f"site{number}" for number in range(len(data))]
+    return simulation.best_model, simulation.trainer_dirs
 
 
 def _run_on_nodes(study: Study, data: Sequence[Data], directory: Path) -> tuple[bytes, list[Path]]:
