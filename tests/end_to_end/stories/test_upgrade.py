@@ -31,6 +31,8 @@ RELEASE = "b76272b"
 OLD = "0.1.0"
 NODES: tuple[NodeName, ...] = ("node0", "node1", "node2", "node3")
 PORTS = 10 * len(NODES)
+GRACE_S = 120.0
+"""By default, one round waits this long for a site that is down. A study of 0.1 can't set another time."""
 
 
 class UpgradeCluster:
@@ -90,7 +92,7 @@ class UpgradeCluster:
             assert lineage[:common] == self.models[:common], f"{node.folder.name} has a different lineage"
             self.models = max(self.models, lineage, key=len)
 
-    def wait_for_models(self, models: int = 1) -> None:
+    def wait_for_models(self, models: int = 1, within_s: float = WITHIN_S) -> None:
         """Wait until there are more models."""
         self.check_lineages()
         target = len(self.models) + models
@@ -99,7 +101,7 @@ class UpgradeCluster:
             self.check_lineages()
             return len(self.models) >= target
 
-        until(has_enough, "new models are committed", within_s=WITHIN_S)
+        until(has_enough, "new models are committed", within_s=within_s)
 
     def approvals(self) -> tuple[str, list[NodeName]]:
         """Return the study's digest, and the sites that have approved it."""
@@ -173,7 +175,7 @@ def test_rolling_upgrade_from_0_1_and_downgrade_from_backup(story: UpgradeCluste
     third.stop()
     story.start_trainer(__version__, [third, second, first])
     third.start(__version__)
-    story.wait_for_models(2)
+    story.wait_for_models(2, within_s=GRACE_S + WITHIN_S)
     assert fourth.leader is None
     assert len(fourth.lineage) < len(story.models)
     fourth.stop()
