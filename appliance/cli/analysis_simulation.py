@@ -23,7 +23,8 @@ def print_analysis(job: AnalysisSimulationJob, outcome: AnalysisOutcome, folder:
     result = build_result(study.name, job.sites.names, outcome.sums, outcome.tables, outcome.error)
     origin = "random shards of one table" if job.sites.is_partition else "one for each table"
     sums = f"{result.sums} sum{'s' * (result.sums != 1)}"
-    click.echo(f"{study.name} on {len(result.sites)} simulated sites ({origin}), in {sums}\n")
+    sites = f"{len(result.sites)} simulated site{'s' * (len(result.sites) != 1)}"
+    click.echo(f"{study.name} on {sites} ({origin}), in {sums}\n")
     print_tables(result.tables, result.sites)
     if folder is not None:
         write_result(result, folder)

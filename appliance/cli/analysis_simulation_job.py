@@ -11,6 +11,7 @@ from appliance.analysis.statistics.subgroups import SITE_NAME_BYTES
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.simulation_sites import SimulatedSites
 from appliance.local.simulation.site import naming_site
+from appliance.local.simulation.site_code import verify_site_code
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -53,6 +54,7 @@ class AnalysisSimulationJob(Job[AnalysisOutcome], frozen=True):
         datasets = self._datasets()
         code_dir = self.sites.code_dir
         if code_dir is None and self.sites.configs:
+            verify_site_code(task, self.sites.configs)
             code_dir = self.sites.configs[0].studies.code
 
         with (

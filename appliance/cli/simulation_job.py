@@ -14,13 +14,14 @@ from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.cli.simulation_sites import SimulatedSites
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, PrivacyError
 from appliance.config.base_model import BaseModel
 from appliance.config.start_rules import ClusterFacts
 from appliance.config.task_types.registry import task_type
 from appliance.local.simulation.events import Events
 from appliance.local.simulation.simulation import Simulation
 from appliance.local.simulation.site import SiteSetup
+from appliance.local.simulation.site_code import verify_site_code
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metric_noise import Margins, with_margins
 from appliance.protocol.model_metadata import Gain, Metrics
@@ -34,12 +35,16 @@ Curve = dict[int, tuple[Metrics, Margins]]
 
 
 class SimulationResult(Struct, frozen=True):
-    """``names`` are those of the simulated sites, and ``gains`` has each training site's gain and number of samples."""
+    """``names`` are those of the simulated sites, of which ``personalizing`` train a local model.
+
+    ``gains`` has their gains with the last strategy and their numbers of samples; None if gains do not apply.
+    """
 
     names: list[str]
     curves: dict[StrategyName, Curve]
     events: dict[StrategyName, Events]
-    gains: list[tuple[Gain, int]]
+    personalizing: list[str]
+    gains: list[tuple[Gain, int]] | None
 
 
 class SimulationJob(Job[SimulationResult], frozen=True):
@@ -71,6 +76,8 @@ class SimulationJob(Job[SimulationResult], frozen=True):
     def run(self, caller: Caller) -> SimulationResult:
         study = replace(self.study, rounds=replace(self.study.rounds, last=self.rounds, patience=self.patience))
         program = self.bundle if task_type(study.task).runs_program else None
+        if self.sites.code_dir is None:
+            verify_site_code(study.task, self.sites.configs)
 
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache, contextlib.ExitStack() as stack:
             setups = list(self._site_setups())
@@ -82,6 +89,13 @@ class SimulationJob(Job[SimulationResult], frozen=True):
             simulation = Simulation(study, setups, Path(cache), bundle=program, base=self.base, cluster=self.cluster)
             try:
                 return self._compare_strategies(simulation, study, caller)
+            except PrivacyError as error:
+                if program is not None or study.privacy.epsilon is None:
+                    raise
+                raise OperatorError(
+                    "the study does not fit even an unspent privacy budget. No real ledger was read or charged; in "
+                    f"the simulated ledger of {error}"
+                ) from None
             except InvalidValueError as error:
                 if not error.needs_format or self.sites.configs:
                     raise
@@ -110,14 +124,17 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         has_own_data = len(simulation.names) > 1 and not self.sites.is_partition
         has_local_model = task_type(study.task).local_model is not None and not study.is_evaluation_only
-        gains = simulation.gains() if has_own_data and has_local_model else []
-        return SimulationResult(names=simulation.names, curves=curves, events=events, gains=gains)
+        gains = simulation.gains() if has_own_data and has_local_model else None
+        return SimulationResult(
+            names=simulation.names, curves=curves, events=events, personalizing=simulation.personalizing, gains=gains
+        )
 
     def _site_setups(self) -> Iterator[SiteSetup]:
         sites = self.sites
         for number, data in enumerate(sites.shards):
             yield SiteSetup(
                 name=f"site{number}",
+                alias=sites.names[number],
                 datasets={self.study.task.data: data},
                 machine=Machine(python=sites.python),
                 code_dir=sites.code_dir,

@@ -2,9 +2,12 @@
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.simulation_sites import SimulatedSites
 from appliance.common.absence_reasons import format_names
+from appliance.config.privacy_limit import find_budget
 from appliance.config.start_rules import ClusterFacts
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Delivery, Rounds
@@ -19,14 +22,25 @@ def find_limits(study: Study, variants: Sequence[Study], sites: SimulatedSites, 
     for variant in variants:
         if cluster.members is None and (problem := find_study_error(variant, len(sites.names))):
             limits.append(f"These sites alone can't start the study: {problem}.")
-        if variant.privacy.exchange != study.privacy.exchange:
-            limits.append('The robust strategies ran with privacy.exchange = "sealed", which they need.')
+        limits += _adapted_keys(study, variant)
         if variant.privacy.exchange == "sum" and variant.delivery.compression != "float32":
             limits.append("delivery.compression rounds a sum at random, so a cluster's models differ slightly.")
 
     if keys := _timing_keys(study):
         limits.append(f"No site is late or absent, and nothing is sent. Not simulated: {', '.join(keys)}.")
     return list(dict.fromkeys(limits))
+
+
+def _adapted_keys(study: Study, variant: Study) -> Iterator[str]:
+    strategy = variant.aggregation.strategy
+    if variant.privacy.exchange != study.privacy.exchange:
+        yield 'The robust strategies ran with privacy.exchange = "sealed", which they need.'
+    if variant.privacy.shares_site_metrics != study.privacy.shares_site_metrics:
+        yield "The robust strategies ran without privacy.site_metrics, which needs a sum."
+    if variant.rounds.quorum != study.rounds.quorum:
+        yield f"{strategy} ran with rounds.quorum = {variant.rounds.quorum}, which it needs."
+    for key in replace(study.aggregation, strategy=strategy).unused_keys:
+        yield f"{strategy} ran without aggregation.{key}, which it does not use."
 
 
 def _site_limits(study: Study, sites: SimulatedSites, cluster: ClusterFacts) -> Iterator[str]:
@@ -41,8 +55,8 @@ def _site_limits(study: Study, sites: SimulatedSites, cluster: ClusterFacts) -> 
     if cluster.protocol < PROTOCOL_VERSION:
         yield f"The cluster has protocol {cluster.protocol}, but these rounds follow protocol {PROTOCOL_VERSION}."
 
-    has_budget = any(data.epsilon is not None for config in sites.configs for data in config.data.values())
-    if has_budget and study.privacy.epsilon is not None:
+    has_ledger = study.privacy.epsilon is not None and not task_type(study.task).runs_program
+    if has_ledger and any(find_budget(study.task.data, config.data) for config in sites.configs):
         yield "The sites' privacy ledgers are neither read nor charged. To test what is left of a budget, run check."
 
 
@@ -58,7 +72,7 @@ def _task_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
     if study.kind.sums_histograms and not study.is_evaluation_only:
         yield "The noise in the sites' histograms has no seed, so every run gives slightly different trees."
     if study.kind.has_model and not study.task.is_built_in:
-        yield "Simulated sites share processes, and so any global variables of the task's module."
+        yield "Simulated sites share processes, and so any global variables of the task's module, and its imports."
     if any(map(trainer_python, sites.configs)):
         yield "The task ran in this Python, and not in that of P2PFL_PYTHON."
 

@@ -33,7 +33,7 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
     sites = len(result.names)
     metric = select_metric([*next(iter(curves.values())).values()][-1][0], study.rounds.monitored_metric)
     metric_name = escape_unprintable(metric.name.replace("_", " "))
-    click.echo(f"{study.name} on {sites} sites: {metric_name} on all validation samples")
+    click.echo(f"{study.name} on {sites} site{'s' * (sites != 1)}: {metric_name} on all validation samples")
     _print_curves(curves, metric)
     site_names = dict(zip(result.names, names, strict=True))
     for name, strategy_events in events.items():
@@ -41,12 +41,17 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
             _print_note(f"{name}: {text}" if len(events) > 1 else text)
     _print_site_findings(study, list(events.values()), site_names)
     if gains:
-        trainers = [name for site, name in site_names.items() if study.trains_at(site)]
+        trainers = [site_names[site] for site in result.personalizing]
         click.echo(f"\nBenefit of federation per site: {metric_name} on its own validation set")
+        if len(curves) > 1:
+            click.echo(f"The global model is that of {list(curves)[-1]}, the last --strategy.")
         console().print(_gains_table(trainers, gains, metric))
         for site, (gain, _) in zip(trainers, gains, strict=True):
             if gain.why and gain.alone is not None:
                 _print_note(f"{site}: the global model predicts: {gain.why}")
+    for site, name in site_names.items():
+        if gains is not None and study.trains_at(site) and site not in result.personalizing:
+            _print_note(f"{name}: no local model to compare with, because trainer.personalization is off")
     if plots is not None:
         _write_plots(study, sites, curves, plots, metric)
 
@@ -131,7 +136,7 @@ def _write_plots(
     study: Study, sites: int, curves: Mapping[StrategyName, Curve], folder: Path, metric: MetricSpec
 ) -> None:
     lines = [_chart_series(name, curve, metric) for name, curve in curves.items()]
-    title = f"{study.name} on {sites} simulated sites"
+    title = f"{study.name} on {sites} simulated site{'s' * (sites != 1)}"
     results = (result for curve in curves.values() for result in curve.values())
     if margin := max((margins.get(metric.name, 0.0) for metrics, margins in results if metrics.samples), default=0.0):
         title += f", with DP noise of up to ± {margin:.2g}"

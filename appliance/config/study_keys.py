@@ -50,6 +50,10 @@ _NEEDS_PROPORTION = KeyRule(
     "initial one; only the value 1, which disables rollbacks, applies",
     holds=lambda study: study.aggregation.most_drop < 1 and not study.rounds.monitored_metric.is_proportion,
 )
+_NEEDS_MORE_ROUNDS = KeyRule(
+    text="has no effect unless it is less than rounds.last, where the study ends in any case",
+    holds=lambda study: study.rounds.last is not None and (study.rounds.patience or 0) >= study.rounds.last,
+)
 _NEEDS_EPSILON = KeyRule(
     text="has no effect without privacy.epsilon; this study has no differential privacy",
     holds=lambda study: study.privacy.epsilon is None,
@@ -94,7 +98,7 @@ STUDY_KEYS: KeyRules = {
     "training.proximal": (NEEDS_TRAINING,),
     "training.seed": ALWAYS_APPLIES,  # also to frozen weights, which no initial model has
     "rounds.last": ALWAYS_APPLIES,
-    "rounds.patience": (NEEDS_TRAINING,),
+    "rounds.patience": (NEEDS_TRAINING, _NEEDS_MORE_ROUNDS),
     "rounds.quorum": (_BELOW_PRIVACY_MINIMUM,),
     "rounds.deadline_s": ALWAYS_APPLIES,
     "rounds.interval_s": ALWAYS_APPLIES,

@@ -8,11 +8,16 @@ from appliance.protocol.study import Study
 
 
 def study_variant(study: Study, rounds: int, aggregation: Aggregation) -> Study:
-    """Return the study with these settings, and without the keys that their strategy would refuse."""
+    """Return the study with these settings, adapting the keys that their strategy would refuse."""
     defaults = asdict(Aggregation())
     aggregation = replace(aggregation, **{key: defaults[key] for key in aggregation.unused_keys})
 
     privacy = study.privacy
     if aggregation.tolerated_attackers:  # a robust strategy compares single updates
         privacy = replace(privacy, exchange="sealed", site_metrics=UNSET)
-    return replace(study, rounds=replace(study.rounds, last=rounds), aggregation=aggregation, privacy=privacy)
+
+    quorum = study.rounds.quorum
+    if quorum is not None:
+        quorum = max(quorum, aggregation.min_updates)
+    schedule = replace(study.rounds, last=rounds, quorum=quorum)
+    return replace(study, rounds=schedule, aggregation=aggregation, privacy=privacy)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from appliance.cli.check.participation import validate_samples
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.disclosure import format_warning
@@ -43,7 +44,10 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
 
         weights = model if update is None else update.weights
         order = log.work_order(config.node, "judge", compute_digest(weights))
-        metrics = local_counts(order, site.execute(order, weights).result).metrics()
+        evaluation = site.execute(order, weights)
+        metrics = local_counts(order, evaluation.result).metrics()
+
+    validate_samples(study, config.node, (update or evaluation).result.samples)
 
     summary = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows" if metrics else "no metrics"
     if update is not None:

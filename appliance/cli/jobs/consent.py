@@ -37,13 +37,16 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
 
     Returns whether it is another member's.
     """
+    if site.load_error:
+        _report_unusable_config(site)
+
     origins = _select_origins(_find_origins(site), code, site)
     same_study = [origin for origin in origins if origin.study == code.study]
     if same_study and same_study[0].is_refused and same_study[0].is_listed:
         name = same_study[0].name
         raise ConsentError(
             f"this command runs the code of the study {name}, which this site has refused; to reverse that, review "
-            f"it (p2pfl-node study show {name}{config_argument()}) and approve it"
+            f"it (p2pfl-node study show {name}{config_argument(site.file)}) and approve it"
         )
 
     origins = same_study or origins
@@ -57,8 +60,20 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
     if digest:
         _require_digest(origins, digest)
     elif not _confirm(origins[-1]):
-        raise ConsentError(_describe_missing_consent(origins[-1]))
+        raise ConsentError(_describe_missing_consent(origins[-1], site))
     return True
+
+
+def _report_unusable_config(site: LocalSite) -> None:
+    """Raise ConsentError, unless the file does not exist: the variable may be set before there is a node."""
+    try:
+        site.file.stat()
+    except FileNotFoundError:
+        click.echo(format_warning(f"P2PFL_CONFIG: {site.file} is missing, so its node's consent is unknown"), err=True)
+        return
+    except OSError:
+        pass  # load_error has the reason
+    raise ConsentError(f"the node of P2PFL_CONFIG can't be asked for its consent to run code: {site.load_error}")
 
 
 def _select_origins(origins: list[CodeOrigin], code: Code, site: LocalSite) -> list[CodeOrigin]:
@@ -132,13 +147,13 @@ def _describe(origin: CodeOrigin) -> str:
     return f"this command runs the code of {origin.by}'s study {origin.name}, which this site {decision}"
 
 
-def _describe_missing_consent(origin: CodeOrigin) -> str:
+def _describe_missing_consent(origin: CodeOrigin, site: LocalSite) -> str:
     if not origin.is_listed:
         return (
             f"{_describe(origin)}; that study is deleted, so review your copy of the code, and then add "
             f"--digest {short_digest(origin.study)}"
         )
     return (
-        f"{_describe(origin)}; review it (p2pfl-node study show {origin.name}{config_argument()}), and then approve "
-        "it, or add --digest with its digest to run it once"
+        f"{_describe(origin)}; review it (p2pfl-node study show {origin.name}{config_argument(site.file)}), and then "
+        "approve it, or add --digest with its digest to run it once"
     )

@@ -12,19 +12,25 @@ from appliance.site.client import INSTALLED
 
 @dataclass(frozen=True, slots=True)
 class LocalSite:
-    """A node's configuration, and its file. ``config`` is None for a command that runs without one."""
+    """A node's configuration, and its file. ``config`` is None for a command that runs without one.
+
+    ``load_error`` says why the file in ``P2PFL_CONFIG`` is unusable, so that its node can't be asked for consent.
+    """
 
     file: Path
     config: Config | None
+    load_error: str = ""
 
     @classmethod
     def find(cls, file: Path, *, is_required: bool) -> "LocalSite":
         """Load the configuration for a command that also works without a node."""
         try:
             return cls(file, load(file))
-        except OperatorError:
+        except OperatorError as error:
             if is_required:
                 raise
+            if file != DEFAULT_PATH and os.environ.get("P2PFL_CONFIG"):
+                return cls(file, None, load_error=str(error))
             return cls(file, None)
 
     def find_other_installed(self) -> "LocalSite | None":

@@ -32,12 +32,19 @@ def is_given(parameter: str) -> bool:
     return click.get_current_context().get_parameter_source(parameter) is ParameterSource.COMMANDLINE
 
 
-def config_argument() -> str:
-    """Return the current command's ``--config`` after a space, or an empty string if it has none."""
+def config_argument(file: Path | None = None) -> str:
+    """Return the current command's ``--config`` after a space, or an empty string if it has none.
+
+    ``file`` selects one, if the command takes several.
+    """
     context = click.get_current_context(silent=True)
-    if context is None or not is_given("file"):
+    if context is None:
         return ""
-    return f" --config {shlex.quote(str(context.params['file']))}"
+    if is_given("file"):
+        return f" --config {shlex.quote(str(context.params['file']))}"
+    if is_given("files") and file in context.params["files"]:
+        return f" --config {shlex.quote(str(file))}"
+    return ""
 
 
 def with_config(text: str) -> str:

@@ -18,6 +18,11 @@ def _lists_no_values(study: Study) -> bool:
 
 
 _NEEDS_LIST = KeyRule(text="has no effect, because no column in categories lists its values", holds=_lists_no_values)
+_NEEDS_CLASSES = KeyRule(
+    text="has no effect on a regression, whose model is rolled back once it is no better than the initial one; only "
+    "the value 1, which disables rollbacks, applies",
+    holds=lambda study: study.aggregation.most_drop < 1 and not study.task.options.get("classes"),
+)
 
 
 class Tabular(TaskType):
@@ -50,6 +55,7 @@ class Tabular(TaskType):
         rules |= option_keys("label", "classes", "numbers", "categories", "optional", "reader")
         rules |= option_keys("model", "held_out", "split", "class_weights", "range")
         rules["task.options.unlisted_buckets"] = (_NEEDS_LIST,)
+        rules["aggregation.most_drop"] += (_NEEDS_CLASSES,)
         return rules
 
     def validate_source(self, source: SourceName) -> None:

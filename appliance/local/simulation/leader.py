@@ -68,7 +68,8 @@ class SimulatedLeader:
 
         self.events.rejected |= sealed.rejections
         if len(self._sites) - len(sealed.rejections) < log.updates_needed:
-            site, reason = next(iter(sealed.rejections.items()))
+            name, reason = next(iter(sealed.rejections.items()))
+            site = self._group.labels[name]
             raise OperatorError(
                 f"{log.plan.name} can't reach its quorum of {log.updates_needed}, because the update of {site} is "
                 f"rejected: {reason}; see aggregation.most_samples"

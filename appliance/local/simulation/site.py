@@ -21,6 +21,7 @@ class SiteSetup:
 
     Attributes:
         trainer_dir: the real trainer's state directory, which is only ever read.
+        alias: what messages call the site instead of ``name``, such as the name of its table.
     """
 
     name: NodeName
@@ -28,6 +29,11 @@ class SiteSetup:
     machine: Machine = field(default_factory=Machine)
     code_dir: Path | None = None
     trainer_dir: Path | None = None
+    alias: str = ""
+
+    @property
+    def label(self) -> str:
+        return self.alias or self.name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -41,6 +41,7 @@ class SiteGroup:
         cache.mkdir(parents=True, exist_ok=True)
         self.directory = Path(tempfile.mkdtemp(prefix="", dir=cache)).absolute()
         self.task_sites: dict[NodeName, workers.WorkerSite] = {}
+        self.labels = {setup.name: setup.label for setup in setups}
         self._study = study
         self._setups = setups
         self._program = program
@@ -58,7 +59,7 @@ class SiteGroup:
             self.task_sites[setup.name] = workers.WorkerSite(
                 study=study, setup=setup, directory=directory, producer=producer, worker=worker
             )
-            with naming_site(setup.name):
+            with naming_site(setup.label):
                 shards.append((datasets.find_data(study, setup.datasets), directory / "data"))
         datasets.prepare_all(shards)
 
@@ -69,7 +70,7 @@ class SiteGroup:
         with contextlib.ExitStack() as stack:
             if self._program is not None:
                 for number, setup in enumerate(self._setups):
-                    with naming_site(setup.name):
+                    with naming_site(setup.label):
                         site = ProgramSite(self._study, self._program, setup, self.directory / str(number))
                     sites[setup.name] = stack.enter_context(site.serving())
             try:
@@ -82,7 +83,7 @@ class SiteGroup:
         """Yield each site's result, in order. Only a few are in memory at once."""
 
         def run(name: NodeName) -> T:
-            with naming_site(name):
+            with naming_site(self.labels[name]):
                 return work(name)
 
         if not self._parallel_sites:

@@ -1,10 +1,12 @@
 """The worker processes of a simulation. A site always has the same one, so its task keeps its state between rounds."""
 
+import contextlib
 import functools
+import logging
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -109,13 +111,33 @@ def _exit_with_parent(parent: int) -> None:
 
 
 def _execute(site: WorkerSite, order: WorkOrder, base: bytes | None) -> Submission:
-    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir):
+    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir), _naming_logs(site):
         return _load(site).execute(order, base)
 
 
 def _gain(site: WorkerSite, global_model: bytes) -> tuple[Gain, int]:
-    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir):
+    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir), _naming_logs(site):
         return _load(site).gain(global_model)
+
+
+@contextlib.contextmanager
+def _naming_logs(site: WorkerSite) -> Iterator[None]:
+    """Put the site's name before whatever is logged. A process works for one site at a time."""
+    create_record = logging.getLogRecordFactory()
+
+    def create_named_record(*args: object, **kwargs: object) -> logging.LogRecord:
+        record = create_record(*args, **kwargs)
+        label = site.setup.label
+        if record.args:
+            label = label.replace("%", "%%")
+        record.msg = f"{label}: {record.msg}"
+        return record
+
+    logging.setLogRecordFactory(create_named_record)
+    try:
+        yield
+    finally:
+        logging.setLogRecordFactory(create_record)
 
 
 def _load(site: WorkerSite) -> "TaskSite":

@@ -15,7 +15,6 @@ from appliance.node.status.formatting import format_percent
 from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY
 from appliance.protocol.model_metadata import MAX_LOSS, MAX_SAMPLES, GlobalModel
-from appliance.protocol.settings import Aggregation
 from appliance.protocol.stored_texts import display_text
 from appliance.sdk.views.problems import ProblemView
 
@@ -28,7 +27,7 @@ DIVERGED_LOSS = MAX_LOSS / 1000
 def study_findings(state: StudyState, members: int) -> tuple[list[ProblemView], list[str]]:
     """Return a training study's problems and notes. Once it has finished, nothing can be remedied: all are notes."""
     problems = [*pause_problems(state, table.TRAINING_PAUSED), *_site_problems(state), *_metric_problems(state)]
-    notes = [*_report_notes(state, members), *_setting_notes(state)]
+    notes = list(_report_notes(state, members))
     if not (state.initial.task or state.initial.has_roles) and state.study.aggregation.spec.moments:
         notes.append(f"{state.study.name}: {unknown_roles_warning(state.study.aggregation.strategy)}.")
     if state.study.privacy.epsilon and state.noise is None and state.trained_rounds > 1:
@@ -118,12 +117,3 @@ def _report_notes(state: StudyState, members: int) -> Iterator[str]:
             f"The norm limits need {2 * settings.attackers + 1} sites for aggregation.attackers = "
             f"{settings.attackers}, and the last round had {len(reports)}."
         )
-
-
-def _setting_notes(state: StudyState) -> Iterator[str]:
-    """Yield the settings that have no effect, but do no harm."""
-    rounds, most_drop = state.study.rounds, state.study.aggregation.most_drop
-    if rounds.patience and rounds.last and rounds.patience >= rounds.last:
-        yield f"rounds.patience = {rounds.patience} has no effect: the study ends at rounds.last = {rounds.last}."
-    if most_drop not in (1, Aggregation().most_drop) and not rounds.monitored_metric.is_proportion:
-        yield f"The value of aggregation.most_drop has no effect, because {rounds.watch} is not a proportion."

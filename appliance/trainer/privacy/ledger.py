@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import DataName, Digest, Round
-from appliance.config.privacy_limit import LIMIT_DELTA, find_budget
+from appliance.config.privacy_limit import LIMIT_DELTA, Budget, find_budget
 from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -65,6 +65,10 @@ class Ledger:
         self._paths: PathRecord = {}
         self._studies_on_files: set[Digest] = set()
         record_paths(directory, data, self._entries, datasets)
+
+    @property
+    def budget(self) -> Budget | None:
+        return self._budget
 
     def get(self, study: Digest) -> LedgerEntry | None:
         """Return a study's entry."""
@@ -305,6 +309,17 @@ class PrivacyAccount:
     def check_round_budget(self) -> None:
         """Raise PrivacyError if the remaining budget does not cover another round."""
         self._entry_after_round()
+
+    def exceeded_budget(self) -> Budget | None:
+        """Return the dataset's budget if it does not cover the rest of the study's plan."""
+        if self._ledger.limit_violation(self._study.digest, self._entry.exhausted()):
+            return self._ledger.budget
+        return None
+
+    def next_round_exceeds_limit(self) -> bool:
+        """Return whether the plan has another round, which the dataset's budget does not cover."""
+        entry = self._entry.with_charge(rounds=1)
+        return entry is not None and bool(self._ledger.limit_violation(self._study.digest, entry))
 
     def charge_round(self, weights: Digest) -> None:
         """Charge one round for releasing these weights. Releasing the same weights again is free.

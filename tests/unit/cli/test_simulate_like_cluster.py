@@ -1,5 +1,6 @@
 """``simulate`` applies a cluster's rules, starts each run afresh, and names what it can't reproduce."""
 
+import shutil
 import sys
 from pathlib import Path
 
@@ -22,6 +23,7 @@ TASK = 'name = "tabular"\noptions = { label = "y", classes = [0, 1], numbers = [
 SHARDS = ("--sites=3", "--data=table:t.csv")
 CONFIGS = tuple(f"--config=c/node{number}/node.toml" for number in range(3))
 TASKS = Path(__file__).parents[2] / "end_to_end" / "process" / "tasks"
+GAINS = Simulation.gains
 SCRIPT = """\
 import pathlib
 import numpy as np
@@ -61,8 +63,17 @@ def write(text="", task=TASK, last=2):
     Path("s.toml").write_text(f'name = "s"\nrounds.last = {last}\n{text}\n[task]\ndata = "table"\n{task}\n')
 
 
-def write_plugin():
-    write(task=f'name = "stateful:Stateful"\ncode = "{code_digest("stateful:Stateful", TASKS)}"')
+def configure(number, section, line):
+    file = Path(f"c/node{number}/node.toml")
+    text = file.read_text()
+    heading = f"\n[{section}]"
+    if heading not in text:
+        text += f"{heading}\n"
+    file.write_text(text.replace(heading, f"{heading}\n{line}"))
+
+
+def write_plugin(text=""):
+    write(text, task=f'name = "stateful:Stateful"\ncode = "{code_digest("stateful:Stateful", TASKS)}"')
 
 
 def write_script(epsilon, text=""):
@@ -202,15 +213,22 @@ def test_budget_of_a_site_limits_each_run_and_is_not_spent():
 
 
 @pytest.mark.usefixtures("nodes")
-def test_code_needs_the_consent_of_every_site():
-    write_plugin()
+@pytest.mark.parametrize("text", ["", 'privacy = { sites = ["node0", "node1"], trusted_sites = true }'])
+def test_code_needs_the_consent_of_every_site(text, monkeypatch):
+    write_plugin(text)
     simulate(*CONFIGS, f"--code={TASKS}")
 
     state = load(Path("c/node2/node.toml")).state
     state.mkdir(exist_ok=True)
     study = load_study(Path("s.toml"))
     write_origins(state, [CodeOrigin.of_study(study, by="node0", is_own=False, is_refused=True, is_listed=True)])
-    assert "node2" in simulate(*CONFIGS, f"--code={TASKS}", status=1)
+    assert "--config c/node2/node.toml" in simulate(*CONFIGS, f"--code={TASKS}", status=1)
+
+    Path("a:b").symlink_to("c")
+    monkeypatch.setenv("P2PFL_CONFIG", "a:b/node2/node.toml")
+    assert "refused" in simulate(*SHARDS, f"--code={TASKS}", status=1)
+    configure(2, "trainer", "unknown = 1")
+    assert "P2PFL_CONFIG" in simulate(*SHARDS, f"--code={TASKS}", status=1)
 
 
 @pytest.mark.usefixtures("nodes")
@@ -223,4 +241,100 @@ def test_sites_of_node_files_have_their_names_and_the_rules_of_their_cluster():
 
     for line in ("rounds.quorum = 4", 'privacy.sites = ["node0", "node1", "other"]'):
         write(line)
-        assert simulate(*CONFIGS, status=1) == run("check", "s.toml", CONFIGS[0], status=1)
+        assert simulate(*CONFIGS, status=1).endswith(run("check", "s.toml", CONFIGS[0], status=1))
+
+
+def test_site_that_is_not_a_member_is_named_and_does_not_count():
+    run("init", "c", "--nodes=2", "--data=table:t.csv")
+    run("init", "other", "--nodes=3", "--data=table:t.csv")
+    configs = (*CONFIGS[:2], "--config=other/node2/node.toml")
+
+    write()
+    assert "no member node2" in simulate(*configs, status=1)
+    write("privacy.trusted_sites = true")
+    assert "no member node2" in simulate(*configs)
+
+
+@pytest.mark.usefixtures("nodes")
+def test_check_fails_only_if_most_samples_rejects_the_update():
+    write('aggregation.most_samples = 10\nprivacy.exchange = "sum"')
+    run("check", "s.toml", CONFIGS[0])
+    write("aggregation.most_samples = 10")
+    assert "most_samples" in run("check", "s.toml", CONFIGS[0], status=1)
+
+    Path("s.toml").unlink()
+    write_script(0.0, "aggregation.most_samples = 10")
+    assert "most_samples" in run("check", "s.toml", CONFIGS[0], status=1)
+
+
+@pytest.mark.usefixtures("nodes")
+@pytest.mark.parametrize(("limit", "status"), [(1.0, 1), (7.5, 0), (8.0, 0)])
+def test_check_names_a_limit_that_does_not_cover_the_study(limit, status):
+    configure(0, "data.table", f"epsilon = {limit}")
+    write("privacy.epsilon = 8.0", last=3)
+
+    assert ("[data.table]" in run("check", "s.toml", CONFIGS[0], status=status)) == (limit < 8)
+    if status:
+        assert "simulated ledger" in simulate(CONFIGS[0], status=1)
+
+
+@pytest.mark.usefixtures("nodes")
+@pytest.mark.parametrize("kind", ["", 'kind = "analysis"'])
+def test_code_of_each_site_is_verified(kind):
+    for number in range(3):
+        code = load(Path(f"c/node{number}/node.toml")).studies.code
+        if code is None:
+            code = Path(f"code{number}").absolute()
+            configure(number, "studies", f'code = "{code}"')
+        code.mkdir(exist_ok=True)
+        shutil.copy(TASKS / "stateful.py", code / "copied.py")
+    task = f'name = "copied:Stateful"\ndata = "table"\ncode = "{code_digest("copied:Stateful", code)}"\n{kind}'
+    sys.path.remove(str(code))
+    Path("s.toml").write_text(f'name = "s"\nprivacy.exchange = "sum"\n[task]\n{task}')
+
+    (code / "copied.py").write_text("altered = True")
+    assert "node2: task.code" in simulate(*CONFIGS, status=1)
+
+
+def test_strategy_runs_with_the_quorum_that_it_needs():
+    write('rounds.quorum = 3\nprivacy.sites = ["a", "b", "c"]', last=1)
+    assert "rounds.quorum = 5" in simulate("--data=table:t.csv", "--sites=5", "--strategy=krum")
+
+
+@pytest.mark.usefixtures("nodes")
+def test_config_whose_data_is_not_used_is_named(monkeypatch):
+    write(last=1)
+    assert "node0" in simulate(CONFIGS[0], *SHARDS)
+    monkeypatch.setenv("P2PFL_CONFIG", "c/node0/node.toml")
+    assert "--config" in simulate(status=1)
+
+
+@pytest.mark.usefixtures("nodes")
+def test_gains_name_their_strategy_and_omit_a_site_without_personalization(monkeypatch):
+    monkeypatch.setattr(Simulation, "gains", GAINS)
+    configure(0, "trainer", "personalization = false")
+    write(last=1)
+
+    gains = simulate(*CONFIGS[:2], "--strategy=mean", "--strategy=fedavgm").partition("Benefit")[2]
+    assert "fedavgm" in gains
+    assert "node1 " in gains
+    assert "node0 " not in gains
+    assert "trainer.personalization" in gains
+
+
+def test_warnings_and_errors_name_a_site_by_its_table(caplog):
+    for name, value in (("north", "p"), ("south", "other")):
+        Path(f"{name}.csv").write_text(
+            "a,b,g,y\n" + "".join(f"{row},{row % 7},{value},{row % 2}\n" for row in range(99))
+        )
+    tables = ("--data=table:north.csv", "--data=table:south.csv")
+    write(task=TASK.replace(" }", ', categories.g = ["p", "q"] }'), last=1)
+    assert "south: data table" in simulate(*tables) + caplog.text
+
+    shutil.copy("t.csv", "south.csv")
+    assert "south: " in simulate(*tables, status=1)
+
+
+def test_trees_run_with_the_rounds_that_they_need():
+    write('privacy.exchange = "sum"', TASK.replace(" }", ', model = "trees" }'), last=20)
+    assert "--rounds" in simulate(*SHARDS, "--rounds=1")

@@ -61,6 +61,8 @@ def warned_keys(study):
         ("privacy.epsilon = 1", f"{SCRIPT}rounds.last = 1", "rounds.last = 1"),
         ("rounds.quorum = 2", "", "privacy.trusted_sites = true"),
         ("rounds.patience = 2", EVALUATION, ""),
+        ("rounds.patience = 5", "rounds.last = 2", "rounds.last = 6"),
+        ("aggregation.most_drop = 0.01", SUMMED, f"{SUMMED}task.options.classes = [0, 1]"),
         ("aggregation.attackers = 2", "", SHARED),
         ("aggregation.attackers = 2", 'aggregation.strategy = "fedadam"', 'aggregation.strategy = "krum"'),
         ("aggregation.most_drop = 0.2", 'rounds.watch = "RMSE"', 'rounds.watch = "auroc"'),

@@ -1,0 +1,31 @@
+"""Verifies each site's own copy of a study's code. Simulated sites share a process, which imports only one copy."""
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from appliance.common.errors import OperatorError
+from appliance.config.config import Config
+from appliance.local.simulation.site import naming_site
+from appliance.protocol.settings import TaskSettings
+from appliance.trainer.task_code import find_file_mismatches, verify_requirements
+
+
+def verify_site_code(task: TaskSettings, configs: Sequence[Config]) -> None:
+    """Raise OperatorError unless each ``studies.code`` has what the task pins. Call this before importing the task."""
+    for config in configs:
+        with naming_site(config.node):
+            _verify_directory(task, config.studies.code)
+
+
+def _verify_directory(task: TaskSettings, code_dir: Path | None) -> None:
+    if task.bundle:
+        if problems := list(find_file_mismatches(task, code_dir)):
+            raise OperatorError("; ".join(problems))
+        return
+
+    search_path = list(sys.path)
+    try:
+        verify_requirements(task, code_dir)
+    finally:
+        sys.path[:] = search_path  # otherwise the next site would find this site's module
