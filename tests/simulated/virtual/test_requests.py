@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from appliance.cluster.consensus.addresses import initial_membership
+from appliance.cluster.consensus.driver import ConsensusDriver
 from appliance.cluster.raft.membership import Membership
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -153,8 +154,20 @@ async def test_request_fails_and_has_no_effect_without_leader(tmp_path: Path) ->
         cluster.invariants.effects.check()
 
 
+def delay_log_writes(monkeypatch, node, delay_s):
+    save = ConsensusDriver._save
+
+    async def save_slowly(self, ready):
+        if self._node == node:
+            await asyncio.sleep(delay_s)
+        await save(self, ready)
+
+    monkeypatch.setattr(ConsensusDriver, "_save", save_slowly)
+
+
+@pytest.mark.parametrize("write_s", [0.0, 1.0])
 @on_virtual_time
-async def test_enabling_bft_is_visible_at_requesting_node_on_return(tmp_path: Path) -> None:
+async def test_enabling_bft_is_visible_at_requesting_node_on_return(tmp_path: Path, monkeypatch, write_s) -> None:
     def as_of_version_0_1(cluster: ClusterSettings) -> Membership:
         return msgspec.structs.replace(initial_membership(cluster), guarded=False)
 
@@ -165,5 +178,6 @@ async def test_enabling_bft_is_visible_at_requesting_node_on_return(tmp_path: Pa
             requester = next(name for name in cluster.up if name != leader)
             assert cluster[requester].status().liars == 0
             cluster.network.delay_s = 0.001, 0.2  # the reply overtakes the commit
+            delay_log_writes(monkeypatch, requester, write_s)
             await cluster[requester].submit_request(EnableBft())
             assert cluster[requester].status().liars == 1
