@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
-from appliance.cli.check.participation import budget_warning, validate_samples
+from appliance.cli.check.participation import budget_warning, find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.job import Caller, Code, Job
 from appliance.cli.jobs.site_python import trainer_python
@@ -120,7 +120,6 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
 
             trainer = site.trainer
             report = trainer.dry_run(model)
-            validate_samples(study, config.node, trainer.samples)
             if trainer.account is not None and metadata.columns:
                 trainer.column_sums()  # a site pays for these before its first training round
 
@@ -132,6 +131,11 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
             if site.history.removed_samples:
                 lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
             lines.append(budget_warning(study, config.node, trainer.account))
-            return DryRun("\n".join(filter(None, lines)), metadata, incompressible_bytes(model))
+            return DryRun(
+                report="\n".join(filter(None, lines)),
+                model=metadata,
+                exact_bytes=incompressible_bytes(model),
+                exclusion=find_exclusion(study, config.node, trainer.samples, trainer.account),
+            )
         except StateError as error:  # the operator must find the ledger, not its copy
             raise OperatorError(str(error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy"))) from None

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.cli.check.participation import validate_samples
+from appliance.cli.check.participation import find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.disclosure import format_warning
@@ -47,7 +47,7 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
         evaluation = site.execute(order, weights)
         metrics = local_counts(order, evaluation.result).metrics()
 
-    validate_samples(study, config.node, (update or evaluation).result.samples)
+    exclusion = find_exclusion(study, config.node, (update or evaluation).result.samples)
 
     summary = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows" if metrics else "no metrics"
     if update is not None:
@@ -61,4 +61,4 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
     budget = study.privacy.epsilon
     if update is not None and budget is not None and is_unaccounted(update.result.epsilon, budget, has_trained=True):
         lines.append(format_warning(unaccounted_warning(update.result.epsilon, budget)))
-    return DryRun(report="\n".join(lines), model=initial, exact_bytes=incompressible_bytes(model))
+    return DryRun(report="\n".join(lines), model=initial, exact_bytes=incompressible_bytes(model), exclusion=exclusion)

@@ -14,11 +14,13 @@ class DryRun(Struct, frozen=True):
 
     Attributes:
         exact_bytes: the part of the model that a sum does not compress.
+        exclusion: why the site could contribute no update, although the task runs.
     """
 
     report: str
     model: InitialModel = InitialModel(compute_digest(b""))
     exact_bytes: int = 0
+    exclusion: str = ""
 
 
 def report_rows(heading: str, lines: Iterable[str]) -> list[str]:

@@ -1,5 +1,6 @@
 """``simulate`` applies a cluster's rules, starts each run afresh, and names what it can't reproduce."""
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -338,3 +339,27 @@ def test_warnings_and_errors_name_a_site_by_its_table(caplog):
 def test_trees_run_with_the_rounds_that_they_need():
     write('privacy.exchange = "sum"', TASK.replace(" }", ', model = "trees" }'), last=20)
     assert "--rounds" in simulate(*SHARDS, "--rounds=1")
+
+
+@pytest.mark.usefixtures("nodes")
+@pytest.mark.parametrize("line", ["aggregation.most_samples = 10\nprivacy.epsilon = 1.0", "privacy.epsilon = 8.0"])
+def test_first_study_that_excludes_the_site_does_not_fail_the_check_of_the_node(line):
+    configure(0, "data.table", "epsilon = 1.0")
+    write(line, last=3)
+    shutil.copy("s.toml", "c/node0/first.toml")
+    file = Path("c/node0/node.toml")
+    file.write_text(re.sub(r"(?m)^first = .*", "", file.read_text()))
+    configure(0, "studies", 'first = "first.toml"')
+
+    assert line.split()[0] in run("check", CONFIGS[0])
+    run("check", "s.toml", CONFIGS[0], status=1)
+
+
+def test_site_that_joined_later_is_a_member_although_no_node_runs():
+    run("init", "founded", "--nodes=2", "--data=table:t.csv")
+    run("init", "c", "--nodes=3", "--data=table:t.csv")
+    configure(2, "cluster", "join = true")
+    write()
+
+    founders = [f"--config=founded/node{number}/node.toml" for number in range(2)]
+    assert "no member" not in simulate(*founders, CONFIGS[2])
