@@ -42,7 +42,7 @@ def wait_for_digests(cluster, name):
     return [entry.digest for entry in node.lineage(name)]
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 def test_study_gives_same_models_whenever_it_starts(make_cluster, exchange):
@@ -63,7 +63,7 @@ def test_study_gives_same_models_whenever_it_starts(make_cluster, exchange):
     assert wait_for_digests(cluster, "late") == expected
 
 
-@pytest.mark.nightly
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_models_with_validation_site_equal_those_without_its_data(make_cluster):
     cluster, client = start_cluster(make_cluster, 4)

@@ -177,7 +177,7 @@ FURTHER_STUDIES = {
 }
 
 
-@pytest.mark.release
+@pytest.mark.ci_cases("private")
 @pytest.mark.parametrize("name", FURTHER_STUDIES)
 def test_further_settings(cluster, name):
     compare(cluster, name, **FURTHER_STUDIES[name])

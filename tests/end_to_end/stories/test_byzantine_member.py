@@ -24,7 +24,6 @@ NEW_VERSIONS = 2
 PROGRESS_WITHIN_S = DEPOSED_WITHIN_S + ELECTED_WITHIN_S + NEW_VERSIONS * ROUNDS.deadline_s
 
 
-@pytest.mark.release
 @pytest.mark.alone
 def test_correct_nodes_make_progress_after_each_byzantine_attack(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(4, rounds=ROUNDS))
