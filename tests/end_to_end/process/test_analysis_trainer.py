@@ -17,6 +17,7 @@ from tests.end_to_end.process.test_trainer import HANG_TIMEOUT_S, Trainer
 from tests.end_to_end.process.waiting import until
 
 
+@pytest.mark.release
 def test_long_sum_survives_and_ends_on_cancellation_revocation_and_sigterm(tmp_path):
     trainer = Trainer(tmp_path, "ask")
     (tmp_path / "t.csv").write_text("x\n1\n2\n")

@@ -123,6 +123,7 @@ def test_script_runs_only_after_a_review_that_accept_all_does_not_replace(cluste
     assert bundle in json.loads((cluster.work_dir / "script-evidence.json").read_text())["study"]
 
 
+@pytest.mark.release
 def test_failure_shows_the_proposer_its_type_and_line_but_only_the_site_its_message(cluster):
     new_script(cluster, "fails", step=2.0, options='fails = "node2"')
     start_and_approve(cluster, "fails")

@@ -116,6 +116,7 @@ def trainer(tmp_path: Path) -> Iterator[Trainer]:
         yield trainer
 
 
+@pytest.mark.release
 def test_task_failure_costs_one_round_and_yields_one_line_error(trainer: Trainer) -> None:
     base = trainer.initial_model()
     assert trainer.process is not None

@@ -1,5 +1,7 @@
 """A round does not wait for a site whose only program serves another study."""
 
+import pytest
+
 from appliance.common.absence_reasons import ABSENCE_TEXTS
 from p2pfl_node import Node
 from tests.end_to_end.process.script_cluster import ScriptCluster
@@ -14,6 +16,7 @@ for work in Site().work({study!r}, first={{"w": numpy.zeros(2, "f4")}}):
 SEALED = {"exchange": "sealed", "trusted_sites": True}
 
 
+@pytest.mark.release
 def test_site_reports_an_unserved_study_and_still_starts_and_trains_its_own(tmp_path):
     programs = [["-c", PROGRAM.format(study=study)] for study in (None, None, "other")]
     with ScriptCluster.started(tmp_path) as cluster, cluster.run(*programs):

@@ -6,6 +6,8 @@ import resource
 import socket
 import urllib.request
 
+import pytest
+
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import plan
 
@@ -14,6 +16,7 @@ MAX_DESCRIPTORS = 512
 """The node's file descriptor limit, below the number of idle connections. systemd's default is 1024."""
 
 
+@pytest.mark.release
 def test_idle_connections_do_not_exhaust_file_descriptors(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(1))
     node = cluster["node0"]

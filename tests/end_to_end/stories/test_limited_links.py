@@ -25,6 +25,7 @@ def programs(tmp_path_factory):
         programs.kill(name)
 
 
+@pytest.mark.release
 @needs_namespaces
 @pytest.mark.alone
 def test_rounds_survive_cut_connections_and_a_silent_relay(programs):

@@ -79,7 +79,7 @@ async def test_totals_are_exact_and_ignore_the_default_interval(tmp_path):
         assert not cluster.faults()
 
 
-@pytest.mark.ci_cases("3", "5")
+@pytest.mark.release
 @pytest.mark.parametrize("committed", range(1, 9))
 @on_virtual_time
 async def test_killing_the_leader_at_any_entry_changes_no_digit(tmp_path, committed):
@@ -136,6 +136,7 @@ async def test_analysis_waits_for_every_site_while_training_goes_on(tmp_path):
         await cluster.until(lambda: len(lineage(cluster, "toy")) > trained)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_changed_table_is_refused_and_every_member_learns_the_site(tmp_path):
     async with with_tables(tmp_path, rounds=Rounds(interval_s=10.0)) as cluster:
@@ -151,6 +152,7 @@ async def test_changed_table_is_refused_and_every_member_learns_the_site(tmp_pat
         await assert_exact(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_analysis_runs_between_rounds_and_keeps_their_interval(tmp_path):
     rounds = Rounds(interval_s=30.0, deadline_s=60.0)
@@ -220,6 +222,7 @@ async def test_error_of_the_analysis_ends_the_study(tmp_path):
         assert sums(cluster) == 1
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_invalid_sums_pause_the_analysis_and_add_no_totals(tmp_path):
     async with with_tables(tmp_path) as cluster:

@@ -42,6 +42,7 @@ async def test_masked_sum_of_a_halted_study_does_not_block_the_next_study(tmp_pa
         await cluster.until(lambda: any(each.study == "toy" and each.updates for each in cluster.lineage[before:]))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_round_is_discarded_if_too_few_voters_have_their_shares(tmp_path):
     async with running(tmp_path, nodes=5, **SETTINGS) as cluster:

@@ -3,6 +3,7 @@
 import shutil
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from appliance.cli.pki import pki
@@ -69,6 +70,7 @@ async def test_certificate_is_renewed_without_restart(tmp_path: Path) -> None:
         assert cluster.lineage[-1].updates == 3
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_ca_is_rotated_while_cluster_trains(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3) as cluster:

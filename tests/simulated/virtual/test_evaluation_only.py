@@ -72,7 +72,7 @@ async def test_evaluation_waits_for_crashed_leader_to_return(tmp_path: Path, exc
         assert_evaluated(cluster, {})
 
 
-@pytest.mark.ci_cases("sum")
+@pytest.mark.release
 @both_exchanges
 @on_virtual_time
 async def test_site_that_stays_down_is_reported_absent_after_deadline(tmp_path: Path, exchange: Exchange) -> None:
@@ -93,6 +93,7 @@ async def test_site_that_stays_down_is_reported_absent_after_deadline(tmp_path: 
         assert_evaluated(cluster, {"node3": "down"}, " at 3 of 4 sites, not at node3 (down)")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_evaluation_waits_for_undecided_site_but_not_for_refusing_site(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=SHORT, start=False) as cluster:

@@ -126,6 +126,7 @@ async def test_founding_cluster_file_verifies_evidence_after_members_and_keys_ch
         report(edited(whole, lambda content: content["histories"][0]["requests"][-1]["signatures"].popitem()), root)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_that_spans_a_migration_needs_both_roots(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, protocol=2) as cluster:
@@ -181,6 +182,7 @@ async def test_evidence_outlasts_renewals_and_the_ca(tmp_path: Path, monkeypatch
     assert report(evidence, directory / "new/both.pem", root=check.RootOfTrust([cluster.configs]))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_gap_after_a_snapshot_is_named_and_another_member_fills_it(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, protocol=2, start=False, compact_after=4) as cluster:
@@ -197,6 +199,7 @@ async def test_gap_after_a_snapshot_is_named_and_another_member_fills_it(tmp_pat
     assert "verified: versions 0 to" in report(files[0], root, merge=files[1:])
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_evidence_outlasts_the_lineage_but_not_its_study(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "MIN_TRIM_BYTES", 1000)

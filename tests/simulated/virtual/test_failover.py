@@ -19,6 +19,7 @@ LONG_DEADLINE = Rounds(interval_s=0, deadline_s=600, grace_s=0)
 """A round that waits for this deadline times the test out."""
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_training_survives_leader_crashes_at_random_times(tmp_path: Path) -> None:
     async with running(tmp_path, consensus=Consensus()) as cluster:
@@ -31,6 +32,7 @@ async def test_training_survives_leader_crashes_at_random_times(tmp_path: Path) 
             await cluster.run_rounds(1)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_leader_crash_during_collection_causes_no_retraining(tmp_path: Path) -> None:
     """The same round is committed on the same base model (invariants 2 and 5)."""
@@ -60,6 +62,7 @@ async def test_leader_crash_during_collection_causes_no_retraining(tmp_path: Pat
         assert cluster.lineage[-1].updates == 5
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_minority_partition_has_no_leader_and_reports_why(tmp_path: Path) -> None:
     """The leader is in the minority, and must step down by itself (invariant 6)."""
@@ -194,6 +197,7 @@ async def test_returning_node_fetches_last_model_proposed_by_crashed_leader(tmp_
         await cluster.run_rounds(2)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_followers_settle_after_slow_round_while_one_node_is_down(tmp_path: Path) -> None:
     """They stop honouring the leader's lease, and can't elect another leader without its vote."""

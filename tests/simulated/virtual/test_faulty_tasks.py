@@ -50,7 +50,7 @@ async def test_faulty_task_at_one_site_does_not_affect_other_sites(tmp_path: Pat
         await cluster.run_rounds(1)
 
 
-@pytest.mark.ci_cases("many-right")
+@pytest.mark.release
 @pytest.mark.parametrize("fault", ["many-right", "raises"])
 @on_virtual_time
 async def test_task_failing_at_all_sites_blocks_no_study_and_causes_no_election(tmp_path: Path, fault: str) -> None:

@@ -19,6 +19,7 @@ from tests.simulated.virtual.test_faulty_sums import all_up, rounds, wait_for_en
 from tests.simulated.virtual.test_study_archive import archived, consortium, delete
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_epsilon_of_a_plug_in_is_qualified_in_each_output_and_in_the_archive(tmp_path):
     async with consortium(tmp_path, rounds(1), privacy=Privacy("sum", epsilon=1.0)) as cluster:

@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from appliance.cluster.consensus.driver import ConsensusDriver
 from appliance.common.ids import NodeName
 from appliance.protocol.messages import LeaderKeyAnnouncement, MeshMessage, SignedStatement, decode_statement
@@ -12,6 +14,7 @@ from tests.simulated.virtual.loop import on_virtual_time
 from tests.unit.cluster.consensus.loopback import forge_leadership_claims
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_replayed_leader_announcement_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, envelopes=Envelopes(key_rounds=2)) as cluster:

@@ -39,7 +39,7 @@ def reconciled_rounds(cluster, site):
     return recorded_studies(site, cluster[site].studies())[0].rounds
 
 
-@pytest.mark.ci_cases("sum")
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sealed", "sum"])
 @on_virtual_time
 async def test_reverted_ledger_is_found_after_another_site_is_readmitted(tmp_path, exchange):

@@ -24,6 +24,7 @@ def _log_lines(cluster: Cluster, level: int = logging.INFO) -> list[LogLine]:
     return [line for line in cluster.log if line.level >= level]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_healthy_cluster_logs_one_line_per_round_and_node(tmp_path: Path) -> None:
     """Planned leadership transfers, a restart and a stop each log one line, and no warning."""
@@ -60,6 +61,7 @@ async def test_healthy_cluster_logs_one_line_per_round_and_node(tmp_path: Path) 
     assert len(_log_lines(cluster)) <= (ROUNDS + 16) * len(cluster.configs)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_lasting_outage_logs_one_warning_with_remedy(tmp_path: Path) -> None:
     """The warning appears once the outage outlasts a restart. The resolution is logged too."""

@@ -125,6 +125,7 @@ async def test_rounds_continue_during_membership_changes(tmp_path: Path) -> None
         await cluster.run_rounds(2, within_s=25)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_removed_node_rejoins_under_leader_unknown_to_it(tmp_path: Path) -> None:
     """Its log has the membership at the time of its removal. The current leader rejoined after that."""

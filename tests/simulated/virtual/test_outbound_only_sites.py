@@ -37,6 +37,7 @@ async def test_outbound_only_site_participates_and_leads(tmp_path: Path) -> None
         assert cluster.lineage[-1].updates == 3
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_outbound_only_sites_switch_relay_when_it_crashes_mid_round(tmp_path: Path) -> None:
     """The invariant checks ensure that no site trains twice."""
@@ -86,6 +87,7 @@ async def test_crashed_leader_is_replaced_immediately_in_one_election(tmp_path: 
             cluster.start(dead)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_reset_of_all_connections_causes_no_election(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=SPACED, consensus=Consensus()) as cluster:

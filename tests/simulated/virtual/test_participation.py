@@ -72,7 +72,7 @@ async def assert_evidence_agrees(cluster: Cluster, name: str = "toy") -> None:
     assert lines == [f"participation: {site} {each.text}" for site, each in view(cluster, name).participation.items()]
 
 
-@pytest.mark.ci_cases("sum")
+@pytest.mark.release
 @exchanges
 @on_virtual_time
 async def test_late_site_is_a_problem_until_it_takes_part(tmp_path: Path, privacy: Privacy) -> None:
@@ -113,6 +113,7 @@ async def test_finished_study_shows_the_site_that_never_trained(tmp_path: Path, 
         await assert_evidence_agrees(cluster)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_site_that_is_up_only_between_rounds_is_a_problem(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, rounds=replace(ROUNDS, interval_s=100.0)) as cluster:
@@ -157,7 +158,7 @@ async def test_only_named_sites_count_and_validation_site_evaluates(tmp_path: Pa
         await assert_evidence_agrees(cluster, "named")
 
 
-@pytest.mark.ci_cases("sum")
+@pytest.mark.release
 @exchanges
 @on_virtual_time
 async def test_new_member_counts_from_its_approval_and_removal_changes_no_count(

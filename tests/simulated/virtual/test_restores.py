@@ -54,7 +54,7 @@ def ignore_demoted_members(cluster, name, monkeypatch):
     raft._validate = lambda proposal: validate(proposal) if any(e.kind == "members" for e in proposal.entries) else None
 
 
-@pytest.mark.ci_cases("3-True")
+@pytest.mark.release
 @pytest.mark.parametrize(("protocol", "returns"), [(2, True), (2, False), (3, True), (3, False)])
 @on_virtual_time
 async def test_repeated_round_waits_until_demoted_site_is_promoted(tmp_path, protocol, returns):
@@ -97,7 +97,7 @@ async def test_followers_reject_repeated_sum_without_demoted_site(tmp_path, monk
         assert cluster.lineage[count].updates == 4
 
 
-@pytest.mark.ci_cases("3")
+@pytest.mark.release
 @pytest.mark.parametrize("protocol", [2, 3])
 @on_virtual_time
 async def test_analysis_waits_for_demoted_site(tmp_path, protocol):
@@ -111,7 +111,7 @@ async def test_analysis_waits_for_demoted_site(tmp_path, protocol):
         await analyses.assert_exact(cluster)
 
 
-@pytest.mark.ci_cases("2")
+@pytest.mark.release
 @pytest.mark.parametrize("restores", [1, 2])
 @on_virtual_time
 async def test_analysis_that_began_after_the_backup_continues_once_its_record_is_put_back(tmp_path, restores):
@@ -182,6 +182,7 @@ async def test_member_beyond_the_limit_on_restores_returns_by_the_remedy_shown(t
         await cluster.until(lambda: not is_restoring(cluster, site) and site in cluster[site].members().voters)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_recovery_does_not_release_a_survivor_from_the_cohort(tmp_path):
     async with running(tmp_path, **SUM) as cluster:

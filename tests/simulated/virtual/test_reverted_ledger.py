@@ -59,6 +59,7 @@ async def test_site_reverted_during_a_study_leaves_it_and_a_rollback_charges_nob
         assert charged_sites(cluster) == ["node3"]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_archived_study_counts_after_a_lost_disk_and_keeps_the_site_within_its_limit(tmp_path, monkeypatch):
     async with consortium(tmp_path, rounds(1), privacy=Privacy("sum", epsilon=1.0)) as cluster:

@@ -160,6 +160,7 @@ async def test_committed_sum_is_unmasked_after_set_of_live_nodes_changes(tmp_pat
         assert cluster.lineage[round_].updates == 4
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_protocol_1_rolls_back_rather_than_reuse_base_model_with_different_cohort(tmp_path: Path) -> None:
     """The sums' difference would reveal one site's statistics. The study waits for the deadline, and continues."""

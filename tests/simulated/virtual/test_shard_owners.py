@@ -119,7 +119,7 @@ async def test_owner_that_claims_to_be_computing_forever_cannot_stop_the_study(t
         assert_nobody_retrained(cluster)
 
 
-@pytest.mark.ci_cases("True")
+@pytest.mark.release
 @pytest.mark.parametrize("is_signed", [True, False])
 @on_virtual_time
 async def test_owner_that_sends_one_node_another_shard_is_named_if_it_signs_both(tmp_path, is_signed):
@@ -192,6 +192,7 @@ async def test_node_gets_the_model_despite_a_faulty_source(tmp_path, fault):
         assert not isinstance(cluster["node4"]._services.models.get(model.digest), Absent)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_no_masked_sum_stays_on_disk(tmp_path):
     async with sharded_cluster(tmp_path) as cluster:

@@ -35,6 +35,7 @@ async def until_transferring(cluster, name):
     await cluster.until(lambda: (each := cluster[name].status().nodes[name].transfer) and each.done > each.total / 4)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_sharded_round_takes_about_the_all_reduce_bound(tmp_path):
     async with slow_cluster(tmp_path) as cluster:
@@ -68,7 +69,7 @@ async def test_rounds_through_the_leader_include_all_sites(tmp_path, privacy, pr
         assert not cluster.find_logs("retrying")
 
 
-@pytest.mark.ci_cases("privacy0")
+@pytest.mark.release
 @pytest.mark.parametrize("privacy", [SUM, SEALED])
 @on_virtual_time
 async def test_cut_connections_resume_at_their_offset(tmp_path, privacy):
@@ -83,7 +84,7 @@ async def test_cut_connections_resume_at_their_offset(tmp_path, privacy):
         assert [model.updates for model in cluster.lineage[:3]] == [0, 3, 3]
 
 
-@pytest.mark.ci_cases("True")
+@pytest.mark.release
 @pytest.mark.parametrize("is_leader", [False, True])
 @on_virtual_time
 async def test_short_outage_in_a_long_transfer_does_not_restart_it(tmp_path, is_leader):
@@ -102,6 +103,7 @@ async def test_short_outage_in_a_long_transfer_does_not_restart_it(tmp_path, is_
         assert not cluster.find_logs("retrying")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_leader_that_dies_in_a_long_transfer_is_replaced_within_seconds(tmp_path):
     async with slow_cluster(tmp_path) as cluster:
@@ -179,7 +181,7 @@ async def test_site_that_is_too_slow_for_the_deadline_is_left_out_without_retrai
         assert not cluster.find_logs("repeating training")
 
 
-@pytest.mark.ci_cases("rsa+mlkem768")
+@pytest.mark.release
 @pytest.mark.parametrize("seal", ["rsa", "rsa+mlkem768"])
 @on_virtual_time
 async def test_node_catches_up_from_several_members_at_once(tmp_path, seal):

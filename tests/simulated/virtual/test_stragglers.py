@@ -30,6 +30,7 @@ def authors(cluster: Cluster, since: int = 1) -> list[set[NodeName]]:
     return [{observer.authors[update] for update in each.updates} for each in inputs]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_lagging_node_fetches_no_model_that_it_would_not_retain(tmp_path: Path) -> None:
     async with running(
@@ -73,6 +74,7 @@ async def test_late_update_is_rejected_and_node_continues(tmp_path: Path) -> Non
         assert len(trained) >= 4, "it did not train in the following rounds"
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_training_completes_across_repeated_crashes_with_checkpoints(tmp_path: Path) -> None:
     """Training takes 12 s, the node crashes every 4 s, and each round needs all sites."""
@@ -94,6 +96,7 @@ async def test_training_completes_across_repeated_crashes_with_checkpoints(tmp_p
         assert len(cluster.find_logs("from its checkpoint", SLOW)) >= 6
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_training_resumes_in_next_window_of_training_hours(tmp_path: Path) -> None:
     """Training takes 100 s, each window lasts a minute, and each round needs all sites."""

@@ -35,6 +35,7 @@ async def wait_until_finished(cluster: Cluster, *studies: StudyName) -> None:
     await cluster.until(lambda: all(seen.get(name) == "finished" for seen in states(cluster) for name in studies))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_studies_run_sequentially(tmp_path: Path) -> None:
     """Each ends by evaluating its last model, and the next one starts training within 5 s."""
@@ -91,6 +92,7 @@ async def test_concurrent_deletes_apply_once(tmp_path: Path) -> None:
             assert len(events) == 1
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_unapproved_study_blocks_no_other_study_and_causes_no_election(tmp_path: Path) -> None:
     async with running(tmp_path, rounds=SHORT, start=False) as cluster:
@@ -231,6 +233,7 @@ async def start_second_study(cluster: Cluster, study: StudyName) -> None:
     await start(cluster, "node1", toy_study(study))
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_large_study_definition_is_committed_despite_leader_crash(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=3, rounds=SHORT) as cluster:
@@ -249,7 +252,7 @@ async def test_large_study_definition_is_committed_despite_leader_crash(tmp_path
         assert [info.study for info in cluster[leader].studies()][-1] == study
 
 
-@pytest.mark.ci_cases("True")
+@pytest.mark.release
 @pytest.mark.parametrize("emptied", [False, True])
 @on_virtual_time
 async def test_lagging_node_restores_all_studies_from_one_snapshot(tmp_path: Path, emptied: bool) -> None:

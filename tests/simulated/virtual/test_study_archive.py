@@ -109,6 +109,7 @@ async def test_other_sites_keep_best_model_and_evidence_until_their_operator_rem
                 await cluster["node2"].remove_archived(name)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_later_studies_with_the_same_name_and_settings_replace_no_records(tmp_path):
     async with consortium(tmp_path) as cluster:
@@ -172,6 +173,7 @@ async def test_node_that_lacks_the_best_model_keeps_those_that_it_has_and_says_s
         await records(cluster, "node3", "toy")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_best_model_outlasts_another_members_rollback(tmp_path):
     async with consortium(tmp_path, Rounds(interval_s=5.0)) as cluster:
@@ -188,6 +190,7 @@ async def test_best_model_outlasts_another_members_rollback(tmp_path):
         assert not archived(cluster, "node0")
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_result_of_deleted_analysis_is_kept_without_hard_links(tmp_path, monkeypatch):
     def link(*_):

@@ -28,7 +28,7 @@ def study_rounds(cluster, study):
     return [entry.study_round for entry in cluster["node0"].lineage(0, study)]
 
 
-@pytest.mark.ci_cases("sum")
+@pytest.mark.release
 @both_exchanges
 @on_virtual_time
 async def test_study_gives_same_models_after_other_studies_and_a_pause(tmp_path, exchange):
@@ -86,6 +86,7 @@ async def test_rollback_and_invalid_sum_use_up_no_round_number(tmp_path):
         assert [(order.study_round, order.schedule_round) for order in trained] == [(n, n) for n in (1, 2, 3, 4)]
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_that_trains_during_upgrade_keeps_its_schedule(tmp_path):
     async with running(tmp_path, nodes=3, protocol=1, compact_after=6, rounds=ONE_ROUND) as cluster:

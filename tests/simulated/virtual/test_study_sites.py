@@ -58,6 +58,7 @@ async def test_only_the_named_sites_train_and_all_members_store_the_models(tmp_p
             assert not node.status().problems
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_study_begins_once_all_its_sites_have_decided_and_yields_meanwhile(tmp_path):
     async with idle_cluster(tmp_path, start=False) as cluster:
@@ -149,7 +150,7 @@ def hang(cluster, site):
     cluster.observer.training_s = lambda random, name: 1e4 if name == site else draw(random, name)
 
 
-@pytest.mark.ci_cases("disk-sum", "hangs-sealed")
+@pytest.mark.release
 @pytest.mark.parametrize("exchange", ["sum", "sealed"])
 @pytest.mark.parametrize(
     "fault",
@@ -170,6 +171,7 @@ async def test_study_that_can_not_advance_yields_and_is_explained(tmp_path, exch
         assert {model.updates for model in trained(cluster, "all")} == {4}
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_node_fetches_the_models_of_a_study_that_ended_while_it_was_away(tmp_path):
     async with idle_cluster(tmp_path, nodes=4) as cluster:

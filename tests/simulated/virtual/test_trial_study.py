@@ -19,6 +19,7 @@ def view(cluster, name, node="node0"):
     return next(each for each in cluster[node].status().studies if each.name == name)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_trial_gives_way_once_a_study_is_approved_and_returns_only_if_resumed(tmp_path):
     async with running(tmp_path, nodes=3, start=False, trial=True, rounds=HOURLY, compact_after=4) as cluster:
@@ -67,6 +68,7 @@ async def test_trial_completes_its_committed_sum_before_it_gives_way(tmp_path):
         assert view(cluster, "toy").is_preempted
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_endless_study_without_the_key_keeps_its_turn_and_blocks_the_queue(tmp_path):
     async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=3.0, deadline_s=60.0)) as cluster:

@@ -65,6 +65,7 @@ def install_certificate(cluster: Cluster, name: NodeName, authority: Authority, 
     write_atomically(files.ca, TrustStore.from_authority(authority).pem)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_one_member_cannot_take_the_cluster_over(tmp_path: Path) -> None:
     """node0 tries what the holder of a shared CA can do: add a node of its own, and remove founders with its help."""
@@ -157,6 +158,7 @@ async def test_member_revokes_its_own_certificate_and_a_majority_replaces_its_an
         assert events(cluster, "node3")[-1] == ("replaced", "node3", others)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_cluster_migrates_while_it_trains_and_the_shared_ca_loses_its_power(tmp_path: Path) -> None:
     async with running(tmp_path, nodes=4, protocol=2) as cluster:
@@ -206,7 +208,7 @@ async def test_cluster_migrates_while_it_trains_and_the_shared_ca_loses_its_powe
         assert (cluster.lineage[-1].updates, cluster.faults()) == (4, {})
 
 
-@pytest.mark.ci_cases("True")
+@pytest.mark.release
 @pytest.mark.parametrize("has_anchors", [True, False])
 @on_virtual_time
 async def test_restored_node_signs_nothing_until_it_is_a_learner(tmp_path: Path, has_anchors: bool) -> None:

@@ -30,7 +30,7 @@ def digests(cluster, study):
     return [model.digest for model in lineage(cluster, study)]
 
 
-@pytest.mark.ci_cases("site_metrics1")
+@pytest.mark.release
 @pytest.mark.parametrize("site_metrics", ["shared", UNSET])
 @on_virtual_time
 async def test_validation_site_changes_metrics_but_not_models(tmp_path, site_metrics):
@@ -60,6 +60,7 @@ async def test_validation_site_changes_metrics_but_not_models(tmp_path, site_met
             assert sum(sites[name].share for name in TRAINERS) == pytest.approx(1)
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_validation_sites_do_not_vote(tmp_path):
     """Three of five sites find every model after the first trained one much worse."""
@@ -77,6 +78,7 @@ async def test_validation_sites_do_not_vote(tmp_path):
         assert cluster["node0"]._core.studies.by_name["s"].progress.sites.reference.keys() == {"node0", "node1"}
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_validation_sites_do_not_replace_training_sites(tmp_path):
     async with running(tmp_path, nodes=5, rounds=ONE_ROUND, start=False) as cluster:

@@ -62,6 +62,7 @@ def run_benchmark(module: str, *options: str) -> Any:
     return json.loads(subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, check=True).stdout)
 
 
+@pytest.mark.release
 @needs_namespaces
 def test_wan_measures_real_nodes_and_keeps_their_logs(tmp_path: Path) -> None:
     output = run_benchmark("bench.wan", f"--logs={tmp_path}")
