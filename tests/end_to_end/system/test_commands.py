@@ -198,7 +198,7 @@ def test_another_members_plugin_runs_only_with_consent_and_as_the_trainer(machin
         assert "probe \\x1b" in output
 
     machine.run("p2pfl-node init trial --nodes 1")
-    commands.append(f"{commands[1]} --config trial/node0/node.toml")
+    commands.append("p2pfl-node simulate theirs.toml --code /opt/tasks --config trial/node0/node.toml")
     machine.run(f"{commands[-1]} --digest {digest}")
     assert machine.take_probe() == SANDBOX
 
