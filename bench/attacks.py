@@ -31,8 +31,8 @@ from appliance.protocol.model_metadata import MAX_SAMPLES
 from appliance.protocol.settings import Aggregation, Data, StrategyName, Training
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.trainer import datasets
+from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer
 from bench.evaluation import evaluate_model
 

@@ -12,7 +12,7 @@ import torch
 from sklearn.datasets import load_digits
 from torch.nn.functional import interpolate
 
-from appliance.trainer.shards import Examples, encode_shard
+from appliance.trainer.datasets.shards import Examples, encode_shard
 
 TARGET = Path(__file__).parent.parent / "appliance" / "trainer" / "digits" / "digits.safetensors"
 VALIDATION_SAMPLES = 360

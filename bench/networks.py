@@ -8,10 +8,10 @@ from torch import nn
 
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer import datasets
+from appliance.trainer.datasets.shards import Shard
 from appliance.trainer.image_tasks import ImageTask
-from appliance.trainer.shards import Shard
+from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.task import Task
-from appliance.trainer.task_code import code_digest
 
 CODE_DIR = Path(__file__).resolve().parents[1]
 _PIXELS, _CLASSES = 28 * 28, 10

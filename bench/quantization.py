@@ -33,7 +33,7 @@ from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from bench import site_data
 from bench.site_data import Images
 

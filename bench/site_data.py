@@ -11,7 +11,7 @@ import pyarrow.csv
 
 from appliance.local.demo.fraud.payments import BANKS, generate_payments
 from appliance.protocol.settings import Data, TaskSettings
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 
 TASKS = Path(__file__).with_name("tasks")
 MIN_VALIDATION_ROWS = 12

@@ -30,8 +30,8 @@ import numpy as np
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.protocol.settings import Aggregation, Data, StrategyName, Training
 from appliance.trainer import datasets
+from appliance.trainer.datasets.shards import Shard
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.shards import Shard
 from appliance.trainer.trainer import Trainer
 from bench.attacks import PARTICIPANTS, aggregate, train
 from bench.evaluation import evaluate_model

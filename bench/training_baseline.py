@@ -27,8 +27,8 @@ from torch import nn
 
 from appliance.protocol.settings import Data, Training
 from appliance.trainer import datasets
+from appliance.trainer.datasets.shards import Shard
 from appliance.trainer.image_tasks import Ann, AnnTask
-from appliance.trainer.shards import Shard
 from appliance.trainer.trainer import Trainer
 
 BATCH_SIZE = 64

@@ -15,10 +15,10 @@ from appliance.local.simulation.site_code import verify_site_code
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.trainer.bundle_folder import code_folder
+from appliance.trainer.loading.bundle_folder import code_folder
+from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 from appliance.trainer.process.analysis_session import find_analysis_data
-from appliance.trainer.task_errors import task_errors
 
 
 class AnalysisOutcome(Struct, frozen=True):

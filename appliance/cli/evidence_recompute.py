@@ -18,7 +18,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.bundle_files import read_bundle
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.task_code import resolve_factory
+from appliance.trainer.loading.task_code import resolve_factory
 
 
 class _Study(msgspec.Struct):

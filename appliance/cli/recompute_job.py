@@ -12,7 +12,7 @@ from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.transcript import Transcript
-from appliance.trainer.bundle_folder import code_folder
+from appliance.trainer.loading.bundle_folder import code_folder
 from appliance.trainer.process.analysis_loader import load_analysis
 
 

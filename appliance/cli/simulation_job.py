@@ -28,7 +28,7 @@ from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import Aggregation, Machine, StrategyName
 from appliance.protocol.study import Study
 from appliance.tables.errors import InvalidValueError
-from appliance.trainer.bundle_folder import code_folder
+from appliance.trainer.loading.bundle_folder import code_folder
 
 Curve = dict[int, tuple[Metrics, Margins]]
 """The metrics of the model after each training round; at 0, those of the initial model."""

@@ -5,10 +5,10 @@ import textwrap
 import torch
 
 from appliance.aggregation.serialization import data_size
-from appliance.trainer.nested_tensors import tensors_in
-from appliance.trainer.sample_datasets import split_indices
-from appliance.trainer.shared_tensors import Network
+from appliance.trainer.datasets.sample_datasets import split_indices
 from appliance.trainer.task import Task
+from appliance.trainer.tensors.nested_tensors import tensors_in
+from appliance.trainer.training.shared_tensors import Network
 
 
 def format_report(

@@ -11,7 +11,7 @@ from torch.nn import functional
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data
 from appliance.trainer import datasets
-from appliance.trainer.shards import Examples, Shard
+from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.task import Samples, Task
 
 

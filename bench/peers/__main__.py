@@ -16,7 +16,7 @@ from appliance.common.errors import OperatorError
 from appliance.node.membership.cluster_init import default_privacy
 from appliance.protocol.settings import Data, Privacy
 from appliance.trainer import datasets
-from appliance.trainer.shards import Examples
+from appliance.trainer.datasets.shards import Examples
 from bench import isolation
 from bench.peers.baseline import Baseline
 from bench.peers.contender import PARTICIPANTS, Framework, RunConfig

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from appliance.cli.main import main
 from appliance.protocol.settings import Machine
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from p2pfl_node import Node
 from tests.end_to_end.conftest import make_cluster  # noqa: F401 - a fixture
 from tests.end_to_end.process.cluster import plan

@@ -19,8 +19,8 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, Machine, Training
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.privacy.dp_sgd import PerSampleClipper
-from appliance.trainer.sample_checks import BadSampleError
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.sample_checks import BadSampleError
 from p2pfl_node import Samples, Stored, Task, declare_operators
 from tests.gpu.simulated_gpu import CPU, DEVICE, State
 from tests.unit.trainer.privacy import points

@@ -18,7 +18,7 @@ from appliance.protocol.settings import Training
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import TreeSettings
 from appliance.trainer.images.network import build_network
-from appliance.trainer.seeding import seeded
+from appliance.trainer.tensors.seeding import seeded
 from tests.results.small_studies import (
     CONFIG,
     MAX_SITES,

@@ -12,9 +12,9 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config
 from appliance.protocol.study import Study
+from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 from appliance.trainer.process.analysis_session import find_analysis_data
-from appliance.trainer.task_errors import task_errors
 
 _ENDED = "the-analysis"
 _TEXT_WIDTH = 65

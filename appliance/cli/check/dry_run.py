@@ -24,9 +24,9 @@ from appliance.federation.secagg.encoding import incompressible_bytes
 from appliance.local.simulation.site import SiteSetup, create_initial_model
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
-from appliance.trainer.bundle_folder import code_folder
-from appliance.trainer.task_code import CodeMismatchError
-from appliance.trainer.task_errors import task_errors
+from appliance.trainer.loading.bundle_folder import code_folder
+from appliance.trainer.loading.task_code import CodeMismatchError
+from appliance.trainer.loading.task_errors import task_errors
 
 
 class DryRunJob(Job[DryRun], frozen=True):
@@ -95,7 +95,7 @@ def _run_analysis(config: Config, study: Study) -> DryRun:
 
 def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRun:
     from appliance.local.simulation.task_site import TaskSite  # noqa: PLC0415 - imports PyTorch (slow)
-    from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.privacy.ledger import copy_ledgers  # noqa: PLC0415 - imports NumPy (slow)
 
     code_dir = config.studies.code

@@ -27,8 +27,8 @@ from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 
 if TYPE_CHECKING:
-    from appliance.trainer.local_layer_store import LocalLayerStore
     from appliance.trainer.task import Task
+    from appliance.trainer.training.local_layer_store import LocalLayerStore
 
 PROGRAM_FORMATS = ("torch", "onnx")
 METADATA_FILE = "p2pfl-node.json"
@@ -107,8 +107,8 @@ class Export:
         arrays |= clamped
         metadata = {**(self._schema or Schema()).to_metadata(), **read_metadata(self.model)}
         if complete and not self._is_complete:
-            from appliance.trainer.export import load_network
-            from appliance.trainer.export_state_dict import complete_state_dict, find_gaps
+            from appliance.trainer.export.program import load_network
+            from appliance.trainer.export.state_dict import complete_state_dict, find_gaps
 
             network = load_network(self._task, self.model, self.study.training.seed, self._layer_store).module
             gaps = find_gaps(network, arrays)
@@ -148,15 +148,15 @@ class Export:
         if self._is_program_adapter(config_file):
             return adapter_files(*program_adapter(self.model, config_file), self.study.task.options)
         task = self._task
-        from appliance.trainer.export import load_network
-        from appliance.trainer.export_adapter import export_adapter
+        from appliance.trainer.export.adapter import export_adapter
+        from appliance.trainer.export.program import load_network
 
         network = load_network(task, self.model, self.study.training.seed, self._layer_store)
         return adapter_files(*export_adapter(task, network), self.study.task.options)
 
     def _program(self) -> bytes:
-        from appliance.trainer.export import TORCH_VERSION, export_program, load_predictor
-        from appliance.trainer.export_onnx import export_onnx, require_onnx
+        from appliance.trainer.export.onnx_model import export_onnx, require_onnx
+        from appliance.trainer.export.program import TORCH_VERSION, export_program, load_predictor
         from appliance.trainer.personalization.ensemble import load_personalized
         from appliance.trainer.tabular.calibration import recalibrate
         from appliance.trainer.trees.model import load_model
@@ -194,7 +194,7 @@ class Export:
 
     @property
     def _layer_store(self) -> "LocalLayerStore | None":
-        from appliance.trainer.local_layer_store import LocalLayerStore
+        from appliance.trainer.training.local_layer_store import LocalLayerStore
 
         return LocalLayerStore(trainer_dir(self.config), self.study) if self.own and self._task.local_layers else None
 

@@ -16,7 +16,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
-from appliance.trainer.bundle_folder import code_folder
+from appliance.trainer.loading.bundle_folder import code_folder
 
 if TYPE_CHECKING:
     from appliance.trainer.task import Task
@@ -62,7 +62,7 @@ class ExportJob(Job[Converted], frozen=True):
         return Inputs() if self.adapter_config is None else Inputs(paths=(self.adapter_config,))
 
     def run(self, _: Caller) -> Converted:
-        from appliance.trainer.export import TORCH_VERSION  # noqa: PLC0415 - imports PyTorch (slow)
+        from appliance.trainer.export.program import TORCH_VERSION  # noqa: PLC0415 - imports PyTorch (slow)
 
         with contextlib.ExitStack() as cleanup:
             export = Export(
@@ -78,7 +78,7 @@ class ExportJob(Job[Converted], frozen=True):
         return Converted(content=content, notes=export.notes, torch_version=TORCH_VERSION)
 
     def _load_task(self, cleanup: contextlib.ExitStack) -> "Task":
-        from appliance.trainer import task_loader  # noqa: PLC0415 - imports PyTorch (slow)
+        from appliance.trainer.loading import task_loader  # noqa: PLC0415 - imports PyTorch (slow)
 
         settings = self.study.task
         if settings.data not in self.config.data:

@@ -74,7 +74,7 @@ class PredictJob(Job[Predictions], frozen=True):
         return self.target
 
     def run(self, caller: Caller) -> Predictions:
-        from appliance.trainer.sample_history import SampleHistory
+        from appliance.trainer.evaluation.sample_history import SampleHistory
         from appliance.trainer.tabular.calibration import recalibrate
 
         lines: list[str] = []

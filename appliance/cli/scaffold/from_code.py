@@ -19,7 +19,7 @@ from appliance.config.task_types.registry import task_type
 from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
 from appliance.protocol.settings import SCRIPT_TASK, TaskSettings, Training
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 
 TEMPLATES = ("pytorch", "script", "lora")
 _TRAINING = Training(learning_rate=0.003, epochs=2, batch_size=32)

@@ -11,7 +11,7 @@ from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.tables.read_mode import read_mode
-from appliance.trainer.task_code import find_mismatches
+from appliance.trainer.loading.task_code import find_mismatches
 
 
 class Readiness(Struct, frozen=True):

@@ -29,8 +29,8 @@ def pretrain_initial_model(runner: ExperimentRunner, data: Data, training: Train
     """
     # Imported lazily: PyTorch takes seconds to import, and other commands don't need it.
     from appliance.trainer import datasets  # noqa: PLC0415 - imports PyTorch (slow)
+    from appliance.trainer.datasets.shards import Shard  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.image_tasks import AnnTask  # noqa: PLC0415 - imports PyTorch (slow)
-    from appliance.trainer.shards import Shard  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.trainer import Trainer  # noqa: PLC0415 - imports PyTorch (slow)
 
     cache_dir = runner.directory / "start"

@@ -16,7 +16,7 @@ from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.local.cluster_checks import fetch_statuses, wait_until
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Delivery, Rounds, Training
-from appliance.trainer import datasets
+from appliance.trainer.datasets import builtin
 
 BAR_WIDTH = 20
 
@@ -71,7 +71,7 @@ class ExperimentRunner:
     """
 
     def __init__(self, data: Data, reporter: ProgressReporter, directory: Path) -> None:
-        datasets.require(data)
+        builtin.require(data)
         self.data = data
         self.reporter = reporter
         self.directory = directory

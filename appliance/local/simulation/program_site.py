@@ -21,7 +21,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.work_orders import Assignment, SiteInfo, WorkOrder
-from appliance.trainer.datasets import find_data
+from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.programs.program import Program, SiteSettings
 
 POLL_INTERVAL_S = 0.05

@@ -8,7 +8,7 @@ from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.local.simulation.site import naming_site
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.task_code import find_file_mismatches, verify_requirements
+from appliance.trainer.loading.task_code import find_file_mismatches, verify_requirements
 
 
 def verify_site_code(task: TaskSettings, configs: Sequence[Config]) -> None:

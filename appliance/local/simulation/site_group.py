@@ -15,7 +15,7 @@ from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import SiteSetup, SiteTrainer, naming_site
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
-from appliance.trainer import datasets
+from appliance.trainer.datasets import builtin
 
 T = TypeVar("T")
 
@@ -60,8 +60,8 @@ class SiteGroup:
                 study=study, setup=setup, directory=directory, producer=producer, worker=worker
             )
             with naming_site(setup.label):
-                shards.append((datasets.find_data(study, setup.datasets), directory / "data"))
-        datasets.prepare_all(shards)
+                shards.append((builtin.find_data(study, setup.datasets), directory / "data"))
+        builtin.prepare_all(shards)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[dict[NodeName, SiteTrainer]]:

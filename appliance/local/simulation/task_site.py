@@ -17,7 +17,7 @@ from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder, WorkResult
-from appliance.trainer import sample_history
+from appliance.trainer.evaluation import sample_history
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.process.study_session import Session, create_trainer
 

@@ -20,7 +20,7 @@ from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer.task_errors import task_errors
+from appliance.trainer.loading.task_errors import task_errors
 
 if TYPE_CHECKING:
     from appliance.local.simulation.task_site import TaskSite

@@ -19,10 +19,10 @@ from appliance.config.image_options import ImageOptions, parse_image_options
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
+from appliance.trainer.datasets.sample_datasets import Stored
+from appliance.trainer.datasets.shards import partition
 from appliance.trainer.images.decoding import read_image, survey_images
 from appliance.trainer.images.directory import canonical, class_indices, class_names, format_examples, list_images
-from appliance.trainer.sample_datasets import Stored
-from appliance.trainer.shards import partition
 from appliance.trainer.tabular.holdout_split import group_mask
 
 Transform = Callable[[Tensor], Tensor]

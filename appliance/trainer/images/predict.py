@@ -19,15 +19,15 @@ from appliance.protocol.study import Study
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
+from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
+from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.images.dataset import image_id
 from appliance.trainer.images.decoding import Survey
 from appliance.trainer.images.directory import class_indices, class_names, format_examples, list_images, to_text
 from appliance.trainer.images.task import ImageClassification
+from appliance.trainer.loading.task_code import verify_requirements
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
-from appliance.trainer.sample_history import FindTrained, leave_out_trained
-from appliance.trainer.sample_keys import id_keys
-from appliance.trainer.shared_tensors import Network
-from appliance.trainer.task_code import verify_requirements
+from appliance.trainer.training.shared_tensors import Network
 
 
 def predict_images(

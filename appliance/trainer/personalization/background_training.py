@@ -20,10 +20,10 @@ from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import IdlePolicy
-from appliance.trainer.local_layer_store import LocalLayerPruner
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.personalization.study_loss import Interrupted
+from appliance.trainer.training.local_layer_store import LocalLayerPruner
 
 POLL_INTERVAL_S, RETRY_INTERVAL_S = 60.0, 2.0
 """Intervals between checks for pending work. The shorter one applies after a failed check, while the node does not

@@ -8,12 +8,12 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from appliance.trainer.classification import IGNORE_INDEX
-from appliance.trainer.nested_tensors import to_device
+from appliance.trainer.datasets.sample_datasets import Rows, UnevenSamplesError, split_indices
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
-from appliance.trainer.sample_datasets import Rows, UnevenSamplesError, split_indices
+from appliance.trainer.tensors.classification import IGNORE_INDEX
+from appliance.trainer.tensors.nested_tensors import to_device
 from appliance.trainer.trainer import Trainer
-from appliance.trainer.training_loop import flush_denormals
+from appliance.trainer.training.training_loop import flush_denormals
 
 _FOLDS = 5
 _MAX_LOGITS = 4_000_000

@@ -10,8 +10,7 @@ from torch import Tensor, nn
 from appliance.common.ids import compute_digest
 from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.model_metadata import Gain, Metrics
-from appliance.trainer.forward_pass import run_network
-from appliance.trainer.nested_tensors import is_stacked, repeat_twice, to_device
+from appliance.trainer.datasets.sample_datasets import Batch, split_indices
 from appliance.trainer.personalization.acceptance import compute_metrics, rejection_reason
 from appliance.trainer.personalization.cross_fitting import fold_masks, predict_logits
 from appliance.trainer.personalization.ensemble_weights import (
@@ -21,11 +20,12 @@ from appliance.trainer.personalization.ensemble_weights import (
     is_worse_than_prior,
 )
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
-from appliance.trainer.sample_datasets import Batch, split_indices
-from appliance.trainer.seeding import seed_each
 from appliance.trainer.task import Task
+from appliance.trainer.tensors.forward_pass import run_network
+from appliance.trainer.tensors.nested_tensors import is_stacked, repeat_twice, to_device
+from appliance.trainer.tensors.seeding import seed_each
 from appliance.trainer.trainer import Trainer
-from appliance.trainer.training_loop import flush_denormals
+from appliance.trainer.training.training_loop import flush_denormals
 
 NO_ENSEMBLE = "personalization needs one tensor of logits and one class index per sample"
 _MAX_PER_SAMPLE_LOSSES = 500

@@ -20,14 +20,14 @@ from appliance.common.ids import Digest, compute_digest
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
-from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES
+from appliance.trainer.datasets.sample_datasets import Samples
+from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, sample_indices
 from appliance.trainer.personalization.ensemble import load_local_network
 from appliance.trainer.personalization.federation_gain import NO_ENSEMBLE, compare_classifiers, compare_without_ensemble
 from appliance.trainer.personalization.local_training import LocalTraining, is_large
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore, ModelKind
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
-from appliance.trainer.sample_datasets import Samples
 from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.trainer import Trainer
 

@@ -14,13 +14,19 @@ from appliance.common.clock import Clock
 from appliance.common.ids import Digest, compute_digest
 from appliance.system.checksummed import Absent
 from appliance.system.files import read_if_exists, remove_durably, write_atomically
-from appliance.trainer.checkpoint import CheckpointHeader, CheckpointStore, StateView, TrainingId, TrainingState
-from appliance.trainer.device import on_cpu
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, has_plain_logits, predict_logits
 from appliance.trainer.personalization.study_loss import Interrupted, StudyLoss
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
-from appliance.trainer.training_loop import TrainingLoop
+from appliance.trainer.training.checkpoint import (
+    CheckpointHeader,
+    CheckpointStore,
+    StateView,
+    TrainingId,
+    TrainingState,
+)
+from appliance.trainer.training.device import on_cpu
+from appliance.trainer.training.training_loop import TrainingLoop
 
 MAX_ROUNDS = 50
 """Limits local-only training to this many rounds after the warm-up, if the study has no round limit."""

@@ -15,7 +15,7 @@ from typing import Any
 from appliance.analysis.interface import Analysis, Rows, Sums
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer import task_code
+from appliance.trainer.loading import task_code
 
 _Modules = dict[str, ModuleType]
 

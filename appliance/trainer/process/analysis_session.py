@@ -20,7 +20,7 @@ from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.site.work_orders import WorkOrder
 from appliance.system.files import prepare_directory, read_if_exists, write_atomically
-from appliance.trainer.datasets import describe, find_data
+from appliance.trainer.datasets.builtin import describe, find_data
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 
 if TYPE_CHECKING:

@@ -22,6 +22,7 @@ from appliance.common.ids import Monotonic
 from appliance.common.timing import Backoff
 from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
+from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, remove_abandoned
 from appliance.trainer.process.task_process import REVOCATION_GRACE_S, ProcessSetup, SharedStatus, serve
 from appliance.trainer.programs.descendants import (
     become_subreaper,
@@ -29,7 +30,6 @@ from appliance.trainer.programs.descendants import (
     find_descendants,
     kill_descendants,
 )
-from appliance.trainer.scratch_directory import SCRATCH_DIR, remove_abandoned
 
 HANG_TIMEOUT_S = 300.0
 """Time without a heartbeat after which a busy task process is killed. It is longer than any single step: a mini-batch,

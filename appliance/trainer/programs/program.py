@@ -23,11 +23,11 @@ from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.system.files import state_errors
-from appliance.trainer.datasets import find_data
+from appliance.trainer.datasets.builtin import find_data
+from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.programs import bootstrap, probe
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.failures import Failure
-from appliance.trainer.scratch_directory import ScratchDirectory
 
 PROBE_TIMEOUT_S, TERMINATION_TIMEOUT_S = 60.0, 5.0
 _UNINHERITED = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")

@@ -17,13 +17,13 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, WorkOrder
-from appliance.trainer.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.flower.exchange_files import STUDY_ENDED_STATUS, server_folder
+from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
+from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
+from appliance.trainer.loading.workspace import workspace_path
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.program import Program, SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
-from appliance.trainer.scratch_directory import SCRATCH_DIR
-from appliance.trainer.workspace import workspace_path
 
 POLL_INTERVAL_S, SERVER_APP_POLL_INTERVAL_S = 0.25, 1.0
 INITIAL_MODEL_TIMEOUT_S = 540.0

@@ -22,7 +22,7 @@ from appliance.tables.parquet_reader import visible_files
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
-from appliance.trainer.shards import partition
+from appliance.trainer.datasets.shards import partition
 
 DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
 """Markers of missing values that may also be categories, such as no symptoms or a negative test."""

@@ -25,9 +25,9 @@ from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
+from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
-from appliance.trainer.sample_history import FindTrained, leave_out_trained
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings

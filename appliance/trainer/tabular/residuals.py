@@ -5,9 +5,9 @@ import torch
 from numpy.typing import NDArray
 
 from appliance.protocol.model_metadata import MAX_RESIDUAL_BINS, ResidualBin
-from appliance.trainer.evaluation import MIN_VALIDATION_SAMPLES, HeartbeatCallback
-from appliance.trainer.forward_pass import run_network
-from appliance.trainer.nested_tensors import to_device
+from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES, HeartbeatCallback
+from appliance.trainer.tensors.forward_pass import run_network
+from appliance.trainer.tensors.nested_tensors import to_device
 from appliance.trainer.trainer import Trainer
 
 

@@ -22,12 +22,12 @@ from appliance.protocol.model_metadata import TensorLayout
 from appliance.protocol.settings import Machine
 from appliance.protocol.study import Study
 from appliance.trainer.dry_run import describe_task, format_rows
-from appliance.trainer.evaluation import HeartbeatCallback
+from appliance.trainer.evaluation.evaluator import HeartbeatCallback
 from appliance.trainer.privacy.secure_random import SecureRandom
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer, TrainingResult
+from appliance.trainer.training.shared_tensors import Network
 from appliance.trainer.trees.model import TreeModel, load_model
 from appliance.trainer.trees.score_cache import CHUNK_ROWS, CachingModel
 from appliance.trainer.trees.site_sums import SiteSums

@@ -100,12 +100,12 @@ FORMATS = {
     "locks": "appliance.federation.secagg.share_store:_StoredState",
     "update": "appliance.federation.storage.models:_Record",
     "residual": "appliance.federation.storage.models:Residual",
-    "trainer/checkpoint": "appliance.trainer.checkpoint:CheckpointHeader",
+    "trainer/checkpoint": "appliance.trainer.training.checkpoint:CheckpointHeader",
     "trainer/own": "appliance.trainer.personalization.store:LocalModelRecord",
     "trainer/privacy": "appliance.trainer.privacy.ledger:LedgerEntry",
     "trainer/privacy: restore": "appliance.trainer.privacy.restore_record:RestoreRecord",
     "trainer/own: checks": "appliance.trainer.personalization.store:_Checks",
-    "trainer: local layers": "appliance.trainer.local_layer_store:_Index",
+    "trainer: local layers": "appliance.trainer.training.local_layer_store:_Index",
     "trainer: rows of an analysis": "appliance.trainer.process.analysis_session:_RowsRecord",
     "site statistics": "appliance.federation.storage.site_statistics:SiteStatistics",
     "model schema": "appliance.aggregation.model_schema:Schema",
@@ -119,8 +119,8 @@ FORMATS = {
     "model description": "appliance.aggregation.model_description:Description",
     "queued job": "appliance.node.api.programs:QueuedJob",
     "residual bins": "appliance.federation.storage.residuals:BinsByModel",
-    "trainer/trained-samples": "appliance.trainer.sample_history:_Record",
-    "trainer/trained-samples: origins": "appliance.trainer.sample_history:_Origins",
+    "trainer/trained-samples": "appliance.trainer.evaluation.sample_history:_Record",
+    "trainer/trained-samples: origins": "appliance.trainer.evaluation.sample_history:_Origins",
 }
 """Wire and on-disk formats."""
 PYTHON = {
@@ -387,8 +387,8 @@ def files() -> dict[str, list[str]]:
         "installed": lines(r"^(?:%\S+(?:\([^)]*\))? )*(/(?:etc|var|usr/(?:bin|lib\w*))/\S+)", "packaging/rpm/*.spec"),
         "alerts": lines(r"alert: (\w+)", "packaging/monitoring/*.rules.yml"),
         "environment": lines(r"\b(P2PFL_[A-Z]+)\b", "appliance/**/*.py", "packaging/rpm/p2pfl-trainer"),
-        "built-in tasks": sorted(_resolve("appliance.trainer.task_code:BUILT_IN")),
-        "entry points": [_resolve("appliance.trainer.task_code:ENTRY_POINT_GROUP")],
+        "built-in tasks": sorted(_resolve("appliance.trainer.loading.task_code:BUILT_IN")),
+        "entry points": [_resolve("appliance.trainer.loading.task_code:ENTRY_POINT_GROUP")],
         "evidence formats": lines(r'"(p2pfl-node evidence \d+)"', "appliance/evidence/check.py"),
         "problems": sorted({re.sub(r"^(fault-|path-|site-).*", r"\1", kind) for kind in problem_kinds}),
         **{

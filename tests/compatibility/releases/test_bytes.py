@@ -26,9 +26,10 @@ from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import CommittedChange, SignedRequest
 from appliance.protocol.study import Study
-from appliance.trainer import checkpoint, task_loader
+from appliance.trainer.loading import task_loader
 from appliance.trainer.privacy.ledger import LedgerEntry
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training import checkpoint
 from tests.compatibility.releases.stored import RELEASES, UNSIGNED, unpack
 
 DIGEST_BYTES = 32

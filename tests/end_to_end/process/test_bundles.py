@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.protocol.settings import Data
-from appliance.trainer.scratch_directory import SCRATCH_DIR
+from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from p2pfl_node import Node
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.waiting import until

@@ -19,7 +19,7 @@ from appliance.cli import analysis_simulation_job
 from appliance.config.study_file import render_study, study_from_mapping
 from appliance.local.simulation import workers
 from appliance.protocol.settings import Data
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.simulated_models import assert_simulation_equals_cluster, config_options, run
 from tests.unit.trainer.images.samples import write_classes

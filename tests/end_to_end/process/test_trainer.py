@@ -22,7 +22,7 @@ from appliance.protocol.settings import StudiesSettings, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.site import Site
 from appliance.site.work_orders import Assignment, WorkOrder, WorkResult
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from tests.end_to_end.process.waiting import until
 from tests.unit.site.server import Node
 

@@ -101,7 +101,7 @@ for work in Site().work(first={"w": np.zeros(2, np.float32)}):
 CHOOSES_FILES = """
 import sys
 if formats := sys.modules.get("appliance.cli.model.export_formats"):
-    import appliance.trainer.export_adapter as adapter
+    import appliance.trainer.export.adapter as adapter
     adapter.export_adapter = lambda *_: ({}, b"")
     formats.adapter_files = lambda *_: {"/root/planted": b""}
 """

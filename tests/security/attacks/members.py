@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Arrays, parse_model, serialize
 from appliance.protocol.settings import Training
+from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import Ann, AnnTask
-from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer
 from tests.security.attacks.exchange import SecureSum, apply_delta, train
 from tests.security.attacks.guesser import Features, advantage

@@ -18,8 +18,8 @@ from appliance.federation.storage.models import PendingUpdate, Residual, Residua
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.settings import Consensus
 from appliance.protocol.study import InitialModel, Study
-from appliance.trainer import shards
-from appliance.trainer.checkpoint import Checkpoint, CheckpointStore
+from appliance.trainer.datasets import shards
+from appliance.trainer.training.checkpoint import Checkpoint, CheckpointStore
 
 _NOW = Monotonic(100.0)
 _entries_decoder = msgspec.msgpack.Decoder(list[bytes])

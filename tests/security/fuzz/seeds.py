@@ -45,8 +45,8 @@ from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import InitialModel, Study
-from appliance.trainer import shards
-from appliance.trainer.checkpoint import CheckpointHeader, TrainingId
+from appliance.trainer.datasets import shards
+from appliance.trainer.training.checkpoint import CheckpointHeader, TrainingId
 from tests.corporate_ca import CorporateCA
 from tests.legacy_entries import split_into_parts
 from tests.security.fuzz.raft_targets import cluster

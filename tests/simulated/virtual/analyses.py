@@ -6,7 +6,7 @@ import numpy as np
 
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 
 
 def analysis(function="moments", *, rounds=Rounds(), options=None, **privacy):  # noqa: B008 - frozen

@@ -29,7 +29,7 @@ from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.settings import Consensus, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.system.sd_notify import Notifier
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from tests.simulated.virtual.disk import Disk, Disks
 from tests.simulated.virtual.durability import DurabilityChecker
 from tests.simulated.virtual.invariants import Invariants

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 
 pytestmark = pytest.mark.slow
 

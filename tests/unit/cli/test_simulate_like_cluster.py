@@ -16,7 +16,7 @@ from appliance.config.config import load
 from appliance.config.study_file import load_study
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from appliance.common.errors import OperatorError
 from appliance.config.task_types.registry import TASK_TYPES, task_type
 from appliance.protocol.settings import BUILT_IN_TRAINING_TASKS, TaskSettings
 from appliance.protocol.study import Study
-from appliance.trainer.task_code import BUILT_IN
+from appliance.trainer.loading.task_code import BUILT_IN
 
 PACKAGE = Path(appliance.__file__).parent
 DIGEST = "sha256:" + "0" * 64
@@ -40,7 +40,7 @@ MAY_RECOGNIZE_TASKS = {
     "analysis/versions.py",
     "federation/studies/provenance.py",
     # These map a name to the trainer's code, or inspect the object that this code has created.
-    "trainer/task_code.py",
+    "trainer/loading/task_code.py",
     "trainer/privacy/dp_sgd.py",
 }
 

@@ -17,7 +17,7 @@ from appliance.protocol.operator_requests import SetStudyState, StartStudy
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question, Totals, Transcript
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from tests.memberships import make_membership
 from tests.unit.evidence.test_check import FIVE_NODES, FOUR_NODES, EvidenceBuilder, to_base64
 

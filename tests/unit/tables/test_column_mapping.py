@@ -10,7 +10,7 @@ import torch
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.tables.table import Table
-from appliance.trainer.sample_datasets import Samples
+from appliance.trainer.datasets.sample_datasets import Samples
 from appliance.trainer.tabular import schema_check
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.task import tabular

@@ -23,12 +23,12 @@ from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.protocol.study import Study
 from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer.checkpoint import StateView, TrainingState
-from appliance.trainer.device import move_task
-from appliance.trainer.nested_tensors import CPU
 from appliance.trainer.process.study_session import Session
 from appliance.trainer.task import Rows, Samples, Task
+from appliance.trainer.tensors.nested_tensors import CPU
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.checkpoint import StateView, TrainingState
+from appliance.trainer.training.device import move_task
 
 NEVER_STOP = threading.Event()
 SETTINGS = Training(epochs=2, batch_size=10, learning_rate=0.02)

@@ -15,7 +15,7 @@ from torch.nn.utils.rnn import pack_sequence, pad_sequence
 from appliance.aggregation.update_validation import validate_update
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Training
-from appliance.trainer.export import export_program
+from appliance.trainer.export.program import export_program
 from appliance.trainer.task import Samples, Stored, Task
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.vision import declare_operators

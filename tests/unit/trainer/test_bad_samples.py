@@ -19,13 +19,13 @@ from appliance.config.tabular_options import parse_options
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.protocol.settings import Privacy, Rounds, Training
 from appliance.protocol.study import Study
+from appliance.trainer.datasets.sample_datasets import UnevenSamplesError
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.privacy.study_setup import open_account
-from appliance.trainer.sample_checks import BadSampleError, SampleChecker
-from appliance.trainer.sample_datasets import UnevenSamplesError
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.sample_checks import BadSampleError, SampleChecker
 from tests.unit.trainer.test_any_model import SETTINGS, CustomLoop, CustomTask, rows, with_batchnorm
 
 pytestmark = pytest.mark.slow

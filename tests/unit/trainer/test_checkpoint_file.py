@@ -6,7 +6,7 @@ import pytest
 
 from appliance.common.ids import compute_digest
 from appliance.system.checksummed import Absent, write_checksummed
-from appliance.trainer.checkpoint import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId
+from appliance.trainer.training.checkpoint import Checkpoint, CheckpointHeader, CheckpointStore, TrainingId
 
 HEADER = CheckpointHeader(TrainingId(7, compute_digest(b"base"), compute_digest(b"origin")), 2, 31)
 TENSORS = bytes(range(256)) * 9

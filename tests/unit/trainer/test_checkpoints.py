@@ -15,10 +15,10 @@ from appliance.site.connection import Ending
 from appliance.site.work_orders import WorkOrder
 from appliance.system.checksummed import Absent
 from appliance.trainer import datasets
-from appliance.trainer.checkpoint import Checkpoint, CheckpointStore
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.process.study_session import Session
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.checkpoint import Checkpoint, CheckpointStore
 
 SETTINGS = Training(epochs=3, batch_size=10)
 BATCHES = 3 * 8

@@ -10,8 +10,8 @@ from typing import TypeVar
 
 import pytest
 
-from appliance.trainer import cpu_priority
-from appliance.trainer.cpu_priority import TIME_SLICE_S, set_background_priority
+from appliance.trainer.training import cpu_priority
+from appliance.trainer.training.cpu_priority import TIME_SLICE_S, set_background_priority
 
 T = TypeVar("T")
 

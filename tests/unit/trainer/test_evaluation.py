@@ -14,11 +14,11 @@ from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, Training
 from appliance.trainer import datasets
-from appliance.trainer.checkpoint import TrainingState
+from appliance.trainer.datasets.shards import Shard
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.shards import Shard
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer, TrainingResult
+from appliance.trainer.training.checkpoint import TrainingState
 
 NEVER_STOP = threading.Event()
 

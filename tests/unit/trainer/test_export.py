@@ -12,14 +12,14 @@ from torch.utils.data import Subset, TensorDataset
 import appliance
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import parse_options
-from appliance.trainer.export import export_program
+from appliance.trainer.datasets.sample_datasets import Samples, Stored
+from appliance.trainer.export.program import export_program
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
-from appliance.trainer.sample_datasets import Samples, Stored
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Task
+from appliance.trainer.training.shared_tensors import Network
 from tests.canary_search import found_in
 from tests.unit.trainer.test_any_model import CustomTask
 

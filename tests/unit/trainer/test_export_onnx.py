@@ -9,15 +9,15 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import parse_options
-from appliance.trainer import export_onnx as module
-from appliance.trainer.export import load_predictor
-from appliance.trainer.export_onnx import _open_session, export_onnx, require_onnx
+from appliance.trainer.datasets.sample_datasets import Samples
+from appliance.trainer.export import onnx_model as module
+from appliance.trainer.export.onnx_model import _open_session, export_onnx, require_onnx
+from appliance.trainer.export.program import load_predictor
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
-from appliance.trainer.sample_datasets import Samples
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
+from appliance.trainer.training.shared_tensors import Network
 from tests.canary_search import found_in
 from tests.unit.trainer.test_any_model import CustomTask
 from tests.unit.trainer.test_architectures import build

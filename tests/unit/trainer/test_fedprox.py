@@ -8,9 +8,9 @@ import torch
 
 from appliance.aggregation.serialization import parse
 from appliance.protocol.settings import Data, TaskSettings, Training
-from appliance.trainer import task_loader
-from appliance.trainer.optimizers import ProximalTerm
+from appliance.trainer.loading import task_loader
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.optimizers import ProximalTerm
 
 
 def test_proximal_gradient_matches_loss_from_paper() -> None:

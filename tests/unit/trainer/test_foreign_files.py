@@ -5,9 +5,9 @@ import pytest
 from appliance.cli.scaffold.from_bundle import write_copy
 from appliance.common.errors import OperatorError
 from appliance.protocol.bundle import Bundle
-from appliance.trainer.checkpoint import MAX_PRIVATE_CHECKPOINTS, CheckpointStore
-from appliance.trainer.local_layer_store import DELETION_GRACE_S, LOCAL_LAYERS_DIR, LocalLayerPruner
 from appliance.trainer.personalization.store import LocalModelStore
+from appliance.trainer.training.checkpoint import MAX_PRIVATE_CHECKPOINTS, CheckpointStore
+from appliance.trainer.training.local_layer_store import DELETION_GRACE_S, LOCAL_LAYERS_DIR, LocalLayerPruner
 
 DIGEST = "a" * 64
 

@@ -12,8 +12,8 @@ from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.settings import Training
 from appliance.protocol.study import Study
-from appliance.trainer.local_layer_store import LocalLayerStore
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.local_layer_store import LocalLayerStore
 from p2pfl_node import Samples, Task
 
 

@@ -14,14 +14,14 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer import local_layer_store
-from appliance.trainer.export import export_program
-from appliance.trainer.local_layer_store import DELETION_GRACE_S, LocalLayerPruner, LocalLayerStore
+from appliance.trainer.export.program import export_program
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.process.study_session import Session
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Samples
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training import local_layer_store
+from appliance.trainer.training.local_layer_store import DELETION_GRACE_S, LocalLayerPruner, LocalLayerStore
+from appliance.trainer.training.shared_tensors import Network
 from tests.unit.trainer.test_any_model import NEVER_STOP, SETTINGS, CustomTask, Tied, rows, with_batchnorm
 
 STUDY = Study("fedbn", training=SETTINGS)

@@ -14,10 +14,10 @@ from appliance.common.ids import compute_digest
 from appliance.protocol.settings import Machine, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer.checkpoint import CheckpointStore
 from appliance.trainer.process.study_session import Session
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.checkpoint import CheckpointStore
 
 pytestmark = pytest.mark.slow
 

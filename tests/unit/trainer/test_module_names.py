@@ -9,10 +9,10 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.bundle_folder import code_folder
+from appliance.trainer.loading.bundle_folder import code_folder
+from appliance.trainer.loading.task_code import code_digest, verify_requirements
 from appliance.trainer.process.analysis_loader import load_analysis
 from appliance.trainer.programs.module_names import describe_shadowed_modules
-from appliance.trainer.task_code import code_digest, verify_requirements
 
 IMPORTED = statistics.__name__
 

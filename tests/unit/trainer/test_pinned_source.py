@@ -12,7 +12,7 @@ PROGRAM = """
 import sys
 from pathlib import Path
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.task_code import code_digest, verify_requirements
+from appliance.trainer.loading.task_code import code_digest, verify_requirements
 
 folder = Path(sys.argv[1])
 verify_requirements(TaskSettings("pkg:make", code=code_digest("pkg:make", folder)), folder)

@@ -11,13 +11,13 @@ import torch
 from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import RemoteError
 from appliance.protocol.settings import Machine, Training
-from appliance.trainer.checkpoint import StateView, TrainingState, restore_state, view_state
+from appliance.trainer.datasets.shards import Shard
 from appliance.trainer.image_tasks import AnnTask
-from appliance.trainer.optimizers import Adam
-from appliance.trainer.shards import Shard
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer, TrainingResult
+from appliance.trainer.training.checkpoint import StateView, TrainingState, restore_state, view_state
+from appliance.trainer.training.optimizers import Adam
+from appliance.trainer.training.shared_tensors import Network
 from tests.unit.trainer.test_trainer import digits
 
 SETTINGS = Training(epochs=3, batch_size=50)

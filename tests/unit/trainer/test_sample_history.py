@@ -16,10 +16,11 @@ from appliance.config.study_file import study_from_mapping
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
 from appliance.tables.report_lines import WarningLine
-from appliance.trainer import sample_history, task_loader
+from appliance.trainer.evaluation import sample_history
+from appliance.trainer.evaluation.sample_history import TRAINED_SAMPLES_DIR, SampleHistory
+from appliance.trainer.evaluation.sample_keys import content_keys
+from appliance.trainer.loading import task_loader
 from appliance.trainer.process.study_session import Session, create_trainer
-from appliance.trainer.sample_history import TRAINED_SAMPLES_DIR, SampleHistory
-from appliance.trainer.sample_keys import content_keys
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.task import Samples, Stored
 from tests.unit.trainer.test_any_model import CustomTask

@@ -8,8 +8,8 @@ import pytest
 from appliance.common.ids import compute_digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.scratch_directory import ScratchDirectory, remove_abandoned
-from appliance.trainer.workspace import SAVED_OUTPUT_FILE
+from appliance.trainer.loading.scratch_directory import ScratchDirectory, remove_abandoned
+from appliance.trainer.loading.workspace import SAVED_OUTPUT_FILE
 
 BUNDLE = Bundle({"mine.py": "", "conf/settings.toml": "rate = 1"})
 

@@ -9,8 +9,8 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
-from appliance.trainer import task_loader
-from appliance.trainer.task_code import ENTRY_POINT_GROUP, code_digest, find_mismatches
+from appliance.trainer.loading import task_loader
+from appliance.trainer.loading.task_code import ENTRY_POINT_GROUP, code_digest, find_mismatches
 
 TRAP = "raise AssertionError('this code must not run')\n"
 OTHER = "sha256:" + "0" * 64

@@ -10,9 +10,9 @@ from torch import nn
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, Machine, TaskSettings, Training
-from appliance.trainer import task_loader
+from appliance.trainer.loading import task_loader
+from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.task import Samples, Task
-from appliance.trainer.task_code import code_digest
 from appliance.trainer.trainer import Trainer
 
 NEVER_STOP = threading.Event()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 
 
 @pytest.mark.parametrize("closed", [".", "closed_task", "closed_task/sub", "closed_task/__init__.py"])

@@ -20,10 +20,10 @@ from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.model_metadata import MAX_LOSS, Metrics
 from appliance.protocol.settings import Data, Machine, Training
 from appliance.trainer import datasets
+from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import Ann, AnnTask
-from appliance.trainer.optimizers import Adam
-from appliance.trainer.shards import Examples, Shard
 from appliance.trainer.trainer import Trainer, TrainingResult
+from appliance.trainer.training.optimizers import Adam
 
 NEVER_STOP = threading.Event()
 
@@ -313,7 +313,7 @@ def test_thread_count_follows_machine_settings() -> None:
 def test_training_imports_neither_torch_compiler_nor_torchvision() -> None:
     """They would use 150 MB of a node's memory budget of 400 MB."""
     script = (
-        "import sys, threading; from pathlib import Path; from appliance.trainer import task_loader; "
+        "import sys, threading; from pathlib import Path; from appliance.trainer.loading import task_loader; "
         "from appliance.trainer.trainer import Trainer; "
         "from appliance.protocol.settings import Data, TaskSettings, Training; "
         "trainer = Trainer(Training(), task_loader.load(TaskSettings(), Data(shards=5), Path('unused'))); "

@@ -11,7 +11,7 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, Machine, Rounds
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer import task_loader
+from appliance.trainer.loading import task_loader
 from appliance.trainer.process.study_session import Session, create_trainer
 from appliance.trainer.task import Samples
 from tests.unit.trainer.test_any_model import SETTINGS, CustomTask, rows

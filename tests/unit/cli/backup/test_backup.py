@@ -48,7 +48,7 @@ def test_new_machine_gets_keys_and_state_but_no_data_and_no_secret_of_a_round(si
 
 
 def test_backup_covers_the_directories_that_the_trainer_uses():
-    layers = pytest.importorskip("appliance.trainer.local_layer_store")
+    layers = pytest.importorskip("appliance.trainer.training.local_layer_store")
     models = pytest.importorskip("appliance.trainer.personalization.store")
     assert {layers.LOCAL_LAYERS_DIR, models.LOCAL_MODELS_DIR} < {*TRAINER_STATE}
 

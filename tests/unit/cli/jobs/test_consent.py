@@ -14,7 +14,7 @@ from appliance.config.study_file import render_study
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from tests.unit.cli.check.test_command import config, fake, invoke  # noqa: F401 - fixtures
 from tests.unit.node.api.entries import details
 from tests.unit.node.api.fake import served

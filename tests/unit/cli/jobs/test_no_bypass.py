@@ -25,8 +25,8 @@ RESTRICTED = (
 )
 HARMLESS = (
     # These locate and hash a module, and never import it.
-    "appliance.trainer.task_code.code_digest",
-    "appliance.trainer.task_code.resolve_factory",
+    "appliance.trainer.loading.task_code.code_digest",
+    "appliance.trainer.loading.task_code.resolve_factory",
     # These describe the result of a job.
     "appliance.local.simulation.events.Events",
     "appliance.trainer.flower.capture.",
@@ -123,10 +123,10 @@ def test_commands_reach_the_trainers_code_only_in_jobs():
 @pytest.mark.parametrize(
     "body",
     [
-        "from appliance.trainer import task_loader; task_loader.load()",
+        "from appliance.trainer.loading import task_loader; task_loader.load()",
         "from appliance.cli.check.program import dry_run_program; dry_run_program()",
         "from appliance.cli.scaffold import from_table; from_table.draft_from_table()",
-        "importlib.import_module('appliance.trainer.task_loader')",
+        "importlib.import_module('appliance.trainer.loading.task_loader')",
         "job.run(None)",
     ],
 )

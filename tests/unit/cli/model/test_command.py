@@ -26,9 +26,9 @@ from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular import task as tabular
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.shared_tensors import Network
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode, served

@@ -26,14 +26,14 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
-from appliance.trainer import task_loader
-from appliance.trainer.export_onnx import _open_session
-from appliance.trainer.local_layer_state import LocalLayerState
-from appliance.trainer.local_layer_store import LocalLayerStore
-from appliance.trainer.shared_tensors import Network
+from appliance.trainer.export.onnx_model import _open_session
+from appliance.trainer.loading import task_loader
+from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.task import fingerprint
-from appliance.trainer.task_code import code_digest
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.local_layer_state import LocalLayerState
+from appliance.trainer.training.local_layer_store import LocalLayerStore
+from appliance.trainer.training.shared_tensors import Network
 from appliance.trainer.vision import declare_operators
 from tests.canary_search import found_in
 from tests.ports import free_ports

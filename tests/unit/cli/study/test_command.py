@@ -21,7 +21,7 @@ from appliance.protocol.settings import Data, ExchangeName, Privacy, Rounds, Stu
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import EvaluationView, SiteResultView
 from appliance.sdk.views.studies import StudyDetails
-from appliance.trainer.task_code import code_digest
+from appliance.trainer.loading.task_code import code_digest
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, entry
 from tests.unit.node.api.fake import FakeNode, served

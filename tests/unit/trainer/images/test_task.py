@@ -22,14 +22,14 @@ from appliance.config.image_options import ImageOptions
 from appliance.config.study_file import load_study
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.versioning import required_features
-from appliance.trainer.export import export_program
+from appliance.trainer.evaluation.sample_keys import id_keys
+from appliance.trainer.export.program import export_program
 from appliance.trainer.images.dataset import image_id
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from appliance.trainer.personalization.ensemble import PersonalizedModel
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.process.study_session import create_trainer
-from appliance.trainer.sample_keys import id_keys
 from appliance.trainer.vision import declare_operators
 from tests.unit.trainer.images.samples import save, write_classes
 

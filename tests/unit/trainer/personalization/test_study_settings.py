@@ -23,12 +23,12 @@ from appliance.trainer.personalization.federation_gain import NO_ENSEMBLE
 from appliance.trainer.personalization.local_model import DID_NOT_TRAIN, HAS_LOCAL_LAYERS, ONLY_VALIDATES, LocalModel
 from appliance.trainer.personalization.store import LocalModelStore
 from appliance.trainer.personalization.study_loss import StudyLoss
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular import boosting
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import load_trees
 from appliance.trainer.task import Samples, Stored
 from appliance.trainer.trainer import Trainer
+from appliance.trainer.training.shared_tensors import Network
 from tests.unit.trainer.personalization.test_local_model import Sums, samples
 
 pytestmark = pytest.mark.slow

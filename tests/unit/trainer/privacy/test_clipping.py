@@ -9,13 +9,13 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from appliance.config.tabular_options import parse_options
+from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.privacy.dp_sgd import MAX_GRAD_NORM, PerSampleClipper
-from appliance.trainer.sample_isolation import is_builtin_mlp
-from appliance.trainer.shards import Examples, Shard
-from appliance.trainer.shared_tensors import Network
 from appliance.trainer.tabular.task import RegressionTask, TabularTask
 from appliance.trainer.task import Samples
+from appliance.trainer.training.sample_isolation import is_builtin_mlp
+from appliance.trainer.training.shared_tensors import Network
 from tests.unit.trainer.privacy.points import Points
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # from Opacus, and from checkpoints

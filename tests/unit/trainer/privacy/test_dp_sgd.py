@@ -15,7 +15,7 @@ from appliance.common.errors import OperatorError
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.dp_sgd import MAX_GRAD_NORM, DpSgdLoop, PerSampleClipper
 from appliance.trainer.privacy.secure_random import SecureRandom
-from appliance.trainer.shared_tensors import Network
+from appliance.trainer.training.shared_tensors import Network
 from tests.unit.trainer.privacy.points import TRAINING, Points, account, points, trainer
 
 pytestmark = pytest.mark.slow

@@ -9,11 +9,11 @@ import pytest
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import compute_digest
 from appliance.protocol.settings import Data
-from appliance.trainer.checkpoint import TrainingState
 from appliance.trainer.privacy.accounting import PrivacyPlan, compute_epsilon
 from appliance.trainer.privacy.ledger import Ledger
 from appliance.trainer.privacy.ledger_entry import _STABLE_SPENT_KEY, LedgerEntry
 from appliance.trainer.trainer import Trainer, TrainingResult
+from appliance.trainer.training.checkpoint import TrainingState
 from tests.unit.trainer.privacy.points import account, study, trainer
 
 pytestmark = pytest.mark.slow

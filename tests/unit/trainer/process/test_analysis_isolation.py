@@ -9,8 +9,8 @@ from appliance.analysis.run import run_locally
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.protocol.settings import TaskSettings
+from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.process.analysis_loader import load_analysis
-from appliance.trainer.task_code import code_digest
 from tests.unit.analysis.test_run import SITES
 
 HELPER = "FACTOR = 2\n"

@@ -13,10 +13,10 @@ from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Contribution, Transcript
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer import task_loader
+from appliance.trainer.loading import task_loader
+from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.process.analysis_loader import load_analysis
 from appliance.trainer.process.analysis_session import RECORDS_DIR, AnalysisSession
-from appliance.trainer.task_code import code_digest
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.work_orders import SiteInfo
-from appliance.trainer.task_code import code_digest
-from appliance.trainer.workspace import workspace_path
+from appliance.trainer.loading.task_code import code_digest
+from appliance.trainer.loading.workspace import workspace_path
 from tests.end_to_end.process.cluster import cli
 from tests.end_to_end.process.waiting import until
 from tests.unit.trainer.process.test_task_process import TASK, TrainerProcess

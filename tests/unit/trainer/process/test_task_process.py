@@ -23,8 +23,8 @@ from appliance.protocol.model_metadata import Gain
 from appliance.protocol.settings import Machine, Privacy, Rounds, StudiesSettings, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkKind, WorkOrder, WorkResult
+from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.personalization.local_model import NEEDS_IDLE_CLUSTER, TURNED_OFF
-from appliance.trainer.task_code import code_digest
 from tests.end_to_end.process.cluster import cli
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports

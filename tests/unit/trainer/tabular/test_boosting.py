@@ -15,7 +15,7 @@ from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.config.tabular_options import parse_options
 from appliance.protocol.model_metadata import TensorLayout
-from appliance.trainer.sample_datasets import Samples
+from appliance.trainer.datasets.sample_datasets import Samples
 from appliance.trainer.tabular.boosting import fit_trees, is_available
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import load_trees

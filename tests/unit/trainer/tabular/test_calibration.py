@@ -14,7 +14,7 @@ from appliance.aggregation.serialization import parse_model
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import Metrics, Norms, SiteReport
 from appliance.protocol.settings import Aggregation, Training
-from appliance.trainer.export import export_program
+from appliance.trainer.export.program import export_program
 from appliance.trainer.tabular.calibration import CALIBRATION_TENSOR, IntervalCalibration, recalibrate
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.trainer import Trainer

@@ -17,7 +17,7 @@ from appliance.config.tabular_options import parse_options
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Aggregation, Data, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.trainer.export import export_program
+from appliance.trainer.export.program import export_program
 from appliance.trainer.tabular import regression
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.schema_check import match_report

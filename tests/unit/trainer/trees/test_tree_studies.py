@@ -26,7 +26,7 @@ from appliance.local.simulation.secure_sum import SiteBehavior
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
-from appliance.trainer.export import export_program
+from appliance.trainer.export.program import export_program
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.trees.model import load_model

@@ -1,0 +1,71 @@
+"""Keys that identify a site's samples across studies. They derive from the data, so they never leave the site.
+
+The keys are stored, so the hash functions are part of a format.
+"""
+
+import hashlib
+import math
+from collections.abc import Iterable
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from appliance.trainer.task import Rows, Samples, Task
+from appliance.trainer.tensors.nested_tensors import tensors_in
+
+Keys = NDArray[np.uint64]
+"""One key for each sample. Equal samples have equal keys."""
+_MAX_ROW_BYTES = 4096
+"""Larger samples are digested first, because the multilinear hash needs a factor for each byte."""
+
+
+def find_keys(task: Task, dataset: Rows) -> Keys | None:
+    """Return the keys of one of a task's datasets, or None if its samples can't be identified."""
+    if (ids := task.sample_ids(dataset)) is not None:
+        keys = id_keys(ids)
+        if len(keys) != len(dataset):
+            raise ValueError(f"sample_ids returns {len(keys)} IDs for {len(dataset)} samples")
+        return keys
+    return content_keys(dataset) if isinstance(dataset, Samples) else None
+
+
+def id_keys(ids: Iterable[str]) -> Keys:
+    return _digests(str(each).encode(errors="surrogatepass") for each in ids)
+
+
+def content_keys(samples: Samples) -> Keys:
+    """Return a multilinear hash (Carter and Wegman 1979) of each sample's features and target."""
+    keys = np.zeros(len(samples), np.uint64)
+    for index, tensor in enumerate(tensors_in((samples.features, samples.targets))):
+        width = tensor.itemsize * math.prod(tensor.shape[1:])
+        rows = (
+            tensor.detach().cpu().to_dense().contiguous().view(-1).view(torch.uint8).numpy().reshape(len(keys), width)
+        )
+        if width > _MAX_ROW_BYTES:
+            rows = _digests(row.data for row in rows).view(np.uint8).reshape(-1, 8)
+        factors = np.frombuffer(hashlib.shake_256(f"sample key {index}".encode()).digest(8 * rows.shape[1]), "<u8")
+        keys += np.einsum("ij,j->i", rows, factors, dtype=np.uint64)
+    return keys
+
+
+def _digests(contents: Iterable[bytes | memoryview]) -> Keys:
+    return np.frombuffer(b"".join(hashlib.sha256(content).digest()[:8] for content in contents), "<u8")
+
+
+def count_in(keys: Keys, others: Keys) -> NDArray[np.int64]:
+    """Return how often each key occurs in ``others``."""
+    others = np.sort(others)
+    return np.searchsorted(others, keys, "right") - np.searchsorted(others, keys, "left")
+
+
+def earlier_copies(keys: Keys) -> NDArray[np.int64]:
+    """Return, for each key, the number of equal keys before it."""
+    order, copies = np.argsort(keys, kind="stable"), np.empty(len(keys), np.int64)
+    copies[order] = np.arange(len(keys)) - np.searchsorted(keys[order], keys[order])
+    return copies
+
+
+def merge(keys: Keys, others: Keys) -> Keys:
+    """Return the union of two multisets."""
+    return np.concatenate([keys, others[earlier_copies(others) >= count_in(others, keys)]])

@@ -1,0 +1,1 @@
+"""Verifies and loads a study's code, and provides the directories in which that code runs."""

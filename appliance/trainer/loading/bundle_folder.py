@@ -1,0 +1,70 @@
+"""Unpacks a study's bundle into a fresh directory, from which its code runs."""
+
+import contextlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.config.bundle_files import write_bundle
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.messages import CodeFailure
+from appliance.protocol.settings import TaskSettings
+from appliance.site.client import Site
+from appliance.system.files import state_errors
+from appliance.trainer.loading.task_code import find_file_mismatches
+from appliance.trainer.programs.failures import Failure
+
+
+def fetch_bundle(site: Site, task: TaskSettings) -> Bundle:
+    """Return a task's bundle from the node, verified against the digest in the study. Raises OperatorError."""
+    return Bundle.decode(site.ask("GET", f"/v1/bundles/{task.bundle}"), task.bundle or "")
+
+
+def unpack(bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Path) -> Path:
+    """Write the files into a new directory below ``parent``, and return it. Raises OperatorError.
+
+    Args:
+        code_dir: ``studies.code``. Of its files, only those that ``task.files`` pins appear beside the bundle's.
+    """
+    task_type(task).validate_bundle(bundle)
+    if problems := [*find_file_mismatches(task, code_dir)]:
+        raise OperatorError("; ".join(problems))
+    with state_errors("write", parent):
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        folder = Path(tempfile.mkdtemp(prefix="bundle-", dir=parent)).resolve()
+        write_bundle(bundle, folder)
+        for name, digest in task.files.items():
+            source, target = ((code_dir or Path()) / name).absolute(), folder / name
+            target.parent.mkdir(parents=True, exist_ok=True)
+            if not name.endswith(".py"):
+                target.symlink_to(source)  # weights may be large
+            elif compute_digest(content := source.read_bytes()) == digest:
+                target.write_bytes(content)
+            else:
+                raise OperatorError(f"task.files: {source} has just changed")
+    return folder
+
+
+@contextlib.contextmanager
+def code_folder(bundle: Bundle | None, task: TaskSettings, code_dir: Path | None) -> Iterator[Path | None]:
+    """Yield the directory from which a command imports a task: ``code_dir``, or else a temporary one."""
+    if bundle is None:
+        yield code_dir
+        return
+    with tempfile.TemporaryDirectory(prefix="p2pfl-node.code.") as parent:
+        yield unpack(bundle, task, code_dir, Path(parent))
+
+
+def report_code_failure(site: Site, number: int, bundle: Bundle, failure: Failure) -> None:
+    """Tell the node what other sites may know of a failure in the work with this number."""
+    if failure.exception is None:
+        return
+    place = (bundle.paths.index(failure.file), failure.line) if failure.file in bundle.files else (0, 0)
+    report = CodeFailure(failure.exception, *(place if bundle.location(*place) else (0, 0)))
+    with contextlib.suppress(OperatorError):  # the work may have ended
+        site.ask("PUT", f"/v1/work/{number}/code-failure", msgspec.json.encode(report))

@@ -1,0 +1,175 @@
+"""The temporary directory of one run of a bundle. What the code writes beside its files goes to its workspace.
+
+A manifest shows that the trainer has created the directory, and lists what it has unpacked. A lock on the manifest
+shows that the directory is in use, because several task processes may share one state directory.
+"""
+
+import fcntl
+import hashlib
+import logging
+import os
+import shutil
+import tempfile
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import TaskSettings
+from appliance.system.files import state_errors, write_fully
+from appliance.trainer.loading.bundle_folder import unpack
+from appliance.trainer.loading.workspace import add_file, add_link, make_directories
+
+SCRATCH_DIR = "unpacked-bundles"
+"""Holds the scratch directories, in the trainer's state directory."""
+_TEMPORARY_DIR = ".p2pfl-node"
+_MANIFEST_FILE = ".p2pfl-node.json"
+
+log = logging.getLogger(__name__)
+
+
+class _Manifest(Struct, frozen=True, forbid_unknown_fields=True):
+    """
+    Attributes:
+        code, workspace: relative to the scratch directory, because the state directory may be moved.
+        files: the fingerprint of each unpacked file, by its path in ``code``.
+    """
+
+    code: str
+    workspace: str
+    files: dict[str, str]
+
+
+# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
+_manifest_decoder = msgspec.json.Decoder(_Manifest)
+
+
+class ScratchDirectory:
+    """A new directory below ``parent``, until ``close`` or ``remove_abandoned``. Raises OperatorError.
+
+    Attributes:
+        code: the subdirectory with the bundle's files.
+        temporary: the subdirectory for files that are not output.
+    """
+
+    def __init__(self, bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Path) -> None:
+        self._manifest: _Manifest | None = None
+        with state_errors("write", parent):
+            parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.path = Path(tempfile.mkdtemp(prefix="run-", dir=parent)).resolve()
+            self._manifest_file = (self.path / _MANIFEST_FILE).open("xb", buffering=0)
+            fcntl.flock(self._manifest_file, fcntl.LOCK_EX)
+            self.temporary = self.path / _TEMPORARY_DIR
+            self.temporary.mkdir()
+
+        try:
+            self.code = unpack(bundle, task, code_dir, self.path)
+        except OperatorError:
+            self.close()
+            raise
+
+    def set_workspace(self, workspace: Path) -> None:
+        """Record where the code's output belongs. Call this once, before the code runs."""
+        with state_errors("write", self.path):
+            self._manifest = _Manifest(
+                code=self.code.name,
+                workspace=os.path.relpath(workspace.resolve(), self.path),
+                files={str(path.relative_to(self.code)): _fingerprint(path) for path in _walk(self.code)},
+            )
+            write_fully(self._manifest_file.fileno(), msgspec.json.encode(self._manifest))
+            os.fsync(self._manifest_file)
+
+    def save_output(self) -> bool:
+        """Add the new and the changed files to the workspace; return whether that succeeded. A failure is logged."""
+        return self._manifest is None or _save_output(self.path, self._manifest)
+
+    def close(self) -> None:
+        """Save the output, and then remove the directory. The code must have ended."""
+        if self._manifest_file.closed:
+            return
+        with self._manifest_file:
+            if self.save_output():
+                shutil.rmtree(self.path, ignore_errors=True)
+
+
+def remove_abandoned(parent: Path) -> None:
+    """Close the scratch directories whose processes have exited. Everything else in ``parent`` stays."""
+    for path in parent.resolve().glob(f"run-*/{_MANIFEST_FILE}"):
+        try:
+            with path.open("r+b") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if _save_output(path.parent, _manifest_decoder.decode(file.read())):
+                    shutil.rmtree(path.parent, ignore_errors=True)
+        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            log.debug("%s is in use, or has no valid manifest: %s", path.parent, error)
+
+
+def _save_output(scratch: Path, manifest: _Manifest) -> bool:
+    workspace = (scratch / manifest.workspace).resolve()
+    count = 0
+    try:
+        for name, path in _find_output(scratch, manifest):
+            if path.is_symlink():
+                add_link(workspace, name, _save_link_target(path, scratch / manifest.code, workspace))
+            else:
+                add_file(workspace, name, path)
+            count += 1
+    except OSError as error:
+        log.warning("can't save the code's output in %s, so it stays in %s: %s", workspace, scratch, error)
+        return False
+
+    if count:
+        log.info("the files that the code wrote beside its own (%d) are in %s", count, workspace)
+    return True
+
+
+def _save_link_target(link: Path, code: Path, workspace: Path) -> Path:
+    """Return a path of a link's target that outlasts the scratch directory."""
+    target = Path(os.path.realpath(link))
+    root = code if target.is_relative_to(code) else code.parent
+    if not target.is_relative_to(root):
+        return target
+
+    name = target.relative_to(root)
+    if target.is_file():
+        return add_file(workspace, name, target)
+    if target.is_dir():
+        return make_directories(workspace, name)
+    return workspace / name
+
+
+def _find_output(scratch: Path, manifest: _Manifest) -> Iterator[tuple[Path, Path]]:
+    """Yield each new or changed file, after its path in the workspace."""
+    code = scratch / manifest.code
+    for path in _walk(code):
+        name = path.relative_to(code)
+        unpacked = manifest.files.get(str(name))
+        if unpacked is None or unpacked != _fingerprint(path):
+            yield name, path
+
+    # Code from a directory such as src/ often writes to ../results.
+    for path in _walk(scratch, exclude=(manifest.code, _TEMPORARY_DIR, _MANIFEST_FILE)):
+        yield path.relative_to(scratch), path
+
+
+def _walk(directory: Path, exclude: Collection[str] = ()) -> Iterator[Path]:
+    """Yield the files and symbolic links, except bytecode. Unlike ``rglob``, it raises if it can't read a directory."""
+    if not directory.exists():
+        return
+    for path in sorted(directory.iterdir()):
+        if path.name in exclude or path.match("__pycache__/*.pyc"):
+            continue
+        if path.is_symlink() or path.is_file():
+            yield path
+        elif path.is_dir():
+            yield from _walk(path)
+
+
+def _fingerprint(path: Path) -> str:
+    if path.is_symlink():
+        return f"link:{path.readlink()}"
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -1,0 +1,31 @@
+"""Reports what a plug-in raises in ``check`` and ``simulate`` as one line, with its place in the site's own code."""
+
+import contextlib
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+
+from appliance.common.errors import ApplianceError, OperatorError
+from appliance.trainer.loading.import_errors import describe_import_error
+
+
+@contextlib.contextmanager
+def task_errors(summary: str, code_dir: Path | None) -> Iterator[None]:
+    """Convert an unexpected exception to an OperatorError that begins with ``summary``."""
+    try:
+        yield
+    except ApplianceError:
+        raise
+    except ImportError as error:
+        raise OperatorError(describe_import_error(error)) from None
+    except (Exception, SystemExit) as error:  # a plug-in may raise anything
+        detail = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}{_error_location(error, code_dir)}"
+        raise OperatorError(f"{summary}: {detail}") from None
+
+
+def _error_location(error: BaseException, code_dir: Path | None) -> str:
+    """Return the file and line of the innermost frame in the site's own code, or "" if there is none."""
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        if code_dir and code_dir.absolute() in Path(frame.filename).absolute().parents:
+            return f" ({Path(frame.filename).name}, line {frame.lineno})"
+    return ""

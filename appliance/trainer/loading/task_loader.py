@@ -1,0 +1,79 @@
+"""Instantiates a study's task: a built-in one, an installed plug-in, or a module in the site's code directory."""
+
+import importlib
+import inspect
+import logging
+from pathlib import Path
+
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Data, TaskSettings
+from appliance.protocol.stored_texts import is_warning_note
+from appliance.tables.read_mode import ReadMode
+from appliance.tables.report_lines import WarningLine
+from appliance.trainer.loading import task_code
+from appliance.trainer.loading.import_errors import describe_import_error
+from appliance.trainer.task import Task
+from appliance.trainer.tensors.seeding import seeded
+from appliance.trainer.vision import declare_operators
+
+log = logging.getLogger(__name__)
+
+
+def load(
+    settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None = None, mode: ReadMode = ReadMode.INFERRED
+) -> Task:
+    """Import the task's module and create the task with this site's data.
+
+    The task's factory is called with this site's ``Data``, the study's ``task.options``, and the cache directory.
+
+    Args:
+        cache: a directory for preprocessed data.
+        code_dir: the directory of modules that are not installed.
+        mode: how a built-in task reads its table or images.
+
+    Raises:
+        OperatorError: the local code differs from the study's, or the task can't be created.
+    """
+    task_code.verify_requirements(settings, code_dir)
+    if settings.code or settings.bundle:  # a plug-in
+        declare_operators()
+    module, _, factory = task_code.resolve_factory(settings.name).partition(":")
+    reads_images = task_type(settings).source == "images"
+    is_tabular = f"{module}:{factory}" == task_code.BUILT_IN["tabular"]
+    try:
+        with seeded(data.seed):  # a random split must stay the same after a restart
+            create = getattr(importlib.import_module(module), factory)
+            if inspect.isgeneratorfunction(create):
+                raise OperatorError(f'task.name: {settings.name} is an analysis; add to [task]: kind = "analysis"')
+            if reads_images:
+                task = create(settings, code_dir, data, mode)
+            else:
+                task = create(data, settings.options, cache, *([mode] if is_tabular else []))
+    except OperatorError:
+        raise
+    except Exception as error:
+        # A plug-in may raise anything. Log the traceback for its author, and give the operator a one-line message.
+        log.debug("the task %s can't be created", settings.name, exc_info=error)
+        reason = describe_import_error(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        raise OperatorError(f"task.name: {settings.name} can't be created ({reason})") from error
+    if not isinstance(task, Task):
+        raise OperatorError(
+            f"task.name: {settings.name} returned {type(task).__name__}, not an appliance.trainer.task.Task"
+        )
+    if not hasattr(task, "name"):
+        raise OperatorError(f"task.name: {settings.name} returned a task without a name; set the attribute name")
+    if len(task.class_names):
+        names = escape_unprintable(", ".join(map(str, task.class_names)))[:300]
+        if len(task.class_names) != task.classes:
+            raise OperatorError(f"the task {task.name} has {task.classes} classes, but its class_names are: {names}")
+        log.info("classes of the task %s at this site: %s", task.name, names)
+    for note in task.notes:
+        # In private training, a warning may stand for an error.
+        is_warning = mode is ReadMode.PRIVATE and (
+            isinstance(note, WarningLine) if is_tabular or reads_images else is_warning_note(note)
+        )
+        is_warning |= isinstance(note, WarningLine) and note.problem is not None
+        log.log(logging.WARNING if is_warning else logging.INFO, "data %s: %s", settings.data, note)
+    return task

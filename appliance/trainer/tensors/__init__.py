@@ -1,0 +1,1 @@
+"""Operations on batches and network outputs, on which ``Task`` is built."""

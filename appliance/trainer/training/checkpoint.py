@@ -1,0 +1,240 @@
+"""Training checkpoints: capturing and restoring weights, optimizer state and progress, and storing them durably.
+
+The sample order is not stored, because it is derived from the seed, round, epoch and shard. A run that resumes from a
+checkpoint therefore produces the same bytes as an uninterrupted one.
+"""
+
+import contextlib
+import hashlib
+import math
+import mmap
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import numpy as np
+import torch
+from msgspec import Meta, Struct
+from torch import Tensor
+
+from appliance.aggregation.serialization import Array, parse, read_layout, serialize_parts
+from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import Digest, Round
+from appliance.common.zero_copy import Parts, join
+from appliance.protocol.model_metadata import TensorLayout
+from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
+from appliance.system.files import prepare_directory, remove_durably
+from appliance.system.own_files import find_own_files
+from appliance.trainer.training.optimizers import LocalOptimizer
+from appliance.trainer.training.shared_tensors import Network
+
+
+class TrainingState(Struct, frozen=True):
+    """A snapshot of a training run between two mini-batches.
+
+    Attributes:
+        epoch: the current epoch, zero-based.
+        batches: the number of completed mini-batches in this epoch.
+        tensors: safetensors bytes, with ``model.NAME`` for the network and ``steps.NAME`` for the optimizer. For dtypes
+            other than float32, see ``_pack_tensor``. With Adam, this is three times the size of the model.
+    """
+
+    epoch: int
+    batches: int
+    tensors: bytes | memoryview
+
+
+class StateView(Struct, frozen=True):
+    """A ``TrainingState`` that shares memory with the run's tensors, so it is valid only until the next mini-batch."""
+
+    epoch: int
+    batches: int
+    tensors: Parts
+
+    def copy(self) -> TrainingState:
+        """Return a snapshot that stays valid."""
+        return TrainingState(self.epoch, self.batches, join(self.tensors, sum(map(len, self.tensors))))
+
+
+_MODEL_PREFIX, _OPTIMIZER_PREFIX = "model.", "steps."
+_SEPARATOR = "\0"
+"""Separates name, dtype and shape of a packed tensor. It does not occur in PyTorch's tensor names."""
+
+CheckpointCallback = Callable[[Callable[[], StateView]], None]
+"""Called on the training thread after each mini-batch. Its argument is a function that returns the run's state. Both
+may be used only during the call."""
+
+
+def view_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches: int) -> StateView:
+    """Return the state of the network and the optimizer, without copying the tensors that are on the CPU."""
+    tensors = {
+        **{f"{_MODEL_PREFIX}{name}": tensor for name, tensor in network.state_dict().items()},
+        **{f"{_OPTIMIZER_PREFIX}{name}": tensor for name, tensor in optimizer.state_dict().items()},
+    }
+    return StateView(epoch, batches, _serialize_parts(tensors))
+
+
+def serialize_tensors(tensors: Mapping[str, Tensor]) -> bytes:
+    """Return tensors of any dtype as safetensors bytes, exactly."""
+    return b"".join(_serialize_parts(tensors))
+
+
+def parse_tensors(content: bytes) -> Mapping[str, Tensor]:
+    """Reverse ``serialize_tensors``. Raises RemoteError."""
+    return _LazyTensors(parse(content, read_layout(content)), "")
+
+
+def _serialize_parts(tensors: Mapping[str, Tensor]) -> Parts:
+    arrays = dict(_pack_tensor(name, tensor.detach().cpu()) for name, tensor in tensors.items())
+    return serialize_parts(arrays, tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays)))
+
+
+def _pack_tensor(name: str, tensor: Tensor) -> tuple[str, Array]:
+    """Return a tensor as a float32 array. Other dtypes are reinterpreted, with dtype and shape appended to the name."""
+    if tensor.dtype == torch.float32:
+        return name, tensor.numpy()
+    content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+    shape = "x".join(map(str, tensor.shape))
+    dtype_name = str(tensor.dtype).removeprefix("torch.")
+    return f"{name}{_SEPARATOR}{dtype_name}{_SEPARATOR}{shape}", np.frombuffer(
+        content + bytes(-len(content) % 4), np.float32
+    )
+
+
+def _unpack_tensor(name: str, array: Array) -> Tensor:
+    _, is_packed, suffix = name.partition(_SEPARATOR)
+    if not is_packed:
+        return torch.tensor(array)
+    dtype_name, _, shape_text = suffix.partition(_SEPARATOR)
+    dtype, shape = getattr(torch, dtype_name), [int(size) for size in shape_text.split("x") if size]
+    if not isinstance(dtype, torch.dtype):
+        raise TypeError(f"{dtype_name} is not a tensor's dtype")
+    content = bytearray(array.tobytes()[: math.prod(shape) * dtype.itemsize])
+    return torch.frombuffer(content, dtype=dtype).reshape(shape) if content else torch.empty(shape, dtype=dtype)
+
+
+class _LazyTensors(Mapping[str, Tensor]):
+    """A snapshot's tensors whose names have a prefix. Each is unpacked on access, so they are never all copied."""
+
+    def __init__(self, arrays: Mapping[str, Array], prefix: str) -> None:
+        self._packed = {
+            name.partition(_SEPARATOR)[0].removeprefix(prefix): (name, array)
+            for name, array in arrays.items()
+            if name.startswith(prefix)
+        }
+
+    def __getitem__(self, name: str) -> Tensor:
+        return _unpack_tensor(*self._packed[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._packed)
+
+    def __len__(self) -> int:
+        return len(self._packed)
+
+
+def restore_state(state: TrainingState, network: Network, optimizer: LocalOptimizer) -> None:
+    """Load a snapshot into a network and its optimizer. Raises RemoteError if it does not match them."""
+    arrays = parse(state.tensors, read_layout(state.tensors))
+    try:
+        network.load_state_dict(_LazyTensors(arrays, _MODEL_PREFIX))
+        optimizer.load_state_dict(_LazyTensors(arrays, _OPTIMIZER_PREFIX))
+    # PyTorch raises any of these for a mismatched state.
+    except (KeyError, AttributeError, RuntimeError, TypeError, ValueError, OperatorError) as error:
+        raise RemoteError("the checkpoint belongs to a different network or optimizer") from error
+
+
+_MAGIC = b"p2pfl-node checkpoint 1\n"
+MAX_PRIVATE_CHECKPOINTS = 16
+_PRIVATE_PREFIX = "private-"
+_LENGTH_BYTES = 4
+
+_Count = Annotated[int, Meta(ge=0, lt=2**62)]
+
+
+class TrainingId(Struct, frozen=True, forbid_unknown_fields=True):
+    """Identifies a training run by its inputs: runs with the same id produce the same bytes.
+
+    Attributes:
+        round: the round number.
+        base: the digest of the base model, which is the global model that training starts from.
+        origin: a digest of the settings and the training data (``Trainer.config_digest``).
+    """
+
+    round: Round
+    base: Digest
+    origin: Digest
+
+
+class CheckpointHeader(Struct, frozen=True, forbid_unknown_fields=True):
+    """The training run that a checkpoint belongs to, and its progress.
+
+    Attributes:
+        epoch: the current epoch, zero-based.
+        batches: the number of completed mini-batches in this epoch.
+    """
+
+    training: TrainingId
+    epoch: _Count
+    batches: _Count
+
+
+_header_decoder = msgspec.msgpack.Decoder(CheckpointHeader)
+
+
+class Checkpoint(Struct, frozen=True):
+    """A checkpoint's header and its tensors as safetensors bytes."""
+
+    header: CheckpointHeader
+    tensors: bytes | memoryview
+
+
+class CheckpointStore:
+    """Durably stores the current run's checkpoint, so that a restart loses at most a few minutes of training.
+
+    Uses a dedicated directory, which is created if missing. Methods raise StateError.
+
+    The checksummed file contains the header's length (4 bytes, little-endian), the header as msgpack, and the tensors.
+    """
+
+    def __init__(self, directory: Path, private_study: str = "") -> None:
+        """Studies share one file. One with a privacy budget has its own, since repeating a round would spend more."""
+        self._path = directory / (f"{_PRIVATE_PREFIX}{private_study}" if private_study else "checkpoint")
+        prepare_directory(directory)
+        with contextlib.suppress(OSError):  # of studies that were deleted, or have ended without this site
+            others = set(find_own_files(directory, _PRIVATE_PREFIX + "[0-9a-f]{64}")) - {self._path}
+            for path in sorted(others, key=lambda path: path.stat().st_mtime)[:-MAX_PRIVATE_CHECKPOINTS]:
+                path.unlink()
+
+    def save(self, header: CheckpointHeader, *tensors: bytes | memoryview) -> None:
+        """Durably replace the checkpoint. ``tensors`` are the parts of its safetensors bytes; they are not copied."""
+        encoded = msgspec.msgpack.encode(header)
+        write_checksummed(self._path, _MAGIC, len(encoded).to_bytes(_LENGTH_BYTES, "little") + encoded, *tensors)
+
+    def load(self) -> Checkpoint | Absent:
+        """Return the checkpoint. A corrupt file is quarantined and reported as absent, so training starts over."""
+        return self._map() or read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
+
+    def _map(self) -> Checkpoint | None:
+        """Return an intact checkpoint from a memory map, or None to leave the diagnosis to ``read_checksummed``.
+
+        The kernel can reclaim mapped pages, so a run that fits in the memory limit can also resume within it.
+        """
+        try:
+            with self._path.open("rb") as file:
+                content = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            start = len(_MAGIC) + hashlib.sha256().digest_size
+            is_intact = content[:start] == _MAGIC + hashlib.sha256(content[start:]).digest()
+            return _decode(content[start:]) if is_intact else None
+        except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+            return None
+
+    def delete(self) -> None:
+        """Durably delete the checkpoint, if there is one."""
+        remove_durably(self._path)
+
+
+def _decode(content: memoryview) -> Checkpoint:
+    end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
+    return Checkpoint(_header_decoder.decode(content[_LENGTH_BYTES:end]), content[end:])

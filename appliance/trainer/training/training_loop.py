@@ -1,0 +1,239 @@
+"""The local training loop of one round, with a reproducible batch order."""
+
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import MAX_LOSS
+from appliance.protocol.settings import Training
+from appliance.trainer.datasets.sample_datasets import Batch, batch_to, split_indices
+from appliance.trainer.task import Task
+from appliance.trainer.tensors.forward_pass import compute_loss, ignores_all_targets, run_network
+from appliance.trainer.tensors.nested_tensors import CPU, Nested, is_stacked, select
+from appliance.trainer.tensors.seeding import derive_seed, seed_each
+from appliance.trainer.training.backward_pass import compute_gradients
+from appliance.trainer.training.checkpoint import StateView, TrainingState, restore_state, view_state
+from appliance.trainer.training.optimizers import Adam, Gradients, LocalOptimizer, ProximalTerm, TorchOptimizer
+from appliance.trainer.training.sample_checks import SampleChecker
+from appliance.trainer.training.shared_tensors import Network, is_finite
+
+_SINGLE_VALUE_ERROR = "Expected more than 1 value per channel"
+"""BatchNorm's message for a batch of one sample."""
+_MAX_NAMES = 12
+
+
+class TrainingLoop:
+    """Trains a network in place. On the CPU, the same seed, data, base, round and threads give the same bits.
+
+    Attributes:
+        num_batches: the number of mini-batches per epoch.
+        with_gradient: the indices of the parameters that have had a gradient so far.
+    """
+
+    def __init__(self, task: Task, network: Network, settings: Training, round_: int) -> None:
+        self._task = task
+        self._network = network
+        self._settings = settings
+        self._round = round_
+        self._device = network.parameters[0].device
+        self.num_batches = len(_mini_batches(torch.arange(len(task.training)), settings.batch_size))
+        custom_optimizer = task.optimizer(network.parameters, settings)
+        self._optimizer: LocalOptimizer = (
+            Adam(network.parameters, settings.learning_rate)
+            if custom_optimizer is None
+            else TorchOptimizer(custom_optimizer, network.parameters)
+        )
+        self._proximal = ProximalTerm(network.parameters, settings.proximal)
+        self._position = 0, 0
+        self._losses: list[Tensor] = []
+        self._indices = torch.arange(0)
+        self._checker = SampleChecker(task, self._device, network.module, is_training=True)
+        self._has_diverged = False
+        self.with_gradient = set[int]()
+
+    def run(self, resume: TrainingState | None = None) -> Iterator[tuple[int, float]]:
+        """Train all epochs. After each mini-batch, yield the zero-based epoch and its completed fraction.
+
+        A run that continues from ``resume`` gives the same bytes as an uninterrupted one. It ends early if a weight
+        is no longer finite. Raises BadSampleError.
+        """
+        start_epoch, skip = 0, 0
+        if resume is not None:
+            restore_state(resume, self._network, self._optimizer)
+            start_epoch, skip = resume.epoch, resume.batches
+            del resume  # three times the size of the model
+        yield from self._run_from(start_epoch, skip)
+
+    def _run_from(self, start_epoch: int, skip: int) -> Iterator[tuple[int, float]]:
+        with flush_denormals():
+            for epoch in range(start_epoch, self._settings.epochs):
+                for done, (features, targets) in enumerate(self._batches(epoch, skip), start=skip + 1):
+                    self._train_step(features, targets, (epoch + done / self.num_batches) / self._settings.epochs)
+                    self._position = epoch, done
+                    yield epoch, done / self.num_batches
+                    if self._has_diverged:  # further steps are pointless
+                        return
+                skip = 0
+
+    @property
+    def loss(self) -> float:
+        """The loss of the last mini-batch."""
+        return sum(loss.item() for loss in self._losses)
+
+    def view(self) -> StateView:
+        """Return the run's state, which is valid until the next mini-batch."""
+        return view_state(self._network, self._optimizer, *self._position)
+
+    def skip_to_last_batch(self) -> Iterator[tuple[int, float]]:
+        """Like ``run``, but start at the last mini-batch of the first epoch."""
+        return self._run_from(0, self.num_batches - 1)
+
+    def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:
+        """Yield an epoch's shuffled mini-batches, omitting the first ``skip``."""
+        seeds = self._settings.seed, self._round, epoch, self._task.shard
+        order = torch.from_numpy(np.random.default_rng(seeds).permutation(len(self._task.training)))
+        seed = derive_seed(*seeds) + skip
+        indices = _mini_batches(order, self._settings.batch_size)[skip:]
+        for index, batch in enumerate(seed_each(self._task.training.batches(indices, seed), seed, self._device)):
+            self._indices = indices[index]
+            yield batch_to(batch, CPU)  # also those of a dataset on the device: ``_diagnose`` can't read them back
+
+    def _train_step(self, features: Nested, targets: Nested, fraction: float) -> None:
+        task = self._task
+        gradients = self._proximal.add_to(self._compute_gradients(features, targets))
+        if task.largest_gradient is not None:
+            gradients = _clip_grad_norm(gradients, task.largest_gradient)
+        self._optimizer.step(gradients, task.schedule(self._round, fraction))
+
+    def _compute_gradients(self, features: Nested, targets: Nested) -> Gradients:
+        try:
+            gradients = self._accumulate_gradients(batch_to((features, targets), self._device))
+        except OperatorError:
+            raise
+        except Exception:
+            self._diagnose((features, targets))
+            raise
+        if not abs(self.loss) < MAX_LOSS:
+            self._diagnose((features, targets))
+        return gradients
+
+    def _diagnose(self, batch: Batch) -> None:
+        """Raise BadSampleError if the batch is the reason for a failed step."""
+        if not self._has_diverged:
+            with suppress(RuntimeError):  # the device has failed
+                self._has_diverged = not all(is_finite(parameter.detach()) for parameter in self._network.parameters)
+        if not self._has_diverged:  # otherwise the cause is an earlier step
+            self._checker.check_batch(batch, self._indices)
+
+    def _accumulate_gradients(self, batch: Batch) -> Gradients:
+        count, parts = len(self._indices), self._task.parts
+        if parts > 1 and not is_stacked(batch, count):
+            raise OperatorError(
+                f"the task {self._task.name}: parts needs batches of tensors whose first dimension is the sample; set "
+                "parts = 1"
+            )
+        sizes = [len(part) for part in self._indices.chunk(parts)]
+        may_repeat = 1 in sizes and count > 1
+        buffers = [(buffer, buffer.clone()) for buffer in self._network.module.buffers() if may_repeat]
+        try:
+            return self._sum_micro_batches(batch, sizes)
+        except ValueError as error:
+            if _SINGLE_VALUE_ERROR not in str(error):
+                raise
+            if not may_repeat:
+                raise OperatorError(
+                    f"the task {self._task.name}: its network has BatchNorm, which can't train on a batch of one "
+                    "sample; raise training.batch_size, or use GroupNorm"
+                ) from error
+        for buffer, before in buffers:
+            buffer.copy_(before)
+        return self._sum_micro_batches(
+            batch, [len(part) for part in self._indices.tensor_split(min(parts, count // 2))]
+        )
+
+    def _sum_micro_batches(self, batch: Batch, sizes: Sequence[int]) -> Gradients:
+        task, parameters, start = self._task, self._network.parameters, 0
+        accumulated: Gradients = [None] * len(parameters)
+        self._losses = []
+        for size in sizes:
+            features, targets = batch if len(sizes) == 1 else select(batch, slice(start, start + size))
+            start += size
+            outputs = run_network(task, self._network.module, features)
+            loss = compute_loss(task, outputs, targets)
+            is_ignored = bool(loss.isnan()) and ignores_all_targets(task, outputs, targets)
+            del outputs
+            if len(sizes) > 1:
+                loss = loss * (size / sum(sizes))
+            if not loss.requires_grad:
+                raise OperatorError(f"the task {task.name}: {describe_missing_gradients(self._network, ())}")
+            gradients = compute_gradients(loss, parameters)
+            self.with_gradient.update(index for index, gradient in enumerate(gradients) if gradient is not None)
+            if is_ignored:
+                gradients = [None if gradient is None else torch.zeros_like(gradient) for gradient in gradients]
+            else:
+                self._losses.append(loss.detach())
+            del loss  # frees a retained graph before the next part
+            accumulated = [_add_optional(*pair) for pair in zip(accumulated, gradients, strict=True)]
+        return [_match_layout(*pair) for pair in zip(accumulated, parameters, strict=True)]
+
+
+def describe_missing_gradients(network: Network, with_gradient: Container[int]) -> str:
+    """Name the trainable parameters whose indices are not in ``with_gradient``; empty if there are none."""
+    missing = {id(each) for index, each in enumerate(network.parameters) if index not in with_gradient}
+    names = [name for name, each in network.module.named_parameters() if id(each) in missing]
+    if not names:
+        return ""
+    rest = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    return (
+        f"no gradient reached {', '.join(names[:_MAX_NAMES])}{rest}. Freeze parameters that are never used; with "
+        "gradient checkpointing, pass use_reentrant=False; with privacy.epsilon, the loss must work on one sample"
+    )
+
+
+def _mini_batches(indices: Tensor, size: int) -> list[Tensor]:
+    """Split indices into batches. A last batch of one is merged into the previous one, since BatchNorm needs two."""
+    batches = split_indices(indices, size)
+    if size > 1 and len(batches) > 1 and len(batches[-1]) == 1:
+        batches[-2:] = [indices[-size - 1 :]]
+    return batches
+
+
+def _add_optional(left: Tensor | None, right: Tensor | None) -> Tensor | None:
+    return left if right is None else right if left is None else left + right
+
+
+def _match_layout(gradient: Tensor | None, parameter: Tensor) -> Tensor | None:
+    """Return the gradient in its parameter's memory layout, which the optimizers' kernels expect.
+
+    Autograd returns other layouts for channels-last images, transposed weights and sums.
+    """
+    if gradient is None or (not gradient.is_sparse and gradient.stride() == parameter.stride()):
+        return gradient
+    return torch.zeros_like(parameter).add_(gradient)
+
+
+def _clip_grad_norm(gradients: Gradients, max_norm: float) -> Gradients:
+    """Return the gradients, clipped to a total L2 norm of ``max_norm``."""
+    present = [gradient for gradient in gradients if gradient is not None]
+    norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(present)))
+    if norm <= max_norm:
+        return gradients
+    return [None if gradient is None else gradient * (max_norm / norm) for gradient in gradients]
+
+
+@contextmanager
+def flush_denormals() -> Iterator[None]:
+    """Flush denormal floats (below 1e-38) to zero in this thread.
+
+    Adam's moments for converged weights decay into that range, where x86 arithmetic is many times slower. On the digits
+    dataset, epochs took three times as long after 130 epochs.
+    """
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)
