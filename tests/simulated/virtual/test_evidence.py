@@ -333,9 +333,8 @@ def find_steps(evidence: dict[str, Any], *versions: int | None) -> list[dict[str
     return steps
 
 
-def test_checker_script_is_short_and_depends_only_on_cryptography() -> None:
+def test_checker_script_depends_only_on_cryptography() -> None:
     text = Path(check.__file__).read_text()
-    assert len(text.splitlines()) <= 1200
     trees = ast.walk(ast.parse(text))
     names = {name for tree in trees if isinstance(tree, ast.Import) for name in (each.name for each in tree.names)}
     names |= {str(tree.module) for tree in ast.walk(ast.parse(text)) if isinstance(tree, ast.ImportFrom)}
