@@ -96,9 +96,13 @@ class RoundState(RoundParticipation):
         """Return the times of the round so far; None if it collects no updates, or another leader did."""
         if self.collector is not None:
             trained_at = max(self.trained_at, self.opened_at)
-            return RoundTimes(trained_at - self.opened_at, now - max(trained_at, self.delivery_at))
+            return RoundTimes(
+                training_s=trained_at - self.opened_at, transfer_s=now - max(trained_at, self.delivery_at)
+            )
         earlier = self.sum_times
-        return earlier and RoundTimes(earlier.training_s, earlier.transfer_s + now - self.opened_at)
+        return earlier and RoundTimes(
+            training_s=earlier.training_s, transfer_s=earlier.transfer_s + now - self.opened_at
+        )
 
     @property
     def is_final_evaluation(self) -> bool:
@@ -123,13 +127,20 @@ class RoundState(RoundParticipation):
     @property
     def evaluated_head(self) -> EvaluatedModel | None:
         """The base model with its metrics; None if no site has reported any."""
-        head, masked_sum = self.plan.head, self.plan.masked_sum
+        head = self.plan.head
+        masked_sum = self.plan.masked_sum
         if head is None or self.base_metrics is None:
             return None
         absent, members = (
             (self.missing, self.members) if masked_sum is None else (masked_sum.absent, masked_sum.site_count)
         )
-        return EvaluatedModel(head.version, head.digest, self.base_metrics, frozenset(absent), members)
+        return EvaluatedModel(
+            version=head.version,
+            digest=head.digest,
+            metrics=self.base_metrics,
+            absent=frozenset(absent),
+            members=members,
+        )
 
     @property
     def progress(self) -> str:
@@ -178,7 +189,9 @@ class RoundState(RoundParticipation):
         elif self.plan.uses_secagg:
             kind = "sum" if self.produces_masked_sum else "opened"
         version = self.plan.version(is_rollback=self.rollback is not None)
-        return ModelProposal(cluster, leader, term, self.round, version, self.digest, kind)
+        return ModelProposal(
+            cluster=cluster, leader=leader, term=term, round=self.round, version=version, digest=self.digest, kind=kind
+        )
 
     def build_masked_sum(self, term: Term, leader: NodeName, now: Monotonic) -> MaskedSum:
         """Build the log entry that must be committed before the sum can be unmasked."""
@@ -197,7 +210,8 @@ class RoundState(RoundParticipation):
 
     def build_global_model(self, term: Term, leader: NodeName, now: Monotonic, key_id: bytes = b"") -> GlobalModel:
         """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
-        plan, rollback = self.plan, self.rollback
+        plan = self.plan
+        rollback = self.rollback
         model = replace(
             plan.model_entry(term, leader, self.members, is_rollback=rollback is not None),
             digest=self.digest,

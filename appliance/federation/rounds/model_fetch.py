@@ -23,7 +23,7 @@ class ModelFetcher:
         if not peers or not self.retry.try_attempt((missing, plan.producer in peers), now):
             return []
         candidates = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
-        return [FetchModel(missing, candidates[(self.retry.attempts - 1) % len(peers)])]
+        return [FetchModel(digest=missing, peer=candidates[(self.retry.attempts - 1) % len(peers)])]
 
     def is_exhausted(self, peers: Collection[NodeName]) -> bool:
         """Return whether all of these peers have been asked without success."""

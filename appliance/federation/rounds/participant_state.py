@@ -79,8 +79,11 @@ class ActiveTraining:
 
     def start(self, announcement: RoundAnnouncement) -> Train:
         """Start a job for the announced round, and return its action."""
-        self.job, self._interruption = _job_key(announcement), None
-        return Train(announcement.round, announcement.base, announcement.study, announcement.round_kind)
+        self.job = _job_key(announcement)
+        self._interruption = None
+        return Train(
+            round=announcement.round, base=announcement.base, study=announcement.study, kind=announcement.round_kind
+        )
 
     def end(self) -> None:
         """Record that the job has finished, failed or stopped."""

@@ -30,9 +30,10 @@ class Rejections:
     def record(self, studies: Studies, name: StudyName, reason: str) -> None:
         self._by_study = {study: each for study, each in self._by_study.items() if study in studies.by_name}
         if (state := studies.by_name.get(name)) is not None:
-            head, previous = state.lineage.head, self._by_study.get(name)
+            head = state.lineage.head
+            previous = self._by_study.get(name)
             attempts = previous.attempts if previous is not None and previous.head == head else 0
-            self._by_study[name] = _Rejection(head, attempts + 1, reason)
+            self._by_study[name] = _Rejection(head=head, attempts=attempts + 1, reason=reason)
 
     def repeated_reason(self, study: StudyState) -> str:
         """Return the reason why a study's next result was rejected more than once; otherwise an empty string."""
