@@ -98,7 +98,8 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
 
 def _analysis_fields(request: ExportRequest) -> Json:
     """Return an analysis's result if it has one, and its totals if they are requested."""
-    name, head = request.study.name, request.lineage[-1] if request.lineage else None
+    name = request.study.name
+    head = request.lineage[-1] if request.lineage else None
     if request.totals and request.study.kind.has_model:
         raise OperatorError(f"{name} is not an analysis, so it has no totals")
     if head is None or not head.version or not (request.totals or (head.question and head.question.is_final)):
@@ -114,7 +115,9 @@ class _Export:
     """One pass over the store, which selects the entries that nodes applied to the study."""
 
     def __init__(self, request: ExportRequest, stored: StoredEvidence) -> None:
-        self._request, self._stored, self._digest = request, stored, request.study.digest
+        self._request = request
+        self._stored = stored
+        self._digest = request.study.digest
         self._start = stored.starts.get((request.study.name, request.started), 0)
         self._lineage = {_version_key(model): model for model in request.lineage}
         self._newest = max(self._lineage, default=(-1, False))
@@ -144,7 +147,8 @@ class _Export:
             self._histories[-1] = history, requests
         else:
             self._histories.append((history, []))
-        of_study, of_members = set(), set()
+        of_study = set()
+        of_members = set()
         for entry in certified.entries:
             if (audited := decode_audited_entry(entry)) is None:
                 continue
@@ -178,7 +182,8 @@ class _Export:
         return False
 
     def _add_version(self, model: GlobalModel) -> bool:
-        key, previous = _version_key(model), self._previous
+        key = _version_key(model)
+        previous = self._previous
         if (applied := self._lineage.get(key)) is not None:  # it may lack details of its metrics
             is_applied = (applied.term, applied.round, applied.digest) == (model.term, model.round, model.digest)
         else:
@@ -200,7 +205,8 @@ class _Export:
         them, or they were uncommitted when a disaster recovery began. Any other unsigned version is left out: it has
         lost its signatures, and an auditor must see the gap.
         """
-        versions, version = [], end[0] - (not end[1])
+        versions = []
+        version = end[0] - (not end[1])
         while (version, False) in self._lineage and (previous is None or version > previous.version):
             versions.append(self._lineage[version, False])
             version -= 1
@@ -208,7 +214,9 @@ class _Export:
 
     def remaining_fields(self) -> Json:
         """Return the fields that are known only after ``steps``."""
-        request, archived, unsigned = self._request, self._stored.certificates, self._inherited
+        request = self._request
+        archived = self._stored.certificates
+        unsigned = self._inherited
         if self._previous is None and self._lineage:
             unsigned = [*self._versions_between(None, self._newest), self._lineage[self._newest]]
         sites = {site: approves for site, approves in request.sites.items() if self._decided.get(site) != approves}
@@ -233,11 +241,11 @@ def _version_key(model: GlobalModel) -> tuple[int, bool]:
 
 def _redact(certified: CertifiedEntries, disclosed: set[Index]) -> Json:
     items = (entry if entry.index in disclosed else hash_entry(entry) for entry in certified.entries)
-    return _encode_segment(certified.before, items, certified.proof)
+    return _encode_segment(certified.before, items, certified.commit_qc)
 
 
 def _encode_history(history: VoterHistory) -> Json:
-    changes = [_encode_segment(change.before, [change.entry, *change.then], change.proof) for change in history.changes]
+    changes = [_encode_segment(change.before, [change.entry, *change.later_hashes], change.commit_qc) for change in history.changes]
     return {"first": _base64(encode_membership(history.first)), "changes": changes}
 
 
@@ -255,7 +263,7 @@ def _encode_segment(before: LogPoint, entries: Iterable[Entry | Hash], qc: Quoru
 
 def _encode_certificate(qc: QuorumCertificate) -> Json:
     signatures = {node: _base64(signature) for node, signature in qc.signatures.items()}
-    return {"claim": _base64(encode_vote(qc.claim)), "signatures": signatures}
+    return {"claim": _base64(encode_vote(qc.vote)), "signatures": signatures}
 
 
 def _base64(content: bytes) -> str:

@@ -111,19 +111,23 @@ _decoder = msgspec.msgpack.Decoder(_Frame)
 def decode_audited_entry(entry: Entry) -> AuditedEntry | None:
     """Decode an entry. Return None if it is irrelevant to an audit."""
     if entry.kind != "data":
-        return AuditedEntry(None, None) if entry.kind == "members" else None
+        return AuditedEntry(study=None, payload=None) if entry.kind == "members" else None
     payload = decode_entry_payload(entry.data)
     if isinstance(payload, GlobalModel):
-        return AuditedEntry(payload.study, payload)
+        return AuditedEntry(study=payload.study, payload=payload)
     if not isinstance(payload, SignedRequest):
         return None
     request = decode_site_request(payload)
     match request.change:
         case StartStudy(study):
-            return AuditedEntry(study.name, request, payload.at)
+            return AuditedEntry(study=study.name, payload=request, at=payload.at)
         case SetApproval(name) | SetStudyState(name, differing=[_, *_]):
-            return AuditedEntry(name, request, payload.at)
-    return AuditedEntry(None, request, payload.at) if isinstance(request.change, _MEMBERSHIP_REQUESTS) else None
+            return AuditedEntry(study=name, payload=request, at=payload.at)
+    return (
+        AuditedEntry(study=None, payload=request, at=payload.at)
+        if isinstance(request.change, _MEMBERSHIP_REQUESTS)
+        else None
+    )
 
 
 def _audited_entries(frame: _Frame) -> dict[Index, AuditedEntry]:
@@ -146,7 +150,7 @@ class _Summary:
         self.size += size
         if frame.stretch is None:
             return
-        self.history, self.last_index = frame.roll or self.history, frame.stretch.proof.claim.mark.index
+        self.history, self.last_index = frame.roll or self.history, frame.stretch.commit_qc.vote.point.index
         entries = _audited_entries(frame)
         for index, (study, payload, at) in entries.items():
             if study is not None and isinstance(payload, SiteRequest) and isinstance(payload.change, StartStudy):
@@ -196,7 +200,9 @@ class EvidenceStore:
             studies: all studies that exist after these entries. The evidence of others may be discarded.
             certificates: the shared CAs, and the node certificates that verify the signatures (DER).
         """
-        self._queue.append(_Queued(_Frame(history, certified), studies, certificates))
+        self._queue.append(
+            _Queued(frame=_Frame(roll=history, stretch=certified), studies=studies, certificates=certificates)
+        )
 
     def add_equivocation(self, first: QuorumCertificate, second: QuorumCertificate) -> None:
         """Queue two conflicting quorum certificates for ``flush``."""
@@ -220,7 +226,11 @@ class EvidenceStore:
                     self._write_queue()
                 summary, archive = self._load()
                 frames = _parse(stack.enter_context(self._open()), summary.size) if summary.size else iter(())
-                stored = StoredEvidence(self._records(frames, summary.size), dict(summary.starts), archive.certificates)
+                stored = StoredEvidence(
+                    records=self._records(frames, summary.size),
+                    starts=dict(summary.starts),
+                    certificates=archive.certificates,
+                )
             with contextlib.suppress(StateError):
                 self.flush()  # what other threads have left to this one
             yield stored
@@ -288,7 +298,7 @@ class EvidenceStore:
             elif (entries := frame.stretch.after(summary.last_index)) is None:
                 studies = None  # the log is being replayed, so the file may have studies that these do not include
             else:
-                frame = _Frame(None if frame.roll == summary.history else frame.roll, entries)
+                frame = _Frame(roll=None if frame.roll == summary.history else frame.roll, stretch=entries)
                 if _audited_entries(frame) or (frame.roll is not None and summary.history is not None):
                     self._append(frame, summary)
             self._queue.popleft()

@@ -138,7 +138,7 @@ class _Collector:
                 entries = [each for each in log.recovered.entries if each.kind == "data" and each.index <= commit]
         except StateError as error:
             raise OperatorError(f"no backup was written: {error.for_original(str(path), str(copy))}") from None
-        if (history := log.hard_state.roll) is not None:
+        if (history := log.hard_state.voter_history) is not None:
             latest = decode_membership(history.changes[-1].entry) if history.changes else history.first
             self.is_only_voter = len(latest.voters) == 1
         for name, (_, status) in files.items():

@@ -24,8 +24,8 @@ class StateMachine(Protocol):
     def on_committed(self, entries: tuple[Entry, ...]) -> None:
         """Apply committed entries. They arrive in order, each once per process, and are replayed at startup.
 
-        They include the entries that consensus appends itself: the first of each term (kind ``leads``), and membership
-        changes (kind ``members``).
+        They include the entries that consensus appends itself: the first of each term (``TERM_START``), and membership
+        changes (``members``).
         """
 
     def on_certified(self, certified: CertifiedEntries, voter_history: VoterHistory) -> None:

@@ -114,7 +114,7 @@ class _BaseRecord(Struct, frozen=True, forbid_unknown_fields=True, array_like=Tr
 class _VoteRecord(_BaseRecord, frozen=True, tag="vote"):
     term: Term
     voted_for: NodeName | None
-    risen: QuorumCertificate | None = None
+    term_qc: QuorumCertificate | None = None
     """The quorum certificate that justifies the term."""
 
 
@@ -126,7 +126,11 @@ class _StartRecord(_BaseRecord, frozen=True, tag="begins"):
 
     @property
     def start(self) -> LogPoint:
-        return LogPoint(self.term, self.after, self.chain) if self.chain else unchained_point((self.term, self.after))
+        return (
+            LogPoint(term=self.term, index=self.after, chain=self.chain)
+            if self.chain
+            else unchained_point((self.term, self.after))
+        )
 
 
 class _EntryRecord(_BaseRecord, frozen=True, tag="entry"):
@@ -142,15 +146,15 @@ class _CommitRecord(_BaseRecord, frozen=True, tag="commit"):
 
 
 class _PreparedRecord(_BaseRecord, frozen=True, tag="proven"):
-    """The latest prepared point, as its quorum certificate (``proof``), and the entries that lead to it."""
+    """The latest prepared point, as its quorum certificate, and the entries that lead to it."""
 
-    proof: QuorumCertificate
+    prepared_qc: QuorumCertificate
     entries: tuple[Entry, ...]
 
     @property
     def is_consistent(self) -> bool:
         """Whether the entries are contiguous and end at the prepared point. There are none if it is committed."""
-        point = self.proof.claim.mark
+        point = self.prepared_qc.vote.point
         first = point.index - len(self.entries) + 1
         is_contiguous = [entry.index for entry in self.entries] == list(range(first, point.index + 1))
         return is_contiguous and (not self.entries or self.entries[-1].term == point.term)
@@ -159,7 +163,7 @@ class _PreparedRecord(_BaseRecord, frozen=True, tag="proven"):
 class _PeerPositionsRecord(_BaseRecord, frozen=True, tag="signed"):
     """The highest prepared point that each member has signed; see ``HardState``."""
 
-    signed: dict[NodeName, EntryId]
+    high_water_marks: dict[NodeName, EntryId]
 
 
 class _LegacyPeerRecord(_BaseRecord, frozen=True, tag="remembered"):
@@ -214,23 +218,28 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
             if last_term > self._vote.term:
                 raise StateError(f"{directory / 'vote'} is older than {directory / 'log'}; {_REMEDY}")
             commit = max(replay.commit, 0 if self.recovered.snapshot is None else self.recovered.snapshot.index)
-            qc, entries = (None, ()) if replay.prepared is None else (replay.prepared.proof, replay.prepared.entries)
+            qc, entries = (
+                (None, ()) if replay.prepared is None else (replay.prepared.prepared_qc, replay.prepared.entries)
+            )
             history = self._read_voter_history()
             if qc is not None and history is None:
                 raise StateError(f"{directory / 'voters'} is missing or empty, but the log has signatures; {_REMEDY}")
             self._saved = self.hard_state = HardState(
-                self._vote.term,
-                self._vote.voted_for,
-                self._vote.risen,
-                commit,
-                qc,
-                entries,
-                history,
-                replay.peer_positions.signed,
+                term=self._vote.term,
+                voted_for=self._vote.voted_for,
+                term_qc=self._vote.term_qc,
+                commit=commit,
+                prepared_qc=qc,
+                entries=entries,
+                voter_history=history,
+                high_water_marks=replay.peer_positions.high_water_marks,
             )
             if self.recovered.start != replay.start:
                 assert self.recovered.snapshot is not None  # noqa: S101 - only a snapshot replaces a log
-                self._rewrite(Compaction(self.recovered.snapshot, self.recovered.start, ()), self.hard_state)
+                self._rewrite(
+                    Compaction(snapshot=self.recovered.snapshot, start=self.recovered.start, entries=()),
+                    self.hard_state,
+                )
             else:
                 self._copy_to_new_file(replay)
         except BaseException:
@@ -253,9 +262,13 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
             raise self._error
         try:
             if hard_state is not None:
-                self._save_vote(_VoteRecord(hard_state.term, hard_state.voted_for, hard_state.risen))
-                if hard_state.roll != self._saved.roll:
-                    write_atomically(self._directory / "voters", encode_frame(_encoder.encode(hard_state.roll)))
+                self._save_vote(
+                    _VoteRecord(term=hard_state.term, voted_for=hard_state.voted_for, term_qc=hard_state.term_qc)
+                )
+                if hard_state.voter_history != self._saved.voter_history:
+                    write_atomically(
+                        self._directory / "voters", encode_frame(_encoder.encode(hard_state.voter_history))
+                    )
             if compaction is not None:
                 write_atomically(self._directory / "snapshot", encode_frame(encode_snapshot(compaction.snapshot)))
                 self._rewrite(compaction, hard_state or self._saved)
@@ -287,7 +300,7 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
         if not content:
             if read_if_exists(self._directory / "log"):
                 raise StateError(f"{path} is missing or empty, but a log exists; {_REMEDY}")
-            return _VoteRecord(0, None)
+            return _VoteRecord(term=0, voted_for=None)
         match _decode_records(path, content, 0):
             case (_VoteRecord() as vote,), end if end == len(content):
                 return vote
@@ -324,7 +337,7 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
                 f"{self._directory / 'snapshot'} is missing or older than the log, which begins after entry "
                 f"{replay.start.index}; {_REMEDY}"
             )
-        replayed = PersistedLog(replay.entries, replay.start, snapshot)
+        replayed = PersistedLog(entries=replay.entries, start=replay.start, snapshot=snapshot)
         reconciled = replayed.reconciled()
         if snapshot is not None and reconciled is not replayed and not replay.is_replaceable_by(snapshot):
             raise StateError(
@@ -341,7 +354,7 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
     def _rewrite(self, compaction: Compaction, hard_state: HardState) -> None:
         """Replace the log with a new file that starts after ``compaction.start``. Later saves append to it."""
         start = compaction.start
-        records: list[_Record] = [_StartRecord(start.index, start.term, start.chain)]
+        records: list[_Record] = [_StartRecord(after=start.index, term=start.term, chain=start.chain)]
         records += [_EntryRecord(entry) for entry in compaction.entries]
         self._replace(_encode_records((*records, *_diff_records(HardState(), hard_state))))
 
@@ -454,10 +467,10 @@ class _Replay:
 def _diff_records(saved: HardState, state: HardState) -> list[_Record]:
     """Return the records, other than log entries, that turn the saved hard state into the new one."""
     records: list[_Record] = [_CommitRecord(state.commit)] if state.commit != saved.commit else []
-    if state.proof is not None and state.proof != saved.proof:
-        records.append(_PreparedRecord(state.proof, state.entries))
-    if state.signed != saved.signed:
-        records.append(_PeerPositionsRecord(state.signed))
+    if state.prepared_qc is not None and state.prepared_qc != saved.prepared_qc:
+        records.append(_PreparedRecord(prepared_qc=state.prepared_qc, entries=state.entries))
+    if state.high_water_marks != saved.high_water_marks:
+        records.append(_PeerPositionsRecord(state.high_water_marks))
     return records
 
 

@@ -19,7 +19,7 @@ def _without_torn_changes(history: VoterHistory, state: HardState) -> VoterHisto
 
     A sole voter commits such a change within one write, which stores the history first. No other node has seen it.
     """
-    durable_index = max(state.commit, 0 if state.proof is None else state.proof.claim.mark.index)
+    durable_index = max(state.commit, 0 if state.prepared_qc is None else state.prepared_qc.vote.point.index)
     changes = list(history.changes)
     while changes and changes[-1].entry.index > durable_index:
         voters = decode_membership(changes[-1].entry).voters.keys()
@@ -27,7 +27,7 @@ def _without_torn_changes(history: VoterHistory, state: HardState) -> VoterHisto
         if len(voters) > 1 or voters != previous.voters.keys():
             break
         changes.pop()
-    return VoterHistory(history.first, tuple(changes))
+    return VoterHistory(first=history.first, changes=tuple(changes))
 
 
 class CertifiedState:
@@ -50,20 +50,23 @@ class CertifiedState:
         self._log = log
         self._keys = keys
         self.abstains = False
-        is_new = log.membership_index == 0 and state.proof is None
+        is_new = log.membership_index == 0 and state.prepared_qc is None
         # Without a stored voter history, use the log's latest membership, committed or not, as release 0.1 did.
-        history = _without_torn_changes(state.roll, state) if state.roll else VoterHistory(log.membership)
+        history = (
+            _without_torn_changes(state.voter_history, state) if state.voter_history else VoterHistory(log.membership)
+        )
         self.voters = Voters(history, keys, alternatives if is_new else ())
         self.equivocation_detector = EquivocationDetector(self.voters)
-        self.amnesia_detector = AmnesiaDetector(state.signed)
-        self.prepared_qc, self.prepared_entries = state.proof, state.entries
+        self.amnesia_detector = AmnesiaDetector(state.high_water_marks)
+        self.prepared_qc = state.prepared_qc
+        self.prepared_entries = state.entries
         self._commit_qc: QuorumCertificate | None = None
         self._drained_index: Index = 0
 
     @property
     def prepared_point(self) -> LogPoint:
         """The latest prepared point."""
-        return GENESIS if self.prepared_qc is None else self.prepared_qc.claim.mark
+        return GENESIS if self.prepared_qc is None else self.prepared_qc.vote.point
 
     @property
     def _voters_commit_index(self) -> Index:
@@ -118,12 +121,12 @@ class CertifiedState:
 
     def sign(self, node: NodeName, vote: Vote) -> Signature | None:
         """Sign a vote as this node, with its key in the voter set that the vote names. Return None if it can't."""
-        voters = self.voters.find(vote.members) or self.voters.latest
+        voters = self.voters.find(vote.voters_key) or self.voters.latest
         return self._keys.sign(encode_vote(vote), voters.consensus_key(node)) if self.can_sign(node, voters) else None
 
     def verify_and_record(self, qc: QuorumCertificate) -> QuorumCertificate | None:
         """Verify and record a QC for a point in the log. Return it with its valid signatures, or None if too few."""
-        point = qc.claim.mark
+        point = qc.vote.point
         verified = self.voters.verify(qc, self._log.membership_at(point.index))
         if verified is not None:
             self.record(verified)
@@ -131,7 +134,7 @@ class CertifiedState:
 
     def record(self, verified: QuorumCertificate) -> None:
         """Record a verified QC, and advance the prepared point if the QC's is later."""
-        point = verified.claim.mark
+        point = verified.vote.point
         self.amnesia_detector.record_qc(verified)
         self.equivocation_detector.record(verified)
         if point.entry_id > self.prepared_point.entry_id:
@@ -142,7 +145,8 @@ class CertifiedState:
 
     def commit(self, qc: QuorumCertificate) -> None:
         """Advance the commit index to the point of a commit QC, and apply any voter change up to there."""
-        log, index = self._log, qc.claim.mark.index
+        log = self._log
+        index = qc.vote.point.index
         if index > log.commit:
             self._commit_qc = qc
         changes = log.voter_change_indexes(self._voters_commit_index, index)
@@ -156,10 +160,13 @@ class CertifiedState:
 
     def drain(self) -> CertifiedEntries | None:
         """Return the entries committed since the last call, with their QC. The first call includes earlier ones."""
-        qc, self._commit_qc = self._commit_qc, None
-        if qc is None or qc.claim.mark.index <= self._log.compacted_index:
+        qc = self._commit_qc
+        self._commit_qc = None
+        if qc is None or qc.vote.point.index <= self._log.compacted_index:
             return None
         previous = self._log.point_at(max(self._drained_index, self._log.compacted_index))
         assert previous is not None  # noqa: S101 - the index is committed, and not compacted
-        self._drained_index = qc.claim.mark.index
-        return CertifiedEntries(previous, tuple(self._log.entries(previous.index + 1, self._drained_index)), qc)
+        self._drained_index = qc.vote.point.index
+        return CertifiedEntries(
+            before=previous, entries=tuple(self._log.entries(previous.index + 1, self._drained_index)), commit_qc=qc
+        )

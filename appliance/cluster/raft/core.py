@@ -16,6 +16,10 @@ from appliance.cluster.raft.leader import MAX_ANCHORED_CHANGES, LeaderState
 from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import (
+    COMMIT,
+    ELECTION,
+    PRE_VOTE,
+    PREPARE,
     AppendEntries,
     AppendEntriesReply,
     CertifiedConfigChange,
@@ -206,7 +210,7 @@ class Raft:
                 self._leader_state.on_reply(sender, message, now)
                 self._roles.step_down_if_removed(now)
             case SignedVote() if self._leader_state is not None:
-                self._leader_state.on_signed_vote(sender, message.claim, message.signature)
+                self._leader_state.on_signed_vote(sender, message.vote, message.signature)
                 self._roles.step_down_if_removed(now)
 
     def on_peer_disconnected(self, peer: NodeName, now: Monotonic) -> None:
@@ -274,7 +278,8 @@ class Raft:
 
     def install_snapshot(self, sender: NodeName, snapshot: Snapshot, now: Monotonic) -> None:
         """Handle a snapshot requested by ``Ready.fetch_from``. Install it if it is newer and f + 1 voters sent it."""
-        leader, prepared = self._lease.leader, self._certified.prepared_point
+        leader = self._lease.leader
+        prepared = self._certified.prepared_point
         if leader is None or self._leader_state is not None:
             return
         conflicts = snapshot.index < prepared.index and snapshot.term > prepared.term
@@ -283,7 +288,12 @@ class Raft:
         self._log.install_snapshot(snapshot)
         self._lease.renew(now)
         self._roles.reset_election_timer(now)
-        self._send(leader, AppendEntriesReply(self._lease.term, True, self._log.commit, self._certified_index))
+        self._send(
+            leader,
+            AppendEntriesReply(
+                term=self._lease.term, accepted=True, index=self._log.commit, certified_index=self._certified_index
+            ),
+        )
 
     def revoke_lease(self) -> None:
         """Stop honouring the lease of a leader that makes no progress: grant votes to others despite its heartbeats.
@@ -323,20 +333,20 @@ class Raft:
 
     def build_ping(self) -> Ping:
         """Return a ping for an idle connection. Call it only when every ``Ready`` has been executed."""
-        return Ping(self._incarnation, self._certified.prepared_point.entry_id)
+        return Ping(incarnation=self._incarnation, prepared_id=self._certified.prepared_point.entry_id)
 
     def ready(self) -> Ready:
         """Return the pending output. Each item is returned once."""
         certified = self._certified
         state = HardState(
-            self._ballot.term,
-            self._ballot.voted_for,
-            self._ballot.term_qc,
-            self._log.commit,
-            certified.prepared_qc,
-            certified.prepared_entries,
-            self._voters.history,
-            certified.amnesia_detector.high_water_marks,
+            term=self._ballot.term,
+            voted_for=self._ballot.voted_for,
+            term_qc=self._ballot.term_qc,
+            commit=self._log.commit,
+            prepared_qc=certified.prepared_qc,
+            entries=certified.prepared_entries,
+            voter_history=self._voters.history,
+            high_water_marks=certified.amnesia_detector.high_water_marks,
         )
         ready = self._outbox.drain(self._log, (self.members, self.committed_members), state, certified.drain())
         if ready.members_changed:
@@ -356,7 +366,8 @@ class Raft:
     # --- follower -----------------------------------------------------------------------------------------------------
 
     def _on_config_change(self, sender: NodeName, change: CertifiedConfigChange, now: Monotonic) -> None:
-        was_voter, known_index = self._roles.is_voter, self._voters.latest_index
+        was_voter = self._roles.is_voter
+        known_index = self._voters.latest_index
         self._voters.verify_and_add(change)
         if self._leader_state is not None:
             if self._voters.latest_index == known_index:
@@ -366,52 +377,68 @@ class Raft:
             self._roles.reset_election_timer(now)
         elif self._roles.campaign is not None and not self._roles.is_voter:
             self._roles.become_follower(now)
-        self._on_qc(sender, change.proof, now)
+        self._on_qc(sender, change.commit_qc, now)
 
     def _on_qc(self, sender: NodeName, qc: QuorumCertificate, now: Monotonic) -> None:
         """Handle a QC. One that this node can't verify yet is dropped, and will be retransmitted."""
-        vote, point = qc.claim, qc.claim.mark
+        vote = qc.vote
+        point = qc.vote.point
         self._certified.equivocation_detector.check(qc)
-        if vote.kind == "vote":
+        if vote.kind == ELECTION:
             if self._roles.on_election_qc(sender, qc, now):
                 self.mismatched_leader = None
-        elif vote.kind == "trial":
+        elif vote.kind == PRE_VOTE:
             self._roles.on_pre_vote_qc(qc, now)
         elif self.role is Role.FOLLOWER:
             # Only followers accept a later prepared point: a candidate must lead from the one that its voters signed.
             is_newer = point.entry_id > self._certified.prepared_point.entry_id or (
-                vote.kind == "sure" and point.index > self._log.commit
+                vote.kind == COMMIT and point.index > self._log.commit
             )
             if point.index > self._log.last_index or not self._log.matches(point):
                 return
             verified = self._certified.verify_and_record(qc) if is_newer else qc
             if verified is None:
                 return
-            if vote.kind == "sure":
+            if vote.kind == COMMIT:
                 self._certified.commit(verified)
                 if self._voters.latest.voters.keys() == {self._node}:
                     self._roles.reset_election_timer(now)  # no other node can lead
             elif self._lease.is_held_by(point.term, sender):
-                self._send_vote(sender, Vote("sure", vote.members, point))
+                self._send_vote(sender, Vote(kind=COMMIT, voters_key=vote.voters_key, point=point))
 
     def _on_leader_message(self, sender: NodeName, message: AppendEntries | SnapshotOffer, now: Monotonic) -> None:
         commit = self._log.commit
         if not self._lease.is_held_by(message.term, sender) or self._leader_state is not None:
-            if isinstance(message, AppendEntries) and self._voters.is_mismatch(message.members):
+            if isinstance(message, AppendEntries) and self._voters.is_mismatch(message.voters_key):
                 self.mismatched_leader = sender
             if not self._lease.is_banned(message.term, sender):
                 # The sender's election QC has yet to arrive, or arrived before this node restarted. Term 0 asks for it.
-                self._send(sender, AppendEntriesReply(0, False, 0, self._certified_index, self._voters_hint))
+                self._send(
+                    sender,
+                    AppendEntriesReply(
+                        term=0, accepted=False, index=0, certified_index=self._certified_index, hint=self._voters_hint
+                    ),
+                )
             return
         if self._lease.renew(now):
             self._roles.reset_election_timer(now)
         self._ballot.start_cooldown(sender, now)
-        is_ahead, term_qc = self.is_ahead, self._ballot.term_qc
-        if is_ahead and term_qc is not None and term_qc.claim.kind == "trial":
+        is_ahead = self.is_ahead
+        term_qc = self._ballot.term_qc
+        if is_ahead and term_qc is not None and term_qc.vote.kind == PRE_VOTE:
             self._send(sender, term_qc)  # requests an election: see ``Roles.on_pre_vote_qc``
         if isinstance(message, SnapshotOffer):
             # Everything committed here is durable here, and is in the leader's log too (leader completeness).
-            self._send(sender, AppendEntriesReply(message.term, True, commit, self._certified_index, is_ahead=is_ahead))
+            self._send(
+                sender,
+                AppendEntriesReply(
+                    term=message.term,
+                    accepted=True,
+                    index=commit,
+                    certified_index=self._certified_index,
+                    is_ahead=is_ahead,
+                ),
+            )
             if message.index > commit:
                 self._outbox.fetch_from = self._fetched_snapshots.choose_sources(sender)
             return
@@ -430,16 +457,18 @@ class Raft:
             self._roles.become_follower(now)
             raise
         self._send(sender, replace(reply, hint=self._voters_hint) if reply.accepted else reply)
-        if reply.accepted and message.wanted <= reply.index:
+        if reply.accepted and message.target_index <= reply.index:
             self._maybe_send_prepare(sender, message)
 
     def _maybe_send_prepare(self, leader: NodeName, message: AppendEntries) -> None:
         """Send a prepare vote for the index that the leader names, if the signing rules and the validator allow it."""
-        commit, point, base = self._log.commit, self._log.point_at(message.wanted), self._lease.election_point
+        commit = self._log.commit
+        point = self._log.point_at(message.target_index)
+        base = self._lease.election_point
         if point is None or point.term != message.term or point.index <= commit or not self._log.matches(base):
             return
-        if self._log.has_pending_snapshot or not self._certified.may_sign(message.members, point):
-            if self._voters.history.changes and message.members != self._voters.latest.key:
+        if self._log.has_pending_snapshot or not self._certified.may_sign(message.voters_key, point):
+            if self._voters.history.changes and message.voters_key != self._voters.latest.key:
                 self._send(leader, self._voters.history.changes[-1])  # the leader has missed its commit
             return
         # A quorum has validated the entries up to a prepared point. Those of release 0.1 can't be validated.
@@ -450,12 +479,12 @@ class Raft:
             or self._validate(Proposal.after(self._log, unvalidated[0].index - 1, unvalidated, point.term, leader))
             is None
         ):
-            self._send_vote(leader, Vote("held", message.members, point))
+            self._send_vote(leader, Vote(kind=PREPARE, voters_key=message.voters_key, point=point))
 
     def _send_vote(self, leader: NodeName, vote: Vote) -> None:
         """Send a signed vote to the leader, unless this node has entered a later term than the vote's.
 
         Entering a term is a promise to sign nothing for earlier ones.
         """
-        if vote.mark.term == self._ballot.term and (signature := self._certified.sign(self._node, vote)) is not None:
-            self._send(leader, SignedVote(vote, signature))
+        if vote.point.term == self._ballot.term and (signature := self._certified.sign(self._node, vote)) is not None:
+            self._send(leader, SignedVote(vote=vote, signature=signature))

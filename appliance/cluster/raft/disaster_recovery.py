@@ -27,10 +27,10 @@ def recover_log(state: HardState, persisted: PersistedLog) -> Log:
     Raises ValueError if the persisted state is inconsistent.
     """
     log = Log(persisted, state.commit, Membership({}))
-    if state.proof is None:  # nothing is prepared, as under release 0.1: any entry may be committed
+    if state.prepared_qc is None:  # nothing is prepared, as under release 0.1: any entry may be committed
         log.commit_to(log.last_index)
         return log
-    point = state.proof.claim.mark
+    point = state.prepared_qc.vote.point
     log.restore_prepared(point, state.entries)
     if not log.matches(point):
         raise ValueError(
@@ -44,7 +44,7 @@ def recover_log(state: HardState, persisted: PersistedLog) -> Log:
 def force_new_cluster(log: Log, current_term: Term, members: Membership) -> None:
     """Append and commit the new cluster's membership, in the first recovery term after ``current_term``."""
     term = (current_term // RECOVERY_TERM_STEP + 1) * RECOVERY_TERM_STEP
-    log.append([Entry(log.last_index + 1, term, "members", encode_membership(members))])
+    log.append([Entry(index=log.last_index + 1, term=term, kind="members", data=encode_membership(members))])
     log.commit_to(log.last_index)
 
 
@@ -56,4 +56,4 @@ def build_initial_state(log: Log, state: bytes) -> tuple[HardState, Compaction]:
     log.compact(log.commit, state, keep=0)
     compaction, _, _ = log.drain_unstable()
     assert compaction is not None  # noqa: S101 - the log was just compacted
-    return HardState(term=log.last_term, commit=log.commit, roll=VoterHistory(log.membership)), compaction
+    return HardState(term=log.last_term, commit=log.commit, voter_history=VoterHistory(log.membership)), compaction

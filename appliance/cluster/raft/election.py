@@ -8,7 +8,16 @@ from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import GENESIS
 from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.membership import Membership
-from appliance.cluster.raft.messages import QuorumCertificate, RequestVote, RequestVoteReply, Vote
+from appliance.cluster.raft.messages import (
+    COMMIT,
+    ELECTION,
+    PRE_VOTE,
+    PREPARE,
+    QuorumCertificate,
+    RequestVote,
+    RequestVoteReply,
+    Vote,
+)
 from appliance.cluster.raft.quorum_certificates import SigningKeys, encode_vote
 from appliance.common.ids import Monotonic, NodeName, Term
 from appliance.protocol.settings import Consensus
@@ -61,7 +70,8 @@ class Tally:
         as the amnesiac voters are not a quorum, each committed entry is on one of the others. This lets a cluster of
         two survive the loss of one disk.
         """
-        quorum, num_voters = self._membership.quorum, len(self._membership.voters)
+        quorum = self._membership.quorum
+        num_voters = len(self._membership.voters)
         intact = len(self.granted) - len(self._amnesiac)
         has_quorum = intact + min(len(self._amnesiac), self._membership.max_faulty) >= quorum
         if has_quorum or (len(self.granted) == num_voters and len(self._amnesiac) < quorum):
@@ -106,7 +116,7 @@ class Campaign:
     @property
     def is_pre_vote(self) -> bool:
         """Whether this is a pre-vote, which changes no node's term."""
-        return self.request.trial
+        return self.request.is_pre_vote
 
     def next_recipients(self, now: Monotonic) -> list[NodeName]:
         """Return the voters that have not granted their vote, and schedule the next retry with exponential backoff."""
@@ -116,7 +126,7 @@ class Campaign:
 
     def on_reply(self, voter: NodeName, reply: RequestVoteReply, *, amnesiac: bool) -> None:
         """Count a reply if it belongs to this campaign. ``amnesiac`` means that the voter has lost log entries."""
-        if reply.trial != self.is_pre_vote or (reply.granted and reply.term != self.request.term):
+        if reply.is_pre_vote != self.is_pre_vote or (reply.granted and reply.term != self.request.term):
             return
         key = self._voters.consensus_key(voter)
         if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature, key):
@@ -127,7 +137,7 @@ class Campaign:
     @property
     def qc(self) -> QuorumCertificate:
         """The granted votes. Once the campaign is won, they are its pre-vote QC or election QC."""
-        return QuorumCertificate(self._vote, dict(self._tally.granted))
+        return QuorumCertificate(vote=self._vote, signatures=dict(self._tally.granted))
 
     @property
     def outcome(self) -> ElectionOutcome:
@@ -217,8 +227,9 @@ class Ballot:
         pre_vote_grant: PreVoteGrant,
         settings: Consensus,
     ) -> None:
-        self.term, self.voted_for = state.term, state.voted_for
-        self.term_qc = state.risen
+        self.term = state.term
+        self.voted_for = state.voted_for
+        self.term_qc = state.term_qc
         self._node = node
         self._log = log
         self._certified = certified
@@ -232,16 +243,18 @@ class Ballot:
     def enter_term(self, term: Term, term_qc: QuorumCertificate | None) -> None:
         """Enter a later term, or an earlier one if it has a QC and may replace this node's term from release 0.1."""
         if term > self.term:
-            self.term, self.voted_for, self.term_qc = term, None, term_qc
+            self.term = term
+            self.voted_for = None
+            self.term_qc = term_qc
         elif term_qc is not None and self._may_return_to(term):
             # This node may have voted in that term before, so its vote there counts as cast.
             self.term, self.voted_for, self.term_qc = term, self._node, term_qc
 
     def enter_certified_term(self, qc: QuorumCertificate) -> bool:
         """Enter the term of a valid pre-vote QC or election QC, and return whether the term changed."""
-        vote = qc.claim
+        vote = qc.vote
         may_enter = vote.term > self.term or self._may_return_to(vote.term)
-        verified = self._voters.verify(qc) if may_enter and vote.kind in {"trial", "vote"} else None
+        verified = self._voters.verify(qc) if may_enter and vote.kind in {PRE_VOTE, ELECTION} else None
         if verified is not None:
             self.enter_term(vote.term, verified)
         return verified is not None
@@ -284,11 +297,12 @@ class Ballot:
 
         A QC that names it as a voter may predate the erasure of its state, so a QC alone does not admit it.
         """
-        log, changes = self._log, self._voters.history.changes
+        log = self._log
+        changes = self._voters.history.changes
         is_founder = self._node in log.membership_at(0).voters and not (changes and self._voters.latest.is_anchored)
         if log.commit > 0 or self._certified.prepared_qc is not None or is_founder:
             return False
-        return not (changes and log.matches(changes[-1].proof.claim.mark))
+        return not (changes and log.matches(changes[-1].commit_qc.vote.point))
 
     def try_grant(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
         """Decide on a vote or pre-vote request, and record a grant. Call it only while no leader's lease holds."""
@@ -297,7 +311,7 @@ class Ballot:
             return False
         return (
             self._try_grant_pre_vote(candidate, request, now)
-            if request.trial
+            if request.is_pre_vote
             else self._try_grant_vote(candidate, request, now)
         )
 
@@ -313,7 +327,7 @@ class Ballot:
         granted = granted and self._has_won_pre_vote(candidate, request)
         if granted:
             self.voted_for = candidate
-            self.term_qc = self.term_qc or request.risen  # a term with a signed vote is never given up
+            self.term_qc = self.term_qc or request.term_qc  # a term with a signed vote is never given up
             self.start_cooldown(candidate, now)
         return granted
 
@@ -327,7 +341,7 @@ class Ballot:
         A candidate with a certified term can't jump to a term of release 0.1, so it may approach it one term at a time.
         """
         is_catching_up = (
-            self._is_legacy_term and request.risen is not None and self._log.last_term < request.term <= self.term
+            self._is_legacy_term and request.term_qc is not None and self._log.last_term < request.term <= self.term
         )
         return is_catching_up or self._is_next_term(request.term)
 
@@ -340,20 +354,30 @@ class Ballot:
 
         This replaces Raft's comparison of logs (Raft paper, 5.4.1), because a Byzantine node can claim any log.
         """
-        own_point, voters = self._certified.prepared_point, self._voters.latest
-        if request.members != voters.key and (voters.guarded or own_point != GENESIS):
+        own_point = self._certified.prepared_point
+        voters = self._voters.latest
+        if request.voters_key != voters.key and (voters.guarded or own_point != GENESIS):
             return False
-        if request.proof is None:  # nothing is prepared yet, as after an upgrade from 0.1: compare the logs
+        if request.prepared_qc is None:  # nothing is prepared yet, as after an upgrade from 0.1: compare the logs
             is_up_to_date = self._log.is_up_to_date((request.last_term, request.last_index))
-            return own_point == request.mark == GENESIS and is_up_to_date
-        if request.mark == own_point:
+            return own_point == request.prepared_point == GENESIS and is_up_to_date
+        if request.prepared_point == own_point:
             return True
-        vote = request.proof.claim
-        qc_matches = vote.mark == request.mark and vote.kind in {"held", "sure"}
+        vote = request.prepared_qc.vote
+        qc_matches = vote.point == request.prepared_point and vote.kind in {PREPARE, COMMIT}
         return (
-            request.mark.entry_id > own_point.entry_id and qc_matches and self._voters.verify(request.proof) is not None
+            request.prepared_point.entry_id > own_point.entry_id
+            and qc_matches
+            and self._voters.verify(request.prepared_qc) is not None
         )
 
     def _has_won_pre_vote(self, candidate: NodeName, request: RequestVote) -> bool:
-        pre_vote, term_qc = Vote("trial", request.members, request.mark, request.term, candidate), request.risen
-        return term_qc is not None and term_qc.claim == pre_vote and self._voters.verify(term_qc) is not None
+        pre_vote = Vote(
+            kind=PRE_VOTE,
+            voters_key=request.voters_key,
+            point=request.prepared_point,
+            term=request.term,
+            node=candidate,
+        )
+        term_qc = request.term_qc
+        return term_qc is not None and term_qc.vote == pre_vote and self._voters.verify(term_qc) is not None

@@ -8,7 +8,17 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass
 
-from appliance.cluster.raft.messages import NULL_ENTRY_ID, EntryId, Index, Ping, QuorumCertificate, Vote
+from appliance.cluster.raft.messages import (
+    COMMIT,
+    ELECTION,
+    NULL_ENTRY_ID,
+    PREPARE,
+    EntryId,
+    Index,
+    Ping,
+    QuorumCertificate,
+    Vote,
+)
 from appliance.cluster.raft.quorum_certificates import Voters
 from appliance.common.ids import NodeName
 
@@ -47,19 +57,21 @@ class EquivocationDetector:
 
         Its signatures are verified only if there is a conflict.
         """
-        slot = _slot(qc.claim)
+        slot = _slot(qc.vote)
         recorded = None if slot is None else self._qcs_by_slot.get(slot)
-        if slot is None or recorded is None or _signed_value(recorded.claim) == _signed_value(qc.claim):
+        if slot is None or recorded is None or _signed_value(recorded.vote) == _signed_value(qc.vote):
             return
         if len(self.detected) < MAX_TRACKED_QCS and (verified := self._voters.verify(qc)) is not None:
             del self._qcs_by_slot[slot]  # report each slot once
             self.detected.append(
-                Equivocation(recorded, verified, recorded.signatures.keys() & verified.signatures.keys())
+                Equivocation(
+                    first=recorded, second=verified, nodes=recorded.signatures.keys() & verified.signatures.keys()
+                )
             )
 
     def record(self, verified: QuorumCertificate) -> None:
         """Record a verified QC."""
-        slot = _slot(verified.claim)
+        slot = _slot(verified.vote)
         if slot is not None:
             self._qcs_by_slot.setdefault(slot, verified)
             if len(self._qcs_by_slot) > MAX_TRACKED_QCS:
@@ -71,16 +83,16 @@ def _slot(vote: Vote) -> tuple[int, ...] | None:
 
     Returns None for a pre-vote, because a node may sign several.
     """
-    match vote.kind:
-        case "vote":
-            return (vote.term,)
-        case "held" | "sure":
-            return vote.mark.entry_id
+    if vote.kind == ELECTION:
+        return (vote.term,)
+    if vote.kind in {PREPARE, COMMIT}:
+        return vote.point.entry_id
+
     return None
 
 
 def _signed_value(vote: Vote) -> object:
-    return vote.node if vote.kind == "vote" else vote.mark.chain
+    return vote.node if vote.kind == ELECTION else vote.point.chain
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +118,8 @@ class AmnesiaDetector:
 
     def record_qc(self, qc: QuorumCertificate) -> None:
         """Record the signers of a commit QC."""
-        if qc.claim.kind == "sure":
-            self._advance(qc.signatures, qc.claim.mark.entry_id)
+        if qc.vote.kind == COMMIT:
+            self._advance(qc.signatures, qc.vote.point.entry_id)
 
     def _advance(self, nodes: Iterable[NodeName], prepared: EntryId) -> None:
         # Copy on write: the dictionary in a ``HardState`` that is being persisted must not change.
@@ -122,10 +134,10 @@ class AmnesiaDetector:
 
     def on_ping(self, node: NodeName, ping: Ping) -> None:
         """Handle a ping. After a restart, a node must report at least the highest point recorded for it."""
-        if not self.is_intact(node, ping.proven) and ping.start != self._incarnations.get(node):
-            self._suspects[node] = self.high_water_marks[node], ping.proven
-        self._incarnations[node] = ping.start
-        self.record_prepared(node, ping.proven)
+        if not self.is_intact(node, ping.prepared_id) and ping.incarnation != self._incarnations.get(node):
+            self._suspects[node] = self.high_water_marks[node], ping.prepared_id
+        self._incarnations[node] = ping.incarnation
+        self.record_prepared(node, ping.prepared_id)
 
     def record_prepared(self, node: NodeName, prepared: EntryId) -> None:
         """Record the prepared point that a node reports, and clear its fault if it has caught up."""
@@ -137,7 +149,8 @@ class AmnesiaDetector:
     def faults(self) -> list[LostEntries]:
         """The nodes that have lost log entries and have not caught up again."""
         return [
-            LostEntries(node, previous[1], current[1]) for node, (previous, current) in sorted(self._suspects.items())
+            LostEntries(node=node, previous_index=previous[1], current_index=current[1])
+            for node, (previous, current) in sorted(self._suspects.items())
         ]
 
     def retain(self, members: Collection[NodeName]) -> None:

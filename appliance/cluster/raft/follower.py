@@ -7,6 +7,7 @@ from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.membership import decode_membership
 from appliance.cluster.raft.messages import (
     NULL_ENTRY_ID,
+    TERM_START,
     AppendEntries,
     AppendEntriesReply,
     Entry,
@@ -38,16 +39,29 @@ def handle_append_entries(
 
     Raises RemoteError, and leaves the log unchanged, if no correct leader would send the message.
     """
-    previous, term = message.previous, message.term
+    previous = message.previous
+    term = message.term
     if not log.matches(previous):
         return AppendEntriesReply(
-            term, False, previous.index, certified_index, _conflict_hint(log, previous.entry_id), is_ahead
+            term=term,
+            accepted=False,
+            index=previous.index,
+            certified_index=certified_index,
+            hint=_conflict_hint(log, previous.entry_id),
+            is_ahead=is_ahead,
         )
     _check_entries(log, leader, message, is_well_formed, bft_mode=bft_mode)
     match_index = log.maybe_append(previous.index, message.entries, term)
     if match_index is None:
         raise RemoteError("entries that overwrite committed ones, or ones of the same term")
-    return AppendEntriesReply(term, True, match_index, certified_index, NULL_ENTRY_ID, is_ahead)
+    return AppendEntriesReply(
+        term=term,
+        accepted=True,
+        index=match_index,
+        certified_index=certified_index,
+        hint=NULL_ENTRY_ID,
+        is_ahead=is_ahead,
+    )
 
 
 def _conflict_hint(log: Log, previous: EntryId) -> EntryId:
@@ -64,12 +78,15 @@ def _check_entries(
 ) -> None:
     """Raise RemoteError unless a correct leader could have proposed these entries."""
     check_sequence(message)
-    term, is_legacy = message.previous.term, is_unchained(message.previous)
+    term = message.previous.term
+    is_legacy = is_unchained(message.previous)
     for entry in message.entries:
-        is_legacy = is_legacy and entry.kind != "leads"
-        expected_first = Entry(entry.index, message.term, "leads", leader.encode())
+        is_legacy = is_legacy and entry.kind != TERM_START
+        expected_first = Entry(index=entry.index, term=message.term, kind=TERM_START, data=leader.encode())
         starts_term = entry.term == message.term > term
-        is_malformed = entry != expected_first if starts_term else entry.kind == "leads" and entry.term == message.term
+        is_malformed = (
+            entry != expected_first if starts_term else entry.kind == TERM_START and entry.term == message.term
+        )
         term = entry.term
         if entry.index <= log.commit:
             continue

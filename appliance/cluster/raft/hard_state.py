@@ -23,20 +23,20 @@ class HardState(Record, frozen=True):
     """State that must be durable before a message that depends on it is sent (Raft paper, figure 2).
 
     Attributes:
-        risen: the quorum certificate (QC) of the pre-vote or election that justifies ``term``. None on a new node, and
-            after an upgrade from release 0.1.
+        term_qc: the quorum certificate (QC) of the pre-vote or election that justifies ``term``. None on a new node,
+            and after an upgrade from release 0.1.
         commit: the commit index at the time of writing, and so a lower bound.
-        proof: the QC of the latest prepared point; None if nothing is prepared yet.
+        prepared_qc: the QC of the latest prepared point; None if nothing is prepared yet.
         entries: the entries up to that point that were uncommitted when it was prepared.
-        roll: the voter history. None on a new node, and after an upgrade from release 0.1.
-        signed: each member's highest known prepared point, to detect lost entries (``AmnesiaDetector``). It may lag.
+        voter_history: the voter history. None on a new node, and after an upgrade from release 0.1.
+        high_water_marks: each member's highest known prepared point, for the ``AmnesiaDetector``. It may lag.
     """
 
     term: Term = 0
     voted_for: NodeName | None = None
-    risen: QuorumCertificate | None = None
+    term_qc: QuorumCertificate | None = None
     commit: Index = 0
-    proof: QuorumCertificate | None = None
+    prepared_qc: QuorumCertificate | None = None
     entries: tuple[Entry, ...] = ()
-    roll: VoterHistory | None = None
-    signed: dict[NodeName, EntryId] = field(default_factory=dict)
+    voter_history: VoterHistory | None = None
+    high_water_marks: dict[NodeName, EntryId] = field(default_factory=dict)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from appliance.cluster.raft.messages import NULL_ENTRY_ID, Entry, EntryId, Hash, LogPoint
+from appliance.cluster.raft.messages import NULL_ENTRY_ID, TERM_START, Entry, EntryId, Hash, LogPoint
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -29,11 +29,11 @@ def is_unchained(point: LogPoint) -> bool:
 def next_point(point: LogPoint, entry: Entry) -> LogPoint:
     """Return the log point of the entry that follows ``point``.
 
-    The chain starts at the first entry of kind ``leads``, which opens a leader's term. Earlier ones are of release 0.1.
+    The chain starts at the first entry of kind ``TERM_START``. Earlier entries are of release 0.1.
     """
-    if entry.kind != "leads" and is_unchained(point):
+    if entry.kind != TERM_START and is_unchained(point):
         return unchained_point((entry.term, entry.index))
-    return LogPoint(entry.term, entry.index, extend_chain(point.chain, [hash_entry(entry)]))
+    return LogPoint(term=entry.term, index=entry.index, chain=extend_chain(point.chain, [hash_entry(entry)]))
 
 
 def hash_entry(entry: Entry) -> Hash:

@@ -7,7 +7,10 @@ from appliance.cluster.raft.certified_state import CertifiedState
 from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.membership import Membership, decode_membership, encode_membership
 from appliance.cluster.raft.messages import (
+    COMMIT,
     MAX_BATCH_ENTRIES,
+    PREPARE,
+    TERM_START,
     AppendEntries,
     AppendEntriesReply,
     CertifiedConfigChange,
@@ -124,7 +127,8 @@ class LeaderState:
         self._send = send
         self._certified = certified
         self._voters = certified.voters
-        self._keys, self._key_generation = keys, keys.generation
+        self._keys = keys
+        self._key_generation = keys.generation
         self._validate = validate
         self._election_qc = election_qc
         self._collector = VoteCollector(node=node, term=term, log=log, voters=self._voters, keys=keys)
@@ -136,7 +140,7 @@ class LeaderState:
         for name, follower in self._followers.items():
             self._send_election_qc(name, follower)
         # Entries of earlier terms are committed only through one of this term (Raft paper, figure 8; Raft thesis, 6.4).
-        self.append("leads", self._node.encode())
+        self.append(TERM_START, self._node.encode())
         if not self._log.membership_index:
             # From here on the log defines the membership, instead of each node's configuration.
             self.append("members", encode_membership(self._log.membership))
@@ -163,7 +167,7 @@ class LeaderState:
     @property
     def has_stale_election_qc(self) -> bool:
         """Whether a follower can't verify the election QC, because the voters or their keys have changed since."""
-        voters_changed = self._election_qc.claim.members != self._voters.latest.key
+        voters_changed = self._election_qc.vote.voters_key != self._voters.latest.key
         return (voters_changed or self._keys.generation != self._key_generation) and any(
             follower.election_qc_rejections >= MAX_ELECTION_QC_REJECTIONS for follower in self._followers.values()
         )
@@ -177,7 +181,8 @@ class LeaderState:
         def last_contact(follower: FollowerProgress) -> float:
             return self.elected_at if follower.last_reply_at is None or follower.is_ahead else follower.last_reply_at
 
-        voters, timeout_s = self._voters.latest, self._settings.election_timeout_s + self.grace_s
+        voters = self._voters.latest
+        timeout_s = self._settings.election_timeout_s + self.grace_s
         contacts = [float("inf") if n == self._node else last_contact(self._followers[n]) for n in voters.voters]
         return Monotonic(quorum_value(contacts, voters.quorum) + timeout_s)
 
@@ -231,7 +236,7 @@ class LeaderState:
     def _rejection_reason(self, kind: EntryKind, data: bytes) -> str:
         """Return why followers would reject this as the next entry; empty if it may be valid."""
         last = self._log.last_index
-        entry = Entry(last + 1, self._term, kind, data)
+        entry = Entry(index=last + 1, term=self._term, kind=kind, data=data)
         objection = self._validate(Proposal.after(self._log, last, [entry], self._term, self._node))
         return objection.reason if objection is not None and objection.is_invalid else ""
 
@@ -241,7 +246,7 @@ class LeaderState:
 
     def append(self, kind: EntryKind, data: bytes) -> None:
         """Append an entry of this term, and send it to all followers that are not being probed."""
-        self._log.append([Entry(self._log.last_index + 1, self._term, kind, data)])
+        self._log.append([Entry(index=self._log.last_index + 1, term=self._term, kind=kind, data=data)])
         if kind == "members":
             self._sync_followers()
         self._collector.advance_target()
@@ -291,8 +296,8 @@ class LeaderState:
             return
         self._broadcast_qc(qc)
         self._certified.record(qc)
-        if vote.kind == "held":
-            self._cast_own_vote(Vote("sure", vote.members, vote.mark))
+        if vote.kind == PREPARE:
+            self._cast_own_vote(Vote(kind=COMMIT, voters_key=vote.voters_key, point=vote.point))
             return
         self._certified.commit(qc)
         self._sync_followers()
@@ -304,17 +309,18 @@ class LeaderState:
 
         The old voters alone commit the change, but the log must not depend on a voter that is leaving.
         """
-        latest = self._log.membership_at(vote.mark.index)
-        if vote.members == latest.key:
+        latest = self._log.membership_at(vote.point.index)
+        if vote.voters_key == latest.key:
             return True
-        replicated = [name == self._node or self._followers[name].match >= vote.mark.index for name in latest.voters]
+        replicated = [name == self._node or self._followers[name].match >= vote.point.index for name in latest.voters]
         return sum(replicated) >= latest.quorum
 
     def _cast_own_prepare(self) -> None:
         """Cast the leader's own prepare vote, under the same membership rules as a follower."""
-        key, point = self._voters.latest.key, self._collector.target_point
+        key = self._voters.latest.key
+        point = self._collector.target_point
         if self._certified.may_sign(key, point):
-            self._cast_own_vote(Vote("held", key, point))
+            self._cast_own_vote(Vote(kind=PREPARE, voters_key=key, point=point))
 
     def _cast_own_vote(self, vote: Vote) -> None:
         if (signature := self._certified.sign(self._node, vote)) is not None:
@@ -325,7 +331,7 @@ class LeaderState:
         self._collector.record_qc(qc)
         for name in self._followers:
             self._send(name, qc)
-        if qc.claim.kind == "held" and self._collector.advance_target():
+        if qc.vote.kind == PREPARE and self._collector.advance_target():
             for name, follower in self._followers.items():
                 self._send_append(name, follower)
 
@@ -384,7 +390,7 @@ class LeaderState:
             raise RemoteError("a reply about entries that were never sent")
         if (follower := self._followers.get(name)) is not None:
             self._update_progress(name, follower, reply, now)
-        if (point := self._log.point_at(reply.proven)) is not None:
+        if (point := self._log.point_at(reply.certified_index)) is not None:
             self._certified.amnesia_detector.record_prepared(name, point.entry_id)
         if self._maybe_promote(now) or self._log.membership.key != self._voters.latest.key:
             self._cast_own_prepare()  # a voter change waits until the new voters have replicated it
@@ -392,9 +398,10 @@ class LeaderState:
     def _update_progress(
         self, name: NodeName, follower: FollowerProgress, reply: AppendEntriesReply, now: Monotonic
     ) -> None:
-        follower.certified_index = reply.proven
+        follower.certified_index = reply.certified_index
         if reply.term == 0:  # it has not accepted the election QC yet
-            is_catching_up, follower.voters_index = reply.hint[1] > follower.voters_index, reply.hint[1]
+            is_catching_up = reply.hint[1] > follower.voters_index
+            follower.voters_index = reply.hint[1]
             follower.election_qc_rejections += follower.election_qc_sent and not is_catching_up
             if not follower.election_qc_sent:
                 self._send_election_qc(name, follower)
@@ -431,7 +438,7 @@ class LeaderState:
         previous = follower.next - 1
         if previous < self._log.compacted_index:
             follower.probing = True
-            self._send(name, SnapshotOffer(self._term, self._log.compacted_index))
+            self._send(name, SnapshotOffer(term=self._term, index=self._log.compacted_index))
             return
         entries: tuple[Entry, ...] = ()
         if follower.probing or follower.next <= follower.match + follower.window:
@@ -443,7 +450,13 @@ class LeaderState:
     def _build_append(self, previous: Index, entries: tuple[Entry, ...]) -> AppendEntries:
         point = self._log.point_at(previous)
         assert point is not None  # noqa: S101 - the caller checked the index
-        return AppendEntries(self._term, point, self._voters.latest.key, entries, self._collector.target_index)
+        return AppendEntries(
+            term=self._term,
+            previous=point,
+            voters_key=self._voters.latest.key,
+            entries=entries,
+            target_index=self._collector.target_index,
+        )
 
     # --- leadership transfer (Raft thesis, 3.10) ----------------------------------------------------------------------
 
@@ -488,7 +501,7 @@ class LeaderState:
             return  # the others would reject its vote request
         for name in self._followers:
             if transfer.announced or name != transfer.target:
-                self._send(name, TimeoutNow(self._term, transfer.target))
+                self._send(name, TimeoutNow(term=self._term, transferee=transfer.target))
         if not transfer.announced:
             transfer.announced = True
             self._send_append(transfer.target, target)  # its reply triggers the next step

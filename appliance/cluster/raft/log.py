@@ -159,8 +159,10 @@ class Log:
         """Return a ``CertifiedConfigChange`` for the voter change at an index, which ``qc`` has just committed."""
         before = self.point_at(index - 1)
         assert before is not None  # noqa: S101 - only committed entries are compacted
-        entry, *later = self.entries(index, qc.claim.mark.index)
-        return CertifiedConfigChange(before, entry, tuple(map(hash_entry, later)), qc)
+        entry, *later = self.entries(index, qc.vote.point.index)
+        return CertifiedConfigChange(
+            before=before, entry=entry, later_hashes=tuple(map(hash_entry, later)), commit_qc=qc
+        )
 
     # --- updates ------------------------------------------------------------------------------------------------------
 
@@ -235,7 +237,8 @@ class Log:
 
         Raises ValueError if the index is not applied yet, or if an earlier snapshot covers it.
         """
-        covered, point = 0 if self.snapshot is None else self.snapshot.index, self.point_at(index)
+        covered = 0 if self.snapshot is None else self.snapshot.index
+        point = self.point_at(index)
         if self._pending_snapshot is not None or point is None or not covered < index <= self.applied:
             raise ValueError("a snapshot must cover new entries that are committed and applied")
         turns = LeaderTurns() if self.snapshot is None else self.snapshot.leader_turns()
@@ -271,16 +274,20 @@ class Log:
 
     def drain_unstable(self) -> tuple[Compaction | None, Index | None, tuple[Entry, ...]]:
         """Return the changes to persist: either a compaction, or a truncation index and the entries to append."""
-        truncate_from, self._truncate_from = self._truncate_from, None
-        stable_index, self._stable_index = self._stable_index, self.last_index
+        truncate_from = self._truncate_from
+        self._truncate_from = None
+        stable_index = self._stable_index
+        self._stable_index = self.last_index
         if not self._has_pending_compaction:
             return None, truncate_from, tuple(self._entries[stable_index - self.compacted_index :])
         self._has_pending_compaction = False
         assert self.snapshot is not None  # noqa: S101 - a compaction always has a snapshot
-        return Compaction(self.snapshot, self._points[0], tuple(self._entries)), None, ()
+        return Compaction(snapshot=self.snapshot, start=self._points[0], entries=tuple(self._entries)), None, ()
 
     def drain_committed(self) -> tuple[Snapshot | None, tuple[Entry, ...]]:
         """Return a snapshot to restore, if any, and the committed entries to apply after it. Each is returned once."""
-        snapshot, self._pending_snapshot = self._pending_snapshot, None
-        committed, self._unapplied = tuple(self._unapplied), []
+        snapshot = self._pending_snapshot
+        self._pending_snapshot = None
+        committed = tuple(self._unapplied)
+        self._unapplied = []
         return snapshot, committed

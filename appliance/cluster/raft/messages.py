@@ -1,11 +1,14 @@
 """Log entries, votes and messages, and their encoding (msgpack arrays).
 
 Messages are small, to limit head-of-line blocking. Snapshots are large, so they are only offered here, and are fetched
-out of band. Field names are frozen; the docstrings give their standard terms. QC stands for quorum certificate.
+out of band. QC stands for quorum certificate.
+
+An array holds no field names, so a field may be renamed. The order and types of the fields, the tags and the
+``Literal`` values are sent, stored or signed, and must not change.
 """
 
 from collections.abc import Iterable
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -44,6 +47,18 @@ EntryKind = Literal["leads", "data", "members", "no-op"]
 Release 0.1 wrote ``no-op`` instead of ``leads``. The hash chain does not cover its entries (see ``hash_chain``).
 """
 
+TERM_START: Final = "leads"
+"""The kind of the first entry of a leader's term."""
+
+LEGACY_TERM_START: Final = "no-op"
+"""The kind of the first entry of a leader's term in release 0.1."""
+
+# The phases, as values of ``Vote.kind``. Signatures cover these strings, so they can't change.
+PRE_VOTE: Final = "trial"
+ELECTION: Final = "vote"
+PREPARE: Final = "held"
+COMMIT: Final = "sure"
+
 
 class Record(Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
     """Base class of the structs that consensus persists or sends."""
@@ -53,7 +68,7 @@ class Entry(Record, frozen=True):
     """A log entry.
 
     Attributes:
-        kind: ``leads`` is the first entry of each leader's term (Raft thesis, 6.4), and its data is the leader's name;
+        kind: ``TERM_START`` opens each leader's term (Raft thesis, 6.4), and its data is the leader's name;
             ``members`` holds an encoded ``Membership``.
         request: unused; kept for compatibility with the format of release 0.1.
     """
@@ -89,19 +104,19 @@ class Vote(Record, frozen=True):
 
     Attributes:
         kind: the phase.
-            ``trial`` (pre-vote): the signer has no live leader, and ``node`` may campaign in ``term``.
-            ``vote`` (election): the signer votes for ``node`` in ``term``.
-            ``held`` (prepare): the signer has the log of the leader of ``mark.term`` up to ``mark``.
-            ``sure`` (commit): the signer has the prepare QC for ``mark``.
-        members: the ``Membership.key`` of the voters whose signatures count.
-        mark: the log point that is prepared or committed. In a pre-vote or election, the candidate's latest prepared
+            ``PRE_VOTE``: the signer has no live leader, and ``node`` may campaign in ``term``.
+            ``ELECTION``: the signer votes for ``node`` in ``term``.
+            ``PREPARE``: the signer has the log of the leader of ``point.term`` up to ``point``.
+            ``COMMIT``: the signer has the prepare QC for ``point``.
+        voters_key: the ``Membership.key`` of the voters whose signatures count.
+        point: the log point that is prepared or committed. In a pre-vote or election, the candidate's latest prepared
             point.
         term, node: the term and the candidate of a pre-vote or election; unset in a prepare or commit vote.
     """
 
     kind: Literal["trial", "vote", "held", "sure"]
-    members: Hash
-    mark: LogPoint
+    voters_key: Hash
+    point: LogPoint
     term: Term = 0
     node: NodeName | None = None
 
@@ -110,16 +125,16 @@ Signature = Annotated[bytes, Meta(max_length=80)]
 
 
 class SignedVote(_RaftMessage, frozen=True, tag="signed"):
-    """A prepare or commit vote (``claim``) with its signature, sent to the leader."""
+    """A prepare or commit vote with its signature, sent to the leader."""
 
-    claim: Vote
+    vote: Vote
     signature: Signature
 
 
 class QuorumCertificate(_RaftMessage, frozen=True, tag="proof"):
-    """A quorum certificate (QC): a vote (``claim``) with the signatures of a quorum. Any node may forward it."""
+    """A quorum certificate (QC): a vote with the signatures of a quorum. Any node may forward it."""
 
-    claim: Vote
+    vote: Vote
     signatures: Annotated[dict[NodeName, Signature], Meta(max_length=MAX_MEMBERS)]
 
 
@@ -129,14 +144,14 @@ class CertifiedConfigChange(_RaftMessage, frozen=True, tag="changed"):
     Attributes:
         before: the log point of the entry that precedes ``entry``.
         entry: the log entry with the new membership.
-        then: the hashes of the entries after ``entry``, up to the point that ``proof`` commits.
-        proof: the commit quorum certificate, signed by the previous voters.
+        later_hashes: the hashes of the entries after ``entry``, up to the point that ``commit_qc`` commits.
+        commit_qc: the commit quorum certificate, signed by the previous voters.
     """
 
     before: LogPoint
     entry: Entry
-    then: tuple[Hash, ...]
-    proof: QuorumCertificate
+    later_hashes: tuple[Hash, ...]
+    commit_qc: QuorumCertificate
 
 
 # --- Raft messages ----------------------------------------------------------------------------------------------------
@@ -150,27 +165,33 @@ class RequestVote(_RaftMessage, frozen=True, tag="vote"):
 
     Attributes:
         term: the candidate's term; in a pre-vote, the term that it would campaign in.
-        trial: True for a pre-vote, which is not binding; False for a real vote.
+        is_pre_vote: True for a pre-vote, which is not binding; False for a real vote.
         last_index, last_term: the candidate's last log entry. Voters compare it only while nothing is prepared.
-        members: a hash of the voter set whose votes the candidate counts (``Membership.key``).
-        mark: the candidate's latest prepared point.
-        proof: the QC which proves that ``mark`` is prepared; None if nothing is prepared yet.
-        risen: the QC which proves that the candidate may be in its current term. For a real vote, it is the QC of the
+        voters_key: a hash of the voter set whose votes the candidate counts (``Membership.key``).
+        prepared_point: the candidate's latest prepared point.
+        prepared_qc: the QC which proves that ``prepared_point`` is prepared; None if nothing is prepared yet.
+        term_qc: the QC which proves that the candidate may be in its current term. For a real vote, it is the QC of the
             pre-vote that the candidate has just won. None on a new node, and after an upgrade from release 0.1.
     """
 
     term: Term
-    trial: bool
+    is_pre_vote: bool
     last_index: Index
     last_term: Term
-    members: Hash
-    mark: LogPoint
-    proof: QuorumCertificate | None
-    risen: QuorumCertificate | None
+    voters_key: Hash
+    prepared_point: LogPoint
+    prepared_qc: QuorumCertificate | None
+    term_qc: QuorumCertificate | None
 
     def to_vote(self, candidate: NodeName) -> Vote:
         """Return the vote that a voter signs to grant this request."""
-        return Vote("trial" if self.trial else "vote", self.members, self.mark, self.term, candidate)
+        return Vote(
+            kind=PRE_VOTE if self.is_pre_vote else ELECTION,
+            voters_key=self.voters_key,
+            point=self.prepared_point,
+            term=self.term,
+            node=candidate,
+        )
 
 
 class RequestVoteReply(_RaftMessage, frozen=True, tag="voted"):
@@ -178,19 +199,19 @@ class RequestVoteReply(_RaftMessage, frozen=True, tag="voted"):
 
     Attributes:
         term: the requested term if granted; otherwise the voter's own.
-        trial: True if the request was for a pre-vote.
+        is_pre_vote: True if the request was for a pre-vote.
         signature: the voter's signature over the ``Vote``; empty unless granted.
-        proven: the term and index of the voter's latest prepared point. It reveals a voter that has lost log entries.
-        members: the log index of the latest voter change that the voter knows, so that the candidate can send it any
-            later ones.
+        prepared_id: the term and index of the voter's latest prepared point. A decrease reveals lost log entries.
+        voters_index: the log index of the latest voter change that the voter knows, so that the candidate can send it
+            any later changes.
     """
 
     term: Term
-    trial: bool
+    is_pre_vote: bool
     granted: bool
     signature: Signature = b""
-    proven: EntryId = NULL_ENTRY_ID
-    members: Index = 0
+    prepared_id: EntryId = NULL_ENTRY_ID
+    voters_index: Index = 0
 
 
 class AppendEntries(_RaftMessage, frozen=True, tag="append"):
@@ -201,16 +222,16 @@ class AppendEntries(_RaftMessage, frozen=True, tag="append"):
     Attributes:
         previous: the position before ``entries`` (Raft's prevLogTerm and prevLogIndex). It includes the chain hash,
             because a Byzantine leader may issue different entries with the same term and index.
-        members: a hash of the voter set whose signatures the leader counts (``Membership.key``).
-        wanted: the log index for which the leader requests a prepare vote. The leader chooses it, because votes for
-            different indexes can't be combined into a quorum certificate.
+        voters_key: a hash of the voter set whose signatures the leader counts (``Membership.key``).
+        target_index: the log index for which the leader requests a prepare vote. The leader chooses it, because votes
+            for different indexes can't be combined into a quorum certificate.
     """
 
     term: Term
     previous: LogPoint
-    members: Hash
+    voters_key: Hash
     entries: Annotated[tuple[Entry, ...], Meta(max_length=MAX_BATCH_ENTRIES)] = ()
-    wanted: Index = 0
+    target_index: Index = 0
 
 
 class AppendEntriesReply(_RaftMessage, frozen=True, tag="appended"):
@@ -219,7 +240,7 @@ class AppendEntriesReply(_RaftMessage, frozen=True, tag="appended"):
     Attributes:
         term: the leader's term; 0 from a node that has not yet accepted the quorum certificate of its election.
         index: if accepted, the match index; if rejected, the index of the mismatching ``AppendEntries.previous``.
-        proven: the index up to which the follower's log is both prepared and committed.
+        certified_index: the index up to which the follower's log is both prepared and committed.
         hint: if rejected, the follower's last entry that may still match. If accepted or in term 0, with trust anchors,
             its index is that of the latest voter change that the follower knows.
         is_ahead: the follower has entered a later term. It still replicates the log, but can't sign.
@@ -228,7 +249,7 @@ class AppendEntriesReply(_RaftMessage, frozen=True, tag="appended"):
     term: Term
     accepted: bool
     index: Index
-    proven: Index
+    certified_index: Index
     hint: EntryId = NULL_ENTRY_ID
     is_ahead: bool = False
 
@@ -250,23 +271,23 @@ class TimeoutNow(_RaftMessage, frozen=True, tag="stand"):
     """The leader's announcement of a leadership transfer (Raft thesis, 3.10).
 
     Attributes:
-        heir: the transferee, which campaigns at once. All other followers release the lease, so that they can vote.
+        transferee: the node that campaigns at once. All other followers release the lease, so that they can vote.
     """
 
     term: Term
-    heir: NodeName
+    transferee: NodeName
 
 
 class Ping(_RaftMessage, frozen=True, tag="alive"):
     """A liveness message between any two peers.
 
     Attributes:
-        start: the sender's incarnation, a random id that changes with each restart.
-        proven: the term and index of the sender's latest prepared point. A decrease reveals lost log entries.
+        incarnation: the sender's incarnation, a random id that changes with each restart.
+        prepared_id: the term and index of the sender's latest prepared point. A decrease reveals lost log entries.
     """
 
-    start: Annotated[bytes, Meta(max_length=8)]
-    proven: EntryId
+    incarnation: Annotated[bytes, Meta(max_length=8)]
+    prepared_id: EntryId
 
 
 RaftMessage = (

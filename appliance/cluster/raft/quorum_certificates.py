@@ -10,6 +10,8 @@ from appliance.cluster.raft.hash_chain import extend_chain, next_point
 from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.membership import Membership, decode_membership
 from appliance.cluster.raft.messages import (
+    COMMIT,
+    PREPARE,
     CertifiedConfigChange,
     Hash,
     Index,
@@ -55,13 +57,13 @@ def verify_qc(qc: QuorumCertificate, voters: Membership, quorum: int, keys: Veri
     signatures = {name: signature for name, signature in qc.signatures.items() if name in voters.voters}
     if len(signatures) < quorum:
         return None
-    content = encode_vote(qc.claim)
+    content = encode_vote(qc.vote)
     verified = {
         name: signature
         for name, signature in signatures.items()
         if keys.verify(name, content, signature, voters.consensus_key(name))
     }
-    return QuorumCertificate(qc.claim, verified) if len(verified) >= quorum else None
+    return QuorumCertificate(vote=qc.vote, signatures=verified) if len(verified) >= quorum else None
 
 
 class Voters:
@@ -122,11 +124,11 @@ class Voters:
 
         ``latest`` is the log's membership at the QC's point. If it is in BFT mode, the larger BFT quorum is required.
         """
-        voters = self.find(qc.claim.members)
+        voters = self.find(qc.vote.voters_key)
         if voters is not None:
             return verify_qc(qc, voters, voters.quorum_for(latest or voters), self._keys)
         for voters in self._alternatives:
-            if voters.key == qc.claim.members:
+            if voters.key == qc.vote.voters_key:
                 verified = verify_qc(qc, voters, voters.quorum, self._keys)
                 if verified is not None:
                     self.reset_to(voters)
@@ -139,7 +141,10 @@ class Voters:
 
     def add(self, change: CertifiedConfigChange) -> None:
         """Append a change that is known to be committed."""
-        self.history, self._alternatives = VoterHistory(self.history.first, (*self.history.changes, change)), ()
+        self.history, self._alternatives = (
+            VoterHistory(first=self.history.first, changes=(*self.history.changes, change)),
+            (),
+        )
         self._last_two = [self.latest, decode_membership(change.entry)]
 
     def verify_and_add(self, change: CertifiedConfigChange) -> None:
@@ -147,21 +152,22 @@ class Voters:
         if change.entry.kind != "members":
             raise RemoteError("a membership change whose entry is of another kind")
         new = decode_membership(change.entry)
-        if change.entry.index <= self.latest_index or self.verify(change.proof, new) is None:
+        if change.entry.index <= self.latest_index or self.verify(change.commit_qc, new) is None:
             return
-        vote, point = change.proof.claim, next_point(change.before, change.entry)
-        chain_matches = vote.mark.index == point.index + len(change.then) and vote.mark.chain == extend_chain(
-            point.chain, change.then
+        vote = change.commit_qc.vote
+        point = next_point(change.before, change.entry)
+        chain_matches = vote.point.index == point.index + len(change.later_hashes) and vote.point.chain == extend_chain(
+            point.chain, change.later_hashes
         )
-        if vote.kind != "sure" or not chain_matches:
+        if vote.kind != COMMIT or not chain_matches:
             raise RemoteError("a membership change that does not match its certificate")
-        if self.latest.guarded and vote.members != self.latest.key:
+        if self.latest.guarded and vote.voters_key != self.latest.key:
             return  # this node lacks a change in between, or the signers were no longer the voters
         if self.latest.can_transition_to(new):
             self.add(change)
-        elif vote.members == self.latest.key:
+        elif vote.voters_key == self.latest.key:
             raise RemoteError("a membership change of more than one step")
-        elif not self.latest.is_anchored and all(membership.key != vote.members for membership in self._last_two):
+        elif not self.latest.is_anchored and all(membership.key != vote.voters_key for membership in self._last_two):
             self.add(change)  # this node missed changes of release 0.1, which have no QCs (see ``find``)
 
 
@@ -193,8 +199,8 @@ class VoteCollector:
 
     def advance_target(self) -> bool:
         """Move the target to the end of the log once the current one is prepared. Return whether it moved."""
-        prepare_qc = self.qcs.get("held")
-        is_pending = self.target_index > (0 if prepare_qc is None else prepare_qc.claim.mark.index)
+        prepare_qc = self.qcs.get(PREPARE)
+        is_pending = self.target_index > (0 if prepare_qc is None else prepare_qc.vote.point.index)
         if is_pending or self.target_index == self._log.last_index:
             return False
         self.target_index = self._log.last_index
@@ -205,30 +211,33 @@ class VoteCollector:
 
         Only entries of this term count (Raft paper, figure 8). Raises RemoteError if the signature is invalid.
         """
-        log, point, last_qc = self._log, vote.mark, self.qcs.get(vote.kind)
-        certified_index = log.commit if last_qc is None else last_qc.claim.mark.index
+        log = self._log
+        point = vote.point
+        last_qc = self.qcs.get(vote.kind)
+        certified_index = log.commit if last_qc is None else last_qc.vote.point.index
         if point.term != self._term or point.index <= certified_index or not log.matches(point):
             return None
-        voters = self._voters.find(vote.members)
-        is_well_formed = vote.kind in {"held", "sure"} and vote.term == 0 and vote.node is None
-        if voters is None or name not in voters.voters or vote.members != voters.key or not is_well_formed:
+        voters = self._voters.find(vote.voters_key)
+        is_well_formed = vote.kind in {PREPARE, COMMIT} and vote.term == 0 and vote.node is None
+        if voters is None or name not in voters.voters or vote.voters_key != voters.key or not is_well_formed:
             return None
         if name != self._node and not self._keys.verify(name, encode_vote(vote), signature, voters.consensus_key(name)):
             raise RemoteError("a signature that is not the sender's")
         signatures = self._signatures.setdefault(vote, {})
         signatures[name] = signature
         return (
-            QuorumCertificate(vote, dict(signatures))
+            QuorumCertificate(vote=vote, signatures=dict(signatures))
             if len(signatures) >= voters.quorum_for(log.membership_at(point.index))
             else None
         )
 
     def record_qc(self, qc: QuorumCertificate) -> None:
         """Record a QC, and discard the votes that it supersedes."""
-        kind, certified_index = qc.claim.kind, qc.claim.mark.index
+        kind = qc.vote.kind
+        certified_index = qc.vote.point.index
         self.qcs[kind] = qc
         self._signatures = {
             vote: signatures
             for vote, signatures in self._signatures.items()
-            if vote.kind != kind or vote.mark.index > certified_index
+            if vote.kind != kind or vote.point.index > certified_index
         }

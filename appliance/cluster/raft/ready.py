@@ -7,7 +7,7 @@ from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import is_unchained, next_point
 from appliance.cluster.raft.log import Log
 from appliance.cluster.raft.membership import Membership
-from appliance.cluster.raft.messages import Entry, Index, LogPoint, QuorumCertificate, RaftMessage, Record
+from appliance.cluster.raft.messages import TERM_START, Entry, Index, LogPoint, QuorumCertificate, RaftMessage, Record
 from appliance.cluster.raft.snapshot import Compaction, Snapshot
 from appliance.common.ids import NodeName, Term
 
@@ -17,19 +17,19 @@ class CertifiedEntries(Record, frozen=True):
 
     Attributes:
         before: the log point of the entry that precedes ``entries``.
-        proof: the commit QC of the last entry. Through the hash chain it covers all of them.
+        commit_qc: the commit QC of the last entry. Through the hash chain it covers all of them.
     """
 
     before: LogPoint
     entries: tuple[Entry, ...]
-    proof: QuorumCertificate
+    commit_qc: QuorumCertificate
 
     def after(self, index: Index) -> "CertifiedEntries | None":
         """Return the entries after an index, without those of release 0.1, which are unsigned; None if none remain."""
         before = self.before
         for offset, entry in enumerate(self.entries):
-            if entry.index > index and (entry.kind == "leads" or not is_unchained(before)):
-                return CertifiedEntries(before, self.entries[offset:], self.proof)
+            if entry.index > index and (entry.kind == TERM_START or not is_unchained(before)):
+                return CertifiedEntries(before=before, entries=self.entries[offset:], commit_qc=self.commit_qc)
             before = next_point(before, entry)
         return None
 
@@ -107,7 +107,7 @@ class Outbox:
         self.fetch_from: tuple[NodeName, ...] = ()
         self._messages: list[tuple[NodeName, RaftMessage]] = []
         self._role_changes: list[RoleChange] = []
-        self._reported_role = RoleChange(Role.FOLLOWER, saved.term, None)
+        self._reported_role = RoleChange(role=Role.FOLLOWER, term=saved.term, leader=None)
         self._reported_members: tuple[Membership, Membership] | None = None
         self._saved = saved
 
@@ -152,4 +152,4 @@ class Outbox:
 
 
 def _must_sync_fields(state: HardState) -> tuple[object, ...]:
-    return state.term, state.voted_for, state.proof, state.roll
+    return state.term, state.voted_for, state.prepared_qc, state.voter_history

@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from appliance.cluster.raft.hash_chain import GENESIS, unchained_point
 from appliance.cluster.raft.membership import Membership, check_membership
-from appliance.cluster.raft.messages import Entry, Hash, Index, LogPoint, Record
+from appliance.cluster.raft.messages import LEGACY_TERM_START, TERM_START, Entry, Hash, Index, LogPoint, Record
 from appliance.common.ids import NodeName
 from appliance.protocol.base import decode_with
 
@@ -31,7 +31,7 @@ class LeaderTurns:
 
     def apply(self, entry: Entry) -> None:
         """Process the next committed entry."""
-        if entry.kind in {"leads", "no-op"}:
+        if entry.kind in {TERM_START, LEGACY_TERM_START}:
             self.last_leader = entry.data.decode("utf-8", errors="replace")
             self.counts[self.last_leader] = self.counts.get(self.last_leader, 0) + 1
 
@@ -69,7 +69,11 @@ class Snapshot(Record, frozen=True):
     @property
     def point(self) -> LogPoint:
         """The point of the last included entry."""
-        return LogPoint(self.term, self.index, self.chain) if self.chain else unchained_point((self.term, self.index))
+        return (
+            LogPoint(term=self.term, index=self.index, chain=self.chain)
+            if self.chain
+            else unchained_point((self.term, self.index))
+        )
 
     def leader_turns(self) -> LeaderTurns:
         """Return a new ``LeaderTurns`` that continues from this snapshot."""
@@ -109,7 +113,7 @@ class PersistedLog:
         offset = snapshot.index - self.start.index - 1
         if 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term:
             return self
-        return PersistedLog((), snapshot.point, snapshot)
+        return PersistedLog(entries=(), start=snapshot.point, snapshot=snapshot)
 
 
 _encoder = msgspec.msgpack.Encoder()

@@ -109,9 +109,10 @@ class Lease:
 
     def follow(self, leader: NodeName, vote: Vote, now: Monotonic) -> None:
         """Start to follow a leader. ``vote`` is from its election QC."""
-        self.leader, self.term, self.election_point = leader, vote.term, vote.mark
+        self.leader, self.term, self.election_point = leader, vote.term, vote.point
         if (vote.term, leader) != self._followed:
-            self._followed, self._followed_since = (vote.term, leader), now
+            self._followed = (vote.term, leader)
+            self._followed_since = now
             self._is_revoked = False
         self._renewed_at = now
 

@@ -153,6 +153,18 @@ def surface() -> dict[str, Any]:
     return json.loads(json.dumps(sections))  # type: ignore[no-any-return]
 
 
+def load_record(path: Path) -> dict[str, Any]:
+    """Return a release's recorded surface, with the fields of array structs keyed by position only.
+
+    The records up to release 0.4 key such a field as ``POSITION:NAME``, although the name is never sent or stored.
+    """
+    record: dict[str, Any] = json.loads(path.read_text())
+    for section in ("given", "answers", "formats"):
+        for name, entries in record[section].items():
+            record[section][name] = {re.sub(r"\b(\d+):\w+", r"\1", key): entry for key, entry in entries.items()}
+    return record
+
+
 def _resolve(target: str) -> Any:
     module, _, name = target.partition(":")
     return getattr(importlib.import_module(module), name)
@@ -237,7 +249,7 @@ def _describe_type(info: Any, path: str, result: dict[str, Any], seen: tuple[typ
 def _describe_fields(info: kinds.StructType, path: str, result: dict[str, Any], seen: tuple[type, ...]) -> None:
     result.setdefault(path, {"type": ["list" if info.array_like else "table"]})
     for position, field in enumerate(info.fields):
-        key = f"{position}:{field.encode_name}" if info.array_like else field.encode_name
+        key = str(position) if info.array_like else field.encode_name  # an array holds no names
         inner = f"{path}.{key}" if path else key
         _describe_type(field.type, inner, result, seen)
         entry = result.setdefault(inner, {"type": []})

@@ -1,14 +1,13 @@
 """Adjacent releases interoperate: anything that the older one can't read is declared in ``protocol/versioning.py``."""
 
 import copy
-import json
 import re
 from collections.abc import Collection, Iterator
 
 import pytest
 
 from appliance.protocol.versioning import FEATURE_VERSIONS, PROTOCOL_VERSION
-from tests.compatibility.releases.surface import surface
+from tests.compatibility.releases.surface import load_record, surface
 from tests.compatibility.releases.test_surface import RELEASES, Surface
 
 INCOMPATIBLE_RELEASES = {"b76272b"}
@@ -68,7 +67,7 @@ def test_every_new_field_and_value_is_declared_with_a_later_protocol(current_sur
         if release.stem in INCOMPATIBLE_RELEASES:
             continue
         later = [name for name, version in FEATURE_VERSIONS.items() if version > RELEASE_PROTOCOLS[release.stem]]
-        before = json.loads(release.read_text())
+        before = load_record(release)
         assert not undeclared(before, current_surface, later), f"{release.stem} can't read this"
 
 

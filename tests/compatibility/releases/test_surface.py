@@ -8,10 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import p2pfl_node
-from tests.compatibility.releases.surface import PYTHON, ROOT, surface
+from tests.compatibility.releases.surface import PYTHON, ROOT, fields, load_record, surface
 
 RELEASES = sorted(Path(__file__).parent.glob("*.json"))
 OUTPUT_SECTIONS = {"answers"}
@@ -21,7 +22,7 @@ EXEMPT_FORMATS = {
         "formats / mesh / <DatagramKey",  # key agreement for datagrams, which later releases do not send
         "formats / consensus datagram /",  # unsigned; later releases sign
         "formats / leader's statement / <Roster>",  # their rounds end before the two versions communicate
-        "formats / consensus/log / <entry>.0:entry.4:request",  # reserved, but never written
+        "formats / consensus/log / <entry>.0.4",  # Entry.request: reserved, but never written
     )
 }
 """Formats that a release's nodes send only to each other, or never. Later releases need not read them."""
@@ -124,11 +125,7 @@ def current_surface() -> Surface:
 @pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
 def test_surface_is_compatible_with_release(release: Path, current_surface: Surface) -> None:
     exempt = EXEMPT_FORMATS.get(release.stem, ()) + LIFTED_LIMITS
-    missing = [
-        line
-        for line in breaking_changes(json.loads(release.read_text()), current_surface)
-        if not line.startswith(exempt)
-    ]
+    missing = [line for line in breaking_changes(load_record(release), current_surface) if not line.startswith(exempt)]
     assert not missing, "\n".join([f"incompatible changes since {release.stem}:", *missing])
 
 
@@ -182,6 +179,41 @@ def test_removed_item_is_detected(current_surface: Surface, place: tuple[str, ..
 def test_narrowed_input_or_changed_default_is_detected(old: Surface, new: Surface, expected: list[str]) -> None:
     changes = breaking_changes({"given": {"file": {"key": old}}}, {"given": {"file": {"key": new}}})
     assert changes == [f"given / file / key: {each}" for each in expected]
+
+
+def _struct_surface(types: dict[str, type], *, array_like: bool) -> Surface:
+    struct = msgspec.defstruct("Message", list(types.items()), array_like=array_like)
+    return {"formats": {"message": fields(struct)}}
+
+
+@pytest.mark.parametrize(
+    ("types", "expected"),
+    [
+        pytest.param({"term": int, "leader": str}, [], id="renamed"),
+        pytest.param({"term": int, "node": bytes}, ["1: no longer accepts ['str']"], id="changed type"),
+        pytest.param(
+            {"node": str, "term": int}, ["0: no longer accepts ['int']", "1: no longer accepts ['str']"], id="reordered"
+        ),
+        pytest.param({"term": int}, ["1: was removed"], id="lost field"),
+    ],
+)
+def test_array_struct_is_compared_by_position(types: dict[str, type], expected: list[str]) -> None:
+    before = _struct_surface({"term": int, "node": str}, array_like=True)
+    current = _struct_surface(types, array_like=True)
+    assert breaking_changes(before, current) == [f"formats / message / {change}" for change in expected]
+
+
+def test_renamed_field_of_map_struct_is_detected() -> None:
+    before = _struct_surface({"node": str}, array_like=False)
+    current = _struct_surface({"leader": str}, array_like=False)
+    assert "formats / message / node: was removed" in breaking_changes(before, current)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda file: file.stem)
+def test_loaded_record_keeps_every_field(release: Path) -> None:
+    loaded = load_record(release)["formats"]
+    for name, entries in json.loads(release.read_text())["formats"].items():
+        assert list(loaded[name].values()) == list(entries.values())
 
 
 def test_public_names_are_identical_under_all_import_paths() -> None:

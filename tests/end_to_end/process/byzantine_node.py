@@ -162,7 +162,7 @@ def _forked_point(raft: Raft, point: LogPoint, conflicting: Entry) -> LogPoint:
 
 
 def _commits(message: RaftMessage, index: Index) -> bool:
-    return isinstance(message, QuorumCertificate) and message.claim.kind == "sure" and message.claim.mark.index >= index
+    return isinstance(message, QuorumCertificate) and message.vote.kind == "sure" and message.vote.point.index >= index
 
 
 def _as_function(method: Callable[..., None]) -> Callable[..., None]:

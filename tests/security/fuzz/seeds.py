@@ -186,7 +186,7 @@ def _examples() -> dict[str, list[bytes]]:
         "lane": [_frames()],
         "consensus": list(_consensus_messages()),
         "member": list(_consensus_messages()),
-        "voters": [msgspec.msgpack.encode(_history().disks["a"].state.roll)],
+        "voters": [msgspec.msgpack.encode(_history().disks["a"].state.voter_history)],
         "snapshot": [snapshot, msgspec.msgpack.encode(msgspec.msgpack.decode(snapshot)[:-1])],  # 0.1 format
         "log": list(_log_files(snapshot)),
         "certificate": list(_certificates()),
@@ -322,12 +322,12 @@ def _consensus_messages() -> Iterator[bytes]:
 def _log_files(snapshot: bytes) -> Iterator[bytes]:
     """Yield inputs for ``targets.log``: a byte that selects the file, then its content."""
     state = _history().disks["a"].state
-    vote = msgspec.msgpack.encode([("vote", 3, "node1", state.risen)])
+    vote = msgspec.msgpack.encode([("vote", 3, "node1", state.term_qc)])
     old_vote = msgspec.msgpack.encode([("vote", 3, "node1")])
     first = msgspec.msgpack.encode([("entry", consensus.Entry(1, 1, "leads", b"node1")), ("commit", 1)])
     more = msgspec.msgpack.encode([("truncate", 2), ("entry", consensus.Entry(2, 3, "data", b"data"))])
     records = msgspec.msgpack.encode([("entry", consensus.Entry(n, 1, "no-op", b"a")) for n in (1, 2)])
-    proven = msgspec.msgpack.encode([("proven", state.proof, state.entries), ("signed", state.signed)])
+    proven = msgspec.msgpack.encode([("proven", state.prepared_qc, state.entries), ("signed", state.high_water_marks)])
     for payload in (first, msgspec.msgpack.encode([("begins", 0, 0)]), records, proven):
         yield bytes([129]) + payload
         yield bytes([0]) + wal.encode_frame(payload)

@@ -125,7 +125,7 @@ class ByzantineInvariantChecker(InvariantChecker):
             return
         super().on_sent(node, to, message)
         if isinstance(message, SignedVote):
-            point = message.claim.mark
+            point = message.vote.point
             previous = self._signed.setdefault((node, point.term, point.index), point)
             require(previous == point, f"{node} signs two histories for entry {point.index} of term {point.term}")
 
@@ -231,7 +231,7 @@ class ByzantineSimulator(Simulator):
             if (
                 "withhold" in attacker.attacks
                 and isinstance(message, QuorumCertificate)
-                and message.claim.kind in {"held", "sure"}
+                and message.vote.kind in {"held", "sure"}
             ):
                 self.attack_counts["withhold"] += 1
                 return  # it remains the leader, but nothing is committed
@@ -292,9 +292,9 @@ class ByzantineSimulator(Simulator):
             attacker.captured[self.attack_rng.randrange(300)] = content
         match message:
             case SignedVote():
-                attacker.signatures[message.claim][source] = message.signature
+                attacker.signatures[message.vote][source] = message.signature
             case QuorumCertificate():
-                attacker.signatures[message.claim].update(message.signatures)
+                attacker.signatures[message.vote].update(message.signatures)
             case RequestVoteReply() if message.signature:
                 for twin in ("", TWIN):
                     process = self.running.get(attacker.name + twin)
@@ -308,10 +308,12 @@ class ByzantineSimulator(Simulator):
             case RequestVote() if "double votes" in attacker.attacks:
                 self.attack_counts["double votes"] += 1
                 signature = self._sign(attacker, message.to_vote(source))
-                self._transmit(attacker.name, source, RequestVoteReply(message.term, message.trial, True, signature))
+                self._transmit(
+                    attacker.name, source, RequestVoteReply(message.term, message.is_pre_vote, True, signature)
+                )
 
     def _sign(self, attacker: Attacker, vote: Vote) -> bytes:
-        voters = self.checker.find_membership(vote.members)
+        voters = self.checker.find_membership(vote.voters_key)
         signature = VirtualKeys(attacker.name).sign(encode_vote(vote), voters.consensus_key(attacker.name))
         attacker.signatures[vote][attacker.name] = signature
         return signature
@@ -385,16 +387,16 @@ class ByzantineSimulator(Simulator):
                 return list(rng.sample(complete[-20:], min(2, len(complete[-20:]))))
             case "stand again":
                 qcs = [QuorumCertificate(c, dict(f)) for c, f in attacker.signatures.items() if len(f) > 2]
-                point_qcs = [qc for qc in qcs if qc.claim.kind in {"held", "sure"}]
+                point_qcs = [qc for qc in qcs if qc.vote.kind in {"held", "sure"}]
                 qc = rng.choice([process.raft._certified.prepared_qc, *point_qcs[-3:]])
-                prepared = GENESIS if qc is None else qc.claim.mark
-                pre_vote_qcs = [each for each in qcs if each.claim.kind == "trial"]
+                prepared = GENESIS if qc is None else qc.vote.point
+                pre_vote_qcs = [each for each in qcs if each.vote.kind == "trial"]
                 if not pre_vote_qcs or rng.random() < 0.3:  # skip the pre-vote, or request one
                     pre_vote, term_qc = rng.random() < 0.5, rng.choice([None, process.raft._ballot.term_qc])
                     term += rng.choice([1, 1, 2])
                     return [RequestVote(term, pre_vote, previous, point.term, key, prepared, qc, term_qc)]
                 term_qc = rng.choice(pre_vote_qcs[-3:])
-                return [RequestVote(term_qc.claim.term, False, previous, point.term, key, prepared, qc, term_qc)]
+                return [RequestVote(term_qc.vote.term, False, previous, point.term, key, prepared, qc, term_qc)]
         return []
 
 

@@ -117,7 +117,7 @@ class Consortium:
             return
         if not self._may_demote(sim.checker.membership):
             return
-        if any(sim.disks[voter].state.proof is None for voter in sim.checker.membership.voters.keys() - {name}):
+        if any(sim.disks[voter].state.prepared_qc is None for voter in sim.checker.membership.voters.keys() - {name}):
             return  # that voter may wait for a leader too, as if it were erased, and both would count as crashed
         if name in sim.running:
             sim.crash(name)

@@ -38,7 +38,11 @@ class Disk:
         state, compaction, truncate_from = ready.hard_state, ready.compaction, ready.truncate_from
         if state is not None:
             vote_state = msgspec.structs.replace(
-                self.state, term=state.term, voted_for=state.voted_for, risen=state.risen, roll=state.roll
+                self.state,
+                term=state.term,
+                voted_for=state.voted_for,
+                term_qc=state.term_qc,
+                voter_history=state.voter_history,
             )
             yield lambda: self._write(state=vote_state)
         if compaction is not None:
@@ -70,7 +74,7 @@ class Disk:
     @property
     def prepared(self) -> EntryId:
         """The prepared point, which the election restriction compares."""
-        return GENESIS.entry_id if self.state.proof is None else self.state.proof.claim.mark.entry_id
+        return GENESIS.entry_id if self.state.prepared_qc is None else self.state.prepared_qc.vote.point.entry_id
 
     @property
     def last_entry_id(self) -> EntryId:
@@ -83,7 +87,7 @@ class Disk:
     @property
     def voters(self) -> Membership:
         """The membership whose votes the node would count."""
-        history = self.state.roll
+        history = self.state.voter_history
         if history is None:
             return self.bootstrap
         return decode_membership(history.changes[-1].entry) if history.changes else history.first

@@ -94,12 +94,12 @@ class InvariantChecker:
 
     def on_sent(self, node: NodeName, to: NodeName, message: RaftMessage) -> None:
         """Check an outgoing message: one vote per term, and no signature for a term before the latest vote."""
-        if isinstance(message, RequestVoteReply) and message.granted and not message.trial:
+        if isinstance(message, RequestVoteReply) and message.granted and not message.is_pre_vote:
             first = self._votes.setdefault((message.term, node), to)
             require(first == to, f"{node} votes for {first} and for {to} in term {message.term}")
             self._last_vote_term[node] = max(message.term, self._last_vote_term.get(node, 0))
         if isinstance(message, SignedVote):
-            term = message.claim.mark.term
+            term = message.vote.point.term
             require(term >= self._last_vote_term.get(node, 0), f"{node} signs for the stale term {term}")
 
     def on_started(self, node: NodeName, raft: Raft) -> None:
@@ -153,7 +153,9 @@ class InvariantChecker:
             return False
         repaired = all(self.disks[name].last_index >= upto for name, upto in self._rolled_back.items())
         others = [name for name, each in self.disks.items() if name != node and node in each.voters.voters]
-        detected = all(self.disks[name].state.signed.get(node, NULL_ENTRY_ID) > disk.prepared for name in others)
+        detected = all(
+            self.disks[name].state.high_water_marks.get(node, NULL_ENTRY_ID) > disk.prepared for name in others
+        )
         return bool(others) and repaired and detected
 
     def on_rollback(self, node: NodeName) -> None:
@@ -173,7 +175,7 @@ class InvariantChecker:
 
     def _is_amnesiac(self, voter: NodeName, candidate: Disk) -> bool:
         """Return whether a candidate knows that a voter's log was rolled back."""
-        return candidate.state.signed.get(voter, NULL_ENTRY_ID) > self.disks[voter].prepared
+        return candidate.state.high_water_marks.get(voter, NULL_ENTRY_ID) > self.disks[voter].prepared
 
     def _require_safe(self, entry: Entry) -> None:
         """Check that no node which lacks a committed entry could ever be elected (figure 8; 5.4.1).

@@ -48,16 +48,16 @@ class DurabilityChecker:
 
     def _record(self, peer: NodeName, message: RaftMessage) -> None:
         match message:
-            case RequestVote(term=term, trial=False):
+            case RequestVote(term=term, is_pre_vote=False):
                 self._vote = term, self._name
-            case RequestVoteReply(term=term, trial=False, granted=True):
+            case RequestVoteReply(term=term, is_pre_vote=False, granted=True):
                 self._vote = term, peer
             case AppendEntriesReply(term=term, accepted=True, index=index):
                 self._appended = max(self._appended, (term, index))
-            case SignedVote(claim) if claim.kind == "held":
-                self._prepare_vote = max(self._prepare_vote, claim.mark, key=lambda mark: mark.entry_id)
-            case SignedVote(claim):
-                self._commit_vote = max(self._commit_vote, claim.mark.entry_id)
+            case SignedVote(vote) if vote.kind == "held":
+                self._prepare_vote = max(self._prepare_vote, vote.point, key=lambda point: point.entry_id)
+            case SignedVote(vote):
+                self._commit_vote = max(self._commit_vote, vote.point.entry_id)
 
     def check(self, state: Path) -> None:
         """Raise AssertionError if acknowledged state is missing from the state directory."""
@@ -88,7 +88,7 @@ class DurabilityChecker:
         assert is_durable, (
             f"{self._name} signed a prepare for {self._prepare_vote}, but its log ends at {log.last_point}"
         )
-        prepared = NULL_ENTRY_ID if vote.proof is None else vote.proof.claim.mark.entry_id
+        prepared = NULL_ENTRY_ID if vote.prepared_qc is None else vote.prepared_qc.vote.point.entry_id
         assert prepared >= self._commit_vote, (
             f"{self._name} signed a commit for {self._commit_vote}, but its prepared point is {prepared}"
         )

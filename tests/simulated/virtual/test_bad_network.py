@@ -73,7 +73,7 @@ async def test_node_keeps_training_after_failed_candidacy(tmp_path: Path, exchan
         step, candidates = Raft.step, set()
 
         def step_or_lose(self: Raft, sender: NodeName, message: RaftMessage, now: Monotonic) -> None:
-            if isinstance(message, RequestVote) and not message.trial:
+            if isinstance(message, RequestVote) and not message.is_pre_vote:
                 candidates.add(sender)
             elif candidates or sender != leader:
                 step(self, sender, message, now)

@@ -40,7 +40,7 @@ def make_segments(versions: int, study: str = "digits") -> list[CertifiedEntries
 
 def merge(segments: list[CertifiedEntries]) -> CertifiedEntries:
     """Merge segments into one, as a node reports them after a restart."""
-    return CertifiedEntries(segments[0].before, tuple(each.entries[0] for each in segments), segments[-1].proof)
+    return CertifiedEntries(segments[0].before, tuple(each.entries[0] for each in segments), segments[-1].commit_qc)
 
 
 def add(evidence: EvidenceStore, segment: CertifiedEntries, history: VoterHistory = HISTORY) -> None:
@@ -113,7 +113,7 @@ def test_store_resumes_without_gap_after_disk_full(tmp_path: Path, monkeypatch: 
 def test_trimming_drops_deleted_studies_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "MIN_TRIM_BYTES", 1000)
     evidence = EvidenceStore(tmp_path / "evidence")
-    equivocation = make_segments(1)[0].proof, make_segments(2)[1].proof
+    equivocation = make_segments(1)[0].commit_qc, make_segments(2)[1].commit_qc
     evidence.add_equivocation(*equivocation)
     kept, deleted = make_segments(101)[1:], make_segments(100, "deleted")[1:]
     segments = [*kept[:30], *deleted[30:], kept[100]]

@@ -79,7 +79,7 @@ def append(folder: Path, versions: int, sign_every: int) -> None:
             signatures = {n: key.sign(vote_label("c") + encode_vote(vote), ECDSA(SHA256())) for n, key in keys.items()}
         store.add(CertifiedEntries(before, (entry,), QuorumCertificate(vote, signatures)), history, {"long": STARTED})
         store.flush()
-        before = vote.mark
+        before = vote.point
 
 
 def reopen(folder: Path, *_: int) -> None:
@@ -119,7 +119,7 @@ def trim(folder: Path, versions: int, _: int) -> dict[str, float]:
     with store.read() as stored:
         history, first = next(stored.records)
     entry = Entry(versions + len(NAMES) + 2, 2, "leads", b"a")
-    store.add(CertifiedEntries(first.proof.claim.mark, (entry,), first.proof), history, {})
+    store.add(CertifiedEntries(first.commit_qc.vote.point, (entry,), first.commit_qc), history, {})
     store.flush()
     return {"store_mb": before, "trimmed_mb": size_mb(folder / "evidence")}
 

@@ -169,7 +169,7 @@ def test_restore_warns_if_the_node_was_the_only_voter(site, tmp_path):
     config = load(site)
     with ConsensusLog(config.state / "consensus") as log:
         history = VoterHistory(Membership({config.node: config.me.address}, {}), ())
-        log.save(HardState(1, roll=history), None, None, ())
+        log.save(HardState(1, voter_history=history), None, None, ())
     run("backup", site, tmp_path / "b")
     assert "only voter" in run("restore", site, tmp_path / "b")
 

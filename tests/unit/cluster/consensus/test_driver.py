@@ -273,7 +273,7 @@ async def test_node_in_later_term_reports_signing_fault_until_next_election(tmp_
         await cluster.stop(ahead)
         with contextlib.closing(ConsensusLog(tmp_path / ahead)) as log:
             term = leader.driver.status().term + 1
-            log.save(msgspec.structs.replace(log.hard_state, term=term, voted_for=other, risen=None), None, None, ())
+            log.save(msgspec.structs.replace(log.hard_state, term=term, voted_for=other, term_qc=None), None, None, ())
         node = await cluster.start(ahead)
         await until(lambda: any(fault.area == "signing" for fault in node.driver.find_faults()))
         assert await leader.driver.resign()

@@ -60,7 +60,7 @@ class OrderChecker:
         self._save(state, compaction, truncate_from, entries)
         if state is not None:
             self.vote = state.term, state.voted_for
-            self.prepared = NULL_ENTRY_ID if state.proof is None else state.proof.claim.mark.entry_id
+            self.prepared = NULL_ENTRY_ID if state.prepared_qc is None else state.prepared_qc.vote.point.entry_id
         if truncate_from is not None:
             self.index = truncate_from - 1
         if entries:
@@ -69,18 +69,18 @@ class OrderChecker:
     def send(self, peer: NodeName, content: bytes) -> None:
         message, is_durable = decode(content), True
         match message:
-            case RequestVoteReply(trial=False, granted=True):
+            case RequestVoteReply(is_pre_vote=False, granted=True):
                 is_durable = self.vote == (message.term, peer)
-            case RequestVote(trial=False):
+            case RequestVote(is_pre_vote=False):
                 is_durable = self.vote == (message.term, self.node.name)
             case AppendEntriesReply(accepted=True):
                 is_durable = message.index <= self.index
             case AppendEntries():
                 is_durable = message.previous.index + len(message.entries) <= self.index
             case SignedVote(vote) if vote.kind == "held":
-                is_durable = vote.mark.index <= self.index
+                is_durable = vote.point.index <= self.index
             case SignedVote(vote):
-                is_durable = vote.mark.entry_id <= self.prepared
+                is_durable = vote.point.entry_id <= self.prepared
         if not is_durable:
             self.violations.append(f"{self.node.name} sends {message}")
         self.sent += 1

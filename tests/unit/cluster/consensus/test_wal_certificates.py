@@ -42,15 +42,15 @@ def certify(vote: Vote) -> QuorumCertificate:
 
 CONFIG_CHANGE = Entry(5, 2, "members", encode_membership(MORE_VOTERS))
 BEFORE = LogPoint(2, 4, bytes(32))
-OLD_STATE = HardState(1, "a", certify(Vote("trial", VOTERS.key, GENESIS, 1, "a")), roll=VoterHistory(VOTERS))
+OLD_STATE = HardState(1, "a", certify(Vote("trial", VOTERS.key, GENESIS, 1, "a")), voter_history=VoterHistory(VOTERS))
 STATE = HardState(
     term=2,
     voted_for="b",
-    risen=certify(Vote("trial", VOTERS.key, POINTS[3], 2, "b")),
+    term_qc=certify(Vote("trial", VOTERS.key, POINTS[3], 2, "b")),
     commit=2,
-    proof=certify(Vote("held", VOTERS.key, POINTS[3])),
+    prepared_qc=certify(Vote("held", VOTERS.key, POINTS[3])),
     entries=ENTRIES[2:],
-    roll=VoterHistory(
+    voter_history=VoterHistory(
         VOTERS,
         (
             CertifiedConfigChange(
@@ -58,7 +58,7 @@ STATE = HardState(
             ),
         ),
     ),
-    signed={"a": (1, 2), "b": (1, 2)},
+    high_water_marks={"a": (1, 2), "b": (1, 2)},
 )
 SNAPSHOT = Snapshot(2, 1, VOTERS, {"a": 1}, "a", {}, b"state", POINTS[2].chain)
 
@@ -96,7 +96,7 @@ def test_full_bft_state_is_recovered(tmp_path: Path) -> None:
 
 def test_certificate_saved_without_other_changes_is_recovered(tmp_path: Path) -> None:
     fill(tmp_path)
-    prepared = replace(OLD_STATE, proof=STATE.proof, entries=ENTRIES)
+    prepared = replace(OLD_STATE, prepared_qc=STATE.prepared_qc, entries=ENTRIES)
     with ConsensusLog(tmp_path) as log:
         log.save(prepared, None, None, ())
     assert recover(tmp_path)[0] == prepared
@@ -131,7 +131,7 @@ def test_torn_last_write_recovers_previous_certificate_state(tmp_path: Path) -> 
     with ConsensusLog(tmp_path) as log:
         log.save(STATE, None, 3, [NEXT])
     original = path.read_bytes()
-    durable = HardState(STATE.term, STATE.voted_for, STATE.risen, roll=STATE.roll)
+    durable = HardState(STATE.term, STATE.voted_for, STATE.term_qc, voter_history=STATE.voter_history)
     for length in range(before, len(original), 5):
         path.write_bytes(original[:length])
         assert recover(tmp_path) == (durable, GENESIS, [*ENTRIES])
@@ -143,9 +143,20 @@ def test_torn_last_write_recovers_previous_certificate_state(tmp_path: Path) -> 
     ("failing", "remaining"),
     [
         pytest.param(1, OLD_STATE, id="vote"),
-        pytest.param(2, replace(STATE, commit=0, proof=None, entries=(), roll=OLD_STATE.roll, signed={}), id="voters"),
-        pytest.param(3, replace(STATE, commit=0, proof=None, entries=(), signed={}), id="snapshot"),
-        pytest.param(4, replace(STATE, commit=2, proof=None, entries=(), signed={}), id="log"),
+        pytest.param(
+            2,
+            replace(
+                STATE,
+                commit=0,
+                prepared_qc=None,
+                entries=(),
+                voter_history=OLD_STATE.voter_history,
+                high_water_marks={},
+            ),
+            id="voters",
+        ),
+        pytest.param(3, replace(STATE, commit=0, prepared_qc=None, entries=(), high_water_marks={}), id="snapshot"),
+        pytest.param(4, replace(STATE, commit=2, prepared_qc=None, entries=(), high_water_marks={}), id="log"),
     ],
 )
 def test_crash_between_file_replacements_keeps_earlier_files(
@@ -224,7 +235,7 @@ def test_log_from_version_0_1_opens_and_accepts_new_entries(
     point = next_point(last, first)
     assert not is_unchained(point)
     certificate = certify(Vote("sure", VOTERS.key, point))
-    later = replace(STATE, term=first.term, commit=point.index, proof=certificate, entries=())
+    later = replace(STATE, term=first.term, commit=point.index, prepared_qc=certificate, entries=())
     with ConsensusLog(tmp_path) as log:
         log.save(later, None, None, [first])
     assert recover(tmp_path) == (later, start, [*entries, first])

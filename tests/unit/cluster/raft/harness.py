@@ -78,7 +78,11 @@ def grant_votes(raft: Raft, *voters: NodeName) -> None:
         if raft.role is Role.CANDIDATE:
             request = current_request(raft)
             signature = VirtualKeys(voter).sign(encode_vote(request.to_vote(raft._node)))
-            raft.step(voter, RequestVoteReply(request.term, request.trial, True, signature, request.mark.entry_id), T0)
+            raft.step(
+                voter,
+                RequestVoteReply(request.term, request.is_pre_vote, True, signature, request.prepared_point.entry_id),
+                T0,
+            )
 
 
 def make_candidate(size: int, log: Sequence[Entry] = (), state: HardState | None = None) -> Raft:
@@ -129,7 +133,7 @@ def make_vote_request(
 
     ``last_entry`` is the end of the candidate's log, and ``prepared_qc`` certifies its prepared point.
     """
-    key, point = raft.voters.key, GENESIS if prepared_qc is None else prepared_qc.claim.mark
+    key, point = raft.voters.key, GENESIS if prepared_qc is None else prepared_qc.vote.point
     term_qc = (
         make_qc(Vote("trial", key, point, term - pre_vote, sender), *raft.voters.voters) if term > pre_vote else None
     )

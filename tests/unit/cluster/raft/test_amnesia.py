@@ -175,7 +175,7 @@ def wipe_and_join(cluster: RaftCluster, name: str) -> None:
 def test_wiped_joining_node_does_not_vote_based_on_old_certificate() -> None:
     cluster = RaftCluster(3)
     cluster.should_drop = lambda _sender, to, message: (
-        to == "c" and isinstance(message, QuorumCertificate) and message.claim.kind == "sure"
+        to == "c" and isinstance(message, QuorumCertificate) and message.vote.kind == "sure"
     )
     cluster.campaign("a")  # c has seen no commit certificate, so it can't notice what b forgets
     cluster.down, cluster.should_drop = {"c"}, lambda _sender, _to, _message: False

@@ -51,7 +51,7 @@ LEADER_ENTRY = Entry(1, 1, "leads", b"a")
 def test_vote_request_is_rejected_if_qc_does_not_match_prepared_point() -> None:
     raft, qc = follower_with_prepare_qc()
     vote_request = make_vote_request(raft, "b", 2, pre_vote=True, prepared_qc=qc)
-    raft.step("b", msgspec.structs.replace(vote_request, mark=LogPoint(1, 9, b"another")), LEASE_EXPIRED)
+    raft.step("b", msgspec.structs.replace(vote_request, prepared_point=LogPoint(1, 9, b"another")), LEASE_EXPIRED)
     assert granted(raft) == [False]
     raft.step("b", vote_request, LEASE_EXPIRED)
     assert granted(raft) == [True]
@@ -69,8 +69,8 @@ def test_election_qc_is_accepted_only_from_elected_node() -> None:
 def test_vote_for_stale_term_is_rejected() -> None:
     raft = make_raft("a", 3)
     earlier, later = make_vote_request(raft, "b", 1), make_vote_request(raft, "b", 2)
-    assert later.risen is not None
-    raft.step("b", later.risen, T0)
+    assert later.term_qc is not None
+    raft.step("b", later.term_qc, T0)
     raft.step("b", earlier, T0)
     assert (raft.term, granted(raft)) == (2, [False])
 
@@ -78,8 +78,8 @@ def test_vote_for_stale_term_is_rejected() -> None:
 def test_vote_is_persisted_even_if_term_is_unchanged() -> None:
     raft = make_raft("a", 3)
     vote_request = make_vote_request(raft, "b", 1)
-    assert vote_request.risen is not None
-    raft.step("b", vote_request.risen, T0)
+    assert vote_request.term_qc is not None
+    raft.step("b", vote_request.term_qc, T0)
     state = raft.ready().hard_state
     assert state is not None
     assert (state.term, state.voted_for) == (1, None)
@@ -108,7 +108,7 @@ def test_pre_vote_is_rejected_if_candidate_uses_stale_membership() -> None:
 def test_pre_vote_is_granted_only_for_next_term() -> None:
     raft = make_raft("a", 3)
     for term, expected in ((2, False), (1, True)):
-        raft.step("b", msgspec.structs.replace(make_vote_request(raft, "b", term, pre_vote=True), risen=None), T0)
+        raft.step("b", msgspec.structs.replace(make_vote_request(raft, "b", term, pre_vote=True), term_qc=None), T0)
         assert granted(raft) == [expected]
 
 
@@ -143,7 +143,7 @@ def test_heartbeats_stop_renewing_lease_after_two_periods() -> None:
 
 def signed_indices(raft: Raft) -> list[int]:
     """Drain a core's output, and return the indices of the log points that it signed."""
-    return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
+    return [message.vote.point.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
 def test_commit_qc_for_different_history_commits_nothing() -> None:
@@ -257,7 +257,9 @@ def test_timeout_now_is_sent_only_after_transferee_acknowledges_whole_log() -> N
     for index in (upto, upto + 1):
         raft.step("b", AppendEntriesReply(1, True, index, upto), T0)
         raft.transfer_leadership(T0, "b")
-        transferees.append([message.heir for _, message in raft.ready().messages if isinstance(message, TimeoutNow)])
+        transferees.append(
+            [message.transferee for _, message in raft.ready().messages if isinstance(message, TimeoutNow)]
+        )
     assert transferees == [[], ["b"]]
 
 

@@ -90,11 +90,11 @@ class AttackedCluster:
         """Have the attacker sign everything that correct candidates and leaders request."""
         if isinstance(message, RequestVote):
             signature = ATTACKER_KEYS.sign(encode_vote(message.to_vote(name)))
-            self.nodes[name].step("e", RequestVoteReply(message.term, message.trial, True, signature), self.now)
+            self.nodes[name].step("e", RequestVoteReply(message.term, message.is_pre_vote, True, signature), self.now)
         if isinstance(message, AppendEntries):
             index = message.previous.index + len(message.entries)
             self.nodes[name].step("e", AppendEntriesReply(message.term, True, index, 0), self.now)
-            point = self.nodes[name].log.point_at(message.wanted)
+            point = self.nodes[name].log.point_at(message.target_index)
             for vote in () if point is None else (Vote("held", KEY, point), Vote("sure", KEY, point)):
                 self.nodes[name].step("e", SignedVote(vote, ATTACKER_KEYS.sign(encode_vote(vote))), self.now)
 

@@ -185,7 +185,7 @@ def test_two_consecutive_membership_changes_cannot_elect_two_leaders_in_one_term
             if isinstance(message, RequestVote):
                 signature = ATTACKER_KEYS.sign(encode_vote(message.to_vote(name)))
                 cluster.nodes[name].step(
-                    "e", RequestVoteReply(message.term, message.trial, True, signature), cluster.now
+                    "e", RequestVoteReply(message.term, message.is_pre_vote, True, signature), cluster.now
                 )
         cluster.attacker_inbox = []
         cluster.process_ready()

@@ -46,13 +46,16 @@ def data(log: Log) -> list[bytes]:
 
 
 def test_recovery_keeps_prepared_entries_and_drops_later_ones() -> None:
-    log = recover_log(HardState(3, commit=2, proof=prepare_qc(POINTS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES))
+    log = recover_log(
+        HardState(3, commit=2, prepared_qc=prepare_qc(POINTS[4]), entries=ENTRIES[2:4]), PersistedLog(ENTRIES)
+    )
     assert (log.last_point, data(log)) == (POINTS[4], [b"a", b"2", b"3", b"4"])
 
 
 def test_recovery_restores_overwritten_prepared_entries() -> None:
     log = recover_log(
-        HardState(4, commit=2, proof=prepare_qc(POINTS[4]), entries=ENTRIES[2:4]), PersistedLog((*ENTRIES[:3], LATER))
+        HardState(4, commit=2, prepared_qc=prepare_qc(POINTS[4]), entries=ENTRIES[2:4]),
+        PersistedLog((*ENTRIES[:3], LATER)),
     )
     assert (log.last_point, data(log)) == (POINTS[4], [b"a", b"2", b"3", b"4"])
 
@@ -62,13 +65,13 @@ def test_recovery_keeps_whole_log_if_nothing_was_prepared() -> None:
 
 
 def test_recovery_rejects_log_that_conflicts_with_prepare_qc() -> None:
-    state = HardState(4, commit=4, proof=prepare_qc(POINTS[4]), entries=())
+    state = HardState(4, commit=4, prepared_qc=prepare_qc(POINTS[4]), entries=())
     with pytest.raises(ValueError, match=r"entry 4 .*term 3.*signed"):
         recover_log(state, PersistedLog((*ENTRIES[:3], LATER)))
 
 
 def recovered_state(members: Membership) -> tuple[HardState, Compaction]:
-    log = recover_log(HardState(7, commit=5, proof=prepare_qc(POINTS[5])), PersistedLog(ENTRIES))
+    log = recover_log(HardState(7, commit=5, prepared_qc=prepare_qc(POINTS[5])), PersistedLog(ENTRIES))
     log.drain_committed()
     force_new_cluster(log, 7, members)
     log.drain_committed()
@@ -119,4 +122,4 @@ def test_each_recovery_starts_at_higher_term() -> None:
     log = recover_log(state, PersistedLog(compaction.entries, compaction.start, compaction.snapshot))
     force_new_cluster(log, state.term + 12, make_membership("a"))
     assert log.last_term == 2 * RECOVERY_TERM_STEP
-    assert state.roll == VoterHistory(make_membership("a"))
+    assert state.voter_history == VoterHistory(make_membership("a"))

@@ -391,7 +391,7 @@ def test_new_leader_restores_prepared_entries() -> None:
     grant_votes(raft, "b")
     grant_votes(raft, "b")
     assert raft.role is Role.LEADER
-    assert raft.log.matches(qc.claim.mark)
+    assert raft.log.matches(qc.vote.point)
 
 
 def test_previous_leader_has_longer_election_timeout() -> None:
@@ -510,7 +510,7 @@ def test_node_ahead_after_failed_campaign_triggers_election_and_signs_again() ->
     cluster = cluster_with_leader(3)
     disk = cluster.disks["c"]
     term_qc = make_qc(Vote("trial", cluster.nodes["c"].voters.key, GENESIS, 2, "c"), "b", "c")
-    disk.state = msgspec.structs.replace(disk.state, term=2, voted_for="c", risen=term_qc)
+    disk.state = msgspec.structs.replace(disk.state, term=2, voted_for="c", term_qc=term_qc)
     cluster.start("c")
     cluster.advance(4 * HEARTBEAT)
     (leader,) = cluster.leaders()

@@ -207,7 +207,7 @@ def test_free_stuck_candidate_with_check_quorum() -> None:
     cluster = cluster_with_leader(3)
     c, stuck = cluster.nodes["c"], cluster.disks["c"]
     term_qc = make_qc(Vote("trial", c.voters.key, GENESIS, 2, "c"), "b", "c")
-    stuck.state = msgspec.structs.replace(stuck.state, term=2, voted_for="c", risen=term_qc)
+    stuck.state = msgspec.structs.replace(stuck.state, term=2, voted_for="c", term_qc=term_qc)
     cluster.start("c")
     cluster.should_drop = lambda _sender, to, message: to == "a" and message == term_qc  # a leader of 0.2 ignores it
     cluster.propose("a", b"x")

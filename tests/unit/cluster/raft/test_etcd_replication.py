@@ -324,7 +324,7 @@ def test_heartbeat_resends_lost_commit_qc() -> None:
     cluster = cluster_with_leader(3)
 
     def is_lost(_sender: NodeName, to: NodeName, message: RaftMessage) -> bool:
-        return to == "c" and isinstance(message, QuorumCertificate) and message.claim.kind == "sure"
+        return to == "c" and isinstance(message, QuorumCertificate) and message.vote.kind == "sure"
 
     cluster.should_drop = is_lost
     cluster.propose("a", b"x")

@@ -147,7 +147,7 @@ def test_vote_not_granted_when_node_not_in_cluster() -> None:
     cluster.nodes["a"].remove_member("d", cluster.now)
     cluster.advance(HEARTBEAT)
     b = cluster.nodes["b"]
-    prepared_qc = cluster.disks["b"].state.proof
+    prepared_qc = cluster.disks["b"].state.prepared_qc
     b.step(
         "d", make_vote_request(b, "d", 2, pre_vote=True, prepared_qc=prepared_qc), Monotonic(cluster.now + 2 * TIMEOUT)
     )
@@ -188,7 +188,7 @@ def test_rejoin_follower() -> None:
 def cluster_with_node_in_later_term() -> RaftCluster:
     """Return a cluster in which c won a pre-vote, lost its vote requests in transit, and went down."""
     cluster = cluster_with_leader(3)
-    cluster.should_drop = lambda _sender, _to, message: isinstance(message, RequestVote) and not message.trial
+    cluster.should_drop = lambda _sender, _to, message: isinstance(message, RequestVote) and not message.is_pre_vote
     cluster.cut("a", "b", "c")
     for name in "bc":
         cluster.nodes[name].on_peer_disconnected("a", cluster.now)

@@ -206,7 +206,9 @@ class Victim:
             return RequestVoteReply(self.term(), granted, not granted, b"", self.point().entry_id, self.index())
         request = campaign.request
         signature = VirtualKeys(sender).sign(encode_vote(request.to_vote("a")))
-        return RequestVoteReply(request.term, request.trial, granted, signature, self.point().entry_id, self.index())
+        return RequestVoteReply(
+            request.term, request.is_pre_vote, granted, signature, self.point().entry_id, self.index()
+        )
 
     def signature(self, sender: NodeName) -> SignedVote:
         vote = Vote("held" if self.rng.random() < 0.5 else "sure", self.key(), self.point())

@@ -275,7 +275,7 @@ def test_concurrent_membership_change_is_rejected() -> None:
 
 def signed_indices(raft: Raft) -> list[int]:
     """Drain a core's output, and return the indices of the log points that it signed."""
-    return [message.claim.mark.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
+    return [message.vote.point.index for _, message in raft.ready().messages if isinstance(message, SignedVote)]
 
 
 def membership_entry(index: int, to: Membership) -> Entry:

@@ -66,7 +66,9 @@ def make_follower() -> Raft:
 def drain_vote_requests(raft: Raft) -> list[tuple[str, Term, bool]]:
     """Drain a core's output, and return (recipient, term, is pre-vote) for each vote request."""
     return [
-        (to, message.term, message.trial) for to, message in drain_messages(raft) if isinstance(message, RequestVote)
+        (to, message.term, message.is_pre_vote)
+        for to, message in drain_messages(raft)
+        if isinstance(message, RequestVote)
     ]
 
 
@@ -232,9 +234,9 @@ def test_leader_commit_entry() -> None:
     ready = raft.ready()
     assert [entry.data for entry in ready.committed] == [b"x"]
     commit_qcs = [
-        (to, m.claim.mark.index)
+        (to, m.vote.point.index)
         for to, m in ready.messages
-        if isinstance(m, QuorumCertificate) and m.claim.kind == "sure"
+        if isinstance(m, QuorumCertificate) and m.vote.kind == "sure"
     ]
     assert commit_qcs == [("b", 3), ("c", 3)]
 
@@ -368,8 +370,8 @@ def test_vote_request_carries_prepared_point_and_qc() -> None:
     cluster = cluster_with_leader(3)
     a, b = cluster.nodes["a"], cluster.nodes["b"]
     b.tick(election_deadline(b))
-    assert current_request(b).mark == a.log.point_at(a.log.commit)
-    assert current_request(b).proof is not None
+    assert current_request(b).prepared_point == a.log.point_at(a.log.commit)
+    assert current_request(b).prepared_qc is not None
 
 
 @pytest.mark.parametrize(

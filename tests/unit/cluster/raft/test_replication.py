@@ -150,13 +150,15 @@ def test_node_that_voted_in_later_term_replicates_but_does_not_sign() -> None:
     """A vote is a promise to the candidate: no earlier leader commits anything with this node's help."""
     cluster = cluster_with_leader(3)
     cluster.cut("a", "b")
-    cluster.should_drop = lambda _sender, _to, message: isinstance(message, RequestVoteReply) and not message.trial
+    cluster.should_drop = lambda _sender, _to, message: (
+        isinstance(message, RequestVoteReply) and not message.is_pre_vote
+    )
     for name in "bc":
         cluster.nodes[name].on_peer_disconnected("a", cluster.now)
     cluster.campaign("b")  # c votes for it, and the vote is lost
     assert (cluster.nodes["c"].term, cluster.nodes["b"].role) == (2, Role.CANDIDATE)
     cluster.down = {"b"}
-    term_qc = cluster.disks["c"].state.risen
+    term_qc = cluster.disks["c"].state.term_qc
     cluster.should_drop = lambda _sender, _to, message: message == term_qc  # else a would transfer leadership
     cluster.advance(HEARTBEAT)
     cluster.sent.clear()
@@ -252,7 +254,7 @@ def test_batch_contains_at_least_one_entry_and_fits_in_message() -> None:
 def test_thousand_signatures_fit_in_one_message() -> None:
     vote = Vote("trial", bytes(32), LogPoint(2**61, 2**61, bytes(32)), 2**61, "n" * 63)
     qc = make_qc(vote, *(f"{number:063}" for number in range(1000)))
-    message = RequestVote(2**61, False, 2**61, 2**61, bytes(32), vote.mark, qc, qc)
+    message = RequestVote(2**61, False, 2**61, 2**61, bytes(32), vote.point, qc, qc)
     assert len(encode(message)) <= MAX_MESSAGE_BYTES
     assert decode(encode(message)) == message
 
