@@ -8,7 +8,7 @@ from typing import Literal
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.common.absence_reasons import Absence, format_names
+from appliance.common.absence_reasons import Absence
 from appliance.common.ids import Digest, Monotonic, NodeName, RequestId, Term
 from appliance.federation.rounds.exchange_interfaces import UpdateCollector
 from appliance.federation.rounds.participation import RoundParticipation
@@ -142,16 +142,6 @@ class RoundState(RoundParticipation):
             members=members,
         )
 
-    @property
-    def progress(self) -> str:
-        """The round's progress, for operators."""
-        text = "" if self.collector is None else self.collector.describe_progress(self)
-        if self.absent and not self.plan.has_fixed_sites:
-            text += f"; {format_names(self.absent)} can't train now"
-        if self.missed_deadlines:
-            text += f", below the quorum at {self.missed_deadlines} deadline{'s' if self.missed_deadlines > 1 else ''}"
-        return text
-
     def describe_missed_quorum(self, quorum: int) -> str:
         """Return the log message for a round that missed its quorum at the deadline."""
         if self.plan.has_fixed_sites:
@@ -164,11 +154,6 @@ class RoundState(RoundParticipation):
             "it needs, "
             "and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
         )
-
-    def describe_replication(self, needed: int) -> str:
-        """Describe the progress of replication, for operators."""
-        subject = "masked sum" if self.produces_masked_sum else "proposed model"
-        return f"waiting for {needed} members to store the {subject}: {len(self.stored_by)} so far"
 
     def record_message(self, member: NodeName, message: MemberMessage, now: Monotonic) -> None:
         """Record a member's status, or its acknowledgement if it is for the proposed model."""

@@ -16,14 +16,23 @@ class ModelFetcher:
         self.retry = Backoff(initial_s=1.0, max_s=10.0, transfer=transfer)
         """Schedules the requests. Reset it at the start of a term, or after the model was lost."""
 
-    def request(
-        self, plan: RoundPlan, missing: Digest, peers: Collection[NodeName], now: Monotonic
+    def request_missing(
+        self, plan: RoundPlan, stored: Collection[Digest], peers: Collection[NodeName], now: Monotonic
     ) -> list[FetchModel]:
-        """Ask the next peer if a request is due. The model's producer is asked as soon as it is live again."""
-        if not peers or not self.retry.try_attempt((missing, plan.producer in peers), now):
+        """Ask the next peer for the first model that the plan needs and this node lacks, if a request is due."""
+        missing = [digest for digest in plan.required_models if digest not in stored]
+        if not missing or not peers:
             return []
-        candidates = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
-        return [FetchModel(digest=missing, peer=candidates[(self.retry.attempts - 1) % len(peers)])]
+
+        # A new target resets the backoff, so the model's producer is asked as soon as it is live again.
+        digest = missing[0]
+        is_producer_live = plan.producer in peers
+        if not self.retry.try_attempt(target=(digest, is_producer_live), now=now):
+            return []
+
+        producer_first = sorted(peers, key=lambda peer: (peer != plan.producer, peer))
+        turn = (self.retry.attempts - 1) % len(peers)
+        return [FetchModel(digest=digest, peer=producer_first[turn])]
 
     def is_exhausted(self, peers: Collection[NodeName]) -> bool:
         """Return whether all of these peers have been asked without success."""

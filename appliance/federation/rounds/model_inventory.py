@@ -3,6 +3,7 @@
 from collections.abc import Collection
 
 from appliance.common.ids import Digest, Term
+from appliance.federation.rounds.aggregator_view import AggregatorView
 
 
 class ModelInventory:
@@ -33,3 +34,15 @@ class ModelInventory:
         """Forget models that were removed from disk."""
         self.stored -= digests
         self.undecided = {digest: term for digest, term in self.undecided.items() if digest not in digests}
+
+
+def models_in_use(aggregator: AggregatorView) -> frozenset[Digest]:
+    """Return the models that the current round or commit needs, even if their study has been deleted."""
+    plan = aggregator.plan
+    current = aggregator.current_round
+    rollbacks = [aggregator.rollback]
+    needed = set() if plan is None or aggregator.can_switch_study else set(plan.required_models)
+    if current is not None:
+        needed.add(current.digest)
+        rollbacks.append(current.rollback)
+    return frozenset(needed.union(rollback.model.digest for rollback in rollbacks if rollback is not None))

@@ -3,6 +3,7 @@
 from typing import Literal
 
 from appliance.common.ids import Monotonic
+from appliance.federation.rounds import aggregator_waits
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.core import NodeCore
@@ -10,7 +11,6 @@ from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.node.status.cluster_health import QuorumCount
 from appliance.node.status.peer_liveness import PeerLiveness
 from appliance.sdk.views.status import WaitingView
-
 Component = Literal["node", "participant", "aggregator"]
 
 _RECENT_ROUNDS = 3
@@ -22,18 +22,25 @@ def current_waits(core: NodeCore, peers: PeerLiveness, now: Monotonic) -> list[t
     result: list[tuple[Component, WaitReason]] = []
     if not core.is_member:
         hint = f": p2pfl-node member add {core.node} --host HOST, on any other node" if core.is_joining else ""
-        result.append(("node", WaitReason(f"{non_member_text(core)}{hint}", core.member_since, None)))
+        result.append(
+            ("node", WaitReason(reason=f"{non_member_text(core)}{hint}", since=core.member_since, until=None))
+        )
     elif core.leader is None:
         votes = QuorumCount.from_voters(
             core.aggregator.membership.members, {core.node, *peers.live}, core.aggregator.membership.byzantine
         )
         reason = f"waiting for a leader: {votes.up} of {votes.members} nodes up, {votes.needed} needed"
-        result.append(("node", WaitReason(_join_text(reason, down), core.leader_since, None)))
+        result.append(("node", WaitReason(reason=_join_text(reason, down), since=core.leader_since, until=None)))
     if core.is_leading and core.aggregator.phase is not AggregatorPhase.AGGREGATING:
-        wait = core.aggregator.wait_reason
+        wait = aggregator_waits.wait_reason(core.aggregator)
         missing = down if core.aggregator.phase in (AggregatorPhase.COLLECTING, AggregatorPhase.REPLICATING) else ""
         result.append(
-            ("aggregator", WaitReason(_join_text(wait.reason, missing), wait.since, wait.until, wait.updates))
+            (
+                "aggregator",
+                WaitReason(
+                    reason=_join_text(wait.reason, missing), since=wait.since, until=wait.until, updates=wait.updates
+                ),
+            )
         )
     result.append(("participant", core.participant.wait_reason))
     return result
@@ -61,4 +68,6 @@ def _join_text(reason: str, addition: str) -> str:
 def waiting_view(component: Component, wait: WaitReason, now: Monotonic) -> WaitingView:
     """Convert a wait to its operator API form, with times in seconds relative to ``now``."""
     until = None if wait.until is None or wait.until == float("-inf") else max(0.0, wait.until - now)
-    return WaitingView(component, wait.reason, max(0.0, now - wait.since), until, wait.updates)
+    return WaitingView(
+        who=component, reason=wait.reason, since_s=max(0.0, now - wait.since), until_s=until, updates=wait.updates
+    )

@@ -17,6 +17,7 @@ from appliance.common.ids import Digest, Monotonic, NodeName, StudyName, compute
 from appliance.common.timing import TransferActivity
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds import actions as do
+from appliance.federation.rounds import aggregator_waits
 from appliance.federation.rounds.aggregator import Aggregator
 from appliance.federation.rounds.aggregator_state import AggregatorPhase, RollbackTarget
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
@@ -80,7 +81,7 @@ class Harness:
 
     def _peer_responses(self, aggregator: Aggregator) -> Iterable[do.Action]:
         """Send an irrelevant message from each live peer, which only shows the aggregator that the peer responds."""
-        live, current = aggregator.membership.live_peers, aggregator._current
+        live, current = aggregator.membership.live_peers, aggregator.current_round
         if aggregator.phase is AggregatorPhase.COLLECTING and current is not None:
             for peer in sorted(live):
                 yield from aggregator.on_member_message(
@@ -91,12 +92,15 @@ class Harness:
         """Switch to the queued study if the current one is blocked, and enough sites are up for another."""
         membership = aggregator.membership
         is_possible = self.next_study and aggregator.plan and len(membership.live_members) >= membership.quorum
-        if is_possible and aggregator.stall_reason(self.now):
+        if is_possible and aggregator_waits.stall_reason(aggregator, self.now):
             name, self.next_study = self.next_study, None
             yield from self.switch_study(aggregator, name, None, f"m{aggregator.plan.round}{name}")
 
     def status(self, node: Node) -> Lines:
-        both = (("aggregator", node.aggregator.wait_reason), ("participant", node.participant.wait_reason))
+        both = (
+            ("aggregator", aggregator_waits.wait_reason(node.aggregator)),
+            ("participant", node.participant.wait_reason),
+        )
         return [f"{node.name} {role}: {self._substitute_names(format_wait(wait, self.now))}" for role, wait in both]
 
     def render_actions(self, node: Node, actions: Iterable[do.Action]) -> Lines:

@@ -265,7 +265,7 @@ async def test_leader_cannot_commit_model_that_differs_from_sum(tmp_path: Path) 
             forged.append(models.put(honest[:-4] + bytes(4)))
             core.on_model_stored(forged[-1], now)
             actions = aggregated(term, round_, dataclasses.replace(what, digest=forged[-1]), now)
-            current = core.aggregator._current
+            current = core.aggregator.current_round
             assert current is not None
             current.stored_by |= core.aggregator.membership.members  # pretend that all nodes store it
             return [*actions, *core.aggregator.tick(now)]

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from appliance.common.ids import Digest, Monotonic, Round, compute_digest
 from appliance.federation.exchanges import create_collector
-from appliance.federation.rounds import actions
+from appliance.federation.rounds import actions, aggregator_waits
 from appliance.federation.rounds.aggregator import Aggregator
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase, RollbackTarget
 from appliance.federation.sealed import actions as sealed
@@ -118,7 +118,7 @@ class InvariantChecker:
         emitted = self._apply(event)
         for action in emitted:
             self._check(action)
-        wait = self.aggregator.wait_reason
+        wait = aggregator_waits.wait_reason(self.aggregator)
         assert wait.reason
         assert wait.until is None or math.isfinite(wait.until)
 

@@ -2,6 +2,7 @@
 
 from appliance.common.ids import Monotonic, compute_digest
 from appliance.federation.exchanges import create_collector
+from appliance.federation.rounds import aggregator_waits
 from appliance.federation.rounds.actions import Aggregate, AggregatorAction, BroadcastStatement, Propose
 from appliance.federation.rounds.aggregator import Aggregator
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase
@@ -69,9 +70,9 @@ def test_round_does_not_wait_for_removed_node() -> None:
 def test_removed_node_disappears_from_wait_reason() -> None:
     aggregator = collecting(4)
     aggregator.on_member_message("node3", Participation(1, 5, "task"), NOW)
-    assert "node3" in aggregator.wait_reason.reason
+    assert "node3" in aggregator_waits.wait_reason(aggregator).reason
     aggregator.on_members_changed(nodes(0, 1, 2), NOW)
-    assert aggregator.wait_reason.reason == "waiting for updates of round 5: 0 of 3 (quorum 2)"
+    assert aggregator_waits.wait_reason(aggregator).reason == "waiting for updates of round 5: 0 of 3 (quorum 2)"
 
 
 def test_removed_node_does_not_count_towards_storage_majority() -> None:

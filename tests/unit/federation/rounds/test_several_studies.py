@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.federation.rounds import actions as do
+from appliance.federation.rounds import aggregator_waits
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.sealed import actions as sealed
@@ -43,7 +44,7 @@ def test_idle_leader_starts_study_once_it_is_approved() -> None:
     core = new_core(study=None, stored=frozenset({INITIAL_MODEL.digest}))
     lead(core)
     core.aggregator.on_key_ready(1, bytes(32), bytes(256), START)
-    assert core.aggregator.wait_reason.reason == "waiting for a study: p2pfl-node study list"
+    assert aggregator_waits.wait_reason(core.aggregator).reason == "waiting for a study: p2pfl-node study list"
     assert do.RestoreModel(1, 0, INITIAL_MODEL.digest) not in core.on_entries_committed(
         [change_entry(StartStudy(STUDY, INITIAL_MODEL))], START
     )
