@@ -36,7 +36,10 @@ def decode_with(
     try:
         return decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise RemoteError(reason or f"malformed message{_safe_error_detail(str(error))}") from None
+        if reason:
+            raise RemoteError(reason) from None
+        detail = _safe_error_detail(str(error))
+        raise RemoteError(f"malformed message{detail}") from None
 
 
 def _safe_error_detail(problem: str) -> str:
@@ -45,4 +48,6 @@ def _safe_error_detail(problem: str) -> str:
     Other errors quote the peer's input (the name of an unknown field) or offsets in it. A malicious peer could use them
     for log injection, and each of its messages would be logged as a distinct reason.
     """
-    return f": {problem}" if problem.startswith(("Expected `", "Object missing required field")) else ""
+    if problem.startswith(("Expected `", "Object missing required field")):
+        return f": {problem}"
+    return ""

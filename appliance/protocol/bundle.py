@@ -12,7 +12,9 @@ import msgspec
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 
-MAX_BYTES, MAX_FILES, MAX_PATH_BYTES = 2**20, 1000, 200
+MAX_BYTES = 2**20
+MAX_FILES = 1000
+MAX_PATH_BYTES = 200
 MAX_ARCHIVE_BYTES = MAX_BYTES + MAX_FILES * (MAX_PATH_BYTES + 16)
 LISTING_FILE = "SHA256SUMS"
 """The file with ``Bundle.listing``, in a directory with a bundle's files."""
@@ -21,43 +23,55 @@ LISTING_FILE = "SHA256SUMS"
 _FORBIDDEN_PARTS = {"", ".", "..", ".git", "__pycache__"}
 _FORBIDDEN_SUFFIXES = (".pyc", ".so")
 _ENCODING_DECLARATION = re.compile(r"[ \t\f]*#.*?coding[:=][ \t]*([-\w.]+)", re.ASCII)
+_BACKSLASH_OR_STRAY_SPACE = re.compile(r"\\|  |^ | $")
+_LINE_ENDING = re.compile(r"\r\n?|\n")
+_UTF8_NAMES = {"utf-8", "utf8"}
+_ASCII_COMPATIBLE_ENCODINGS = _UTF8_NAMES | {"ascii", "latin-1", "iso-8859-1", "cp1252"}
 _decoder = msgspec.msgpack.Decoder(dict[str, str])
 
 
 @dataclass(frozen=True)
 class Bundle:
-    """A valid bundle. The constructor raises OperatorError."""
+    """A bundle's texts by path. The constructor raises OperatorError unless they form a valid bundle."""
 
     files: Mapping[str, str]
 
     def __post_init__(self) -> None:
         if len(self.files) > MAX_FILES or self.size > MAX_BYTES:
+            size_mib = self.size / 2**20
             raise OperatorError(
                 f"a bundle has at most {MAX_FILES} files and 1 MiB, and this one has {len(self.files)} and "
-                f"{self.size / 2**20:.2f} MiB; pin large files in task.files"
+                f"{size_mib:.2f} MiB; pin large files in task.files"
             )
+
         validate_paths(self.files)
         for path, text in self.files.items():
-            if "\0" in text or (path.endswith(".py") and not is_read_as_utf8(text)):
+            is_binary = "\0" in text
+            has_other_encoding = path.endswith(".py") and not is_read_as_utf8(text)
+            if is_binary or has_other_encoding:
                 raise OperatorError(f"{path} is binary, or declares another encoding than UTF-8")
 
     @classmethod
     def decode(cls, archive: bytes, digest: Digest) -> "Bundle":
-        """The inverse of ``encode``. Raises OperatorError unless the result has this digest."""
+        """Decode an archive that ``encode`` produced. Raises OperatorError unless the bundle has this digest."""
         try:
-            bundle = cls(_decoder.decode(archive[:MAX_ARCHIVE_BYTES]))
+            files = _decoder.decode(archive[:MAX_ARCHIVE_BYTES])
+            bundle = cls(files=files)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise OperatorError("task.bundle: the study's code is not a bundle") from None
+
         if bundle.digest != digest:
             raise OperatorError("task.bundle: the study's code has another digest")
         return bundle
 
     def encode(self) -> bytes:
         """Return the archive that nodes store and send."""
-        return msgspec.msgpack.encode(dict(sorted(self.files.items())))
+        sorted_files = dict(sorted(self.files.items()))
+        return msgspec.msgpack.encode(sorted_files)
 
     @property
     def size(self) -> int:
+        """The total size of the files, in bytes."""
         return sum(len(text.encode()) for text in self.files.values())
 
     @cached_property
@@ -67,7 +81,12 @@ class Bundle:
     @cached_property
     def listing(self) -> str:
         """The output of ``sha256sum`` for the files."""
-        return "".join(f"{hashlib.sha256(self.files[path].encode()).hexdigest()}  {path}\n" for path in self.paths)
+        lines = []
+        for path in self.paths:
+            content = self.files[path].encode()
+            checksum = hashlib.sha256(content).hexdigest()
+            lines.append(f"{checksum}  {path}\n")
+        return "".join(lines)
 
     @property
     def digest(self) -> Digest:
@@ -76,29 +95,63 @@ class Bundle:
 
     def location(self, file: int, line: int) -> str:
         """Return a text such as "app/task.py, line 7" for a file's index; empty if there is no such line."""
-        if 0 <= file < len(self.paths) and 1 <= line <= len(self.files[self.paths[file]].encode().splitlines()):
-            return f"{self.paths[file]}, line {line}"
-        return ""
+        if not 0 <= file < len(self.paths):
+            return ""
+
+        path = self.paths[file]
+        lines = self.files[path].encode().splitlines()
+        if not 1 <= line <= len(lines):
+            return ""
+        return f"{path}, line {line}"
 
 
 def validate_paths(paths: Collection[str]) -> None:
     """Raise OperatorError unless the paths stay in their directory, and are distinct on every file system."""
-    files = {LISTING_FILE.casefold()}
+    normalized_paths = {LISTING_FILE.casefold()}
     for path in paths:
-        parts = path.lower().split("/")
-        is_plain = path.isprintable() and not re.search(r"\\|  |^ | $", path) and len(path.encode()) <= MAX_PATH_BYTES
-        if not is_plain or _FORBIDDEN_PARTS.intersection(parts) or parts[-1].endswith(_FORBIDDEN_SUFFIXES):
+        if not _is_allowed_path(path):
             raise OperatorError(f"a bundle can't have the path {path[:MAX_PATH_BYTES]!r}")
-        if (key := unicodedata.normalize("NFC", path).casefold()) in files:
+        normalized = unicodedata.normalize("NFC", path).casefold()
+        if normalized in normalized_paths:
             raise OperatorError(f"the path {path!r} is reserved, or occurs twice but for its case")
-        files.add(key)
-    if clashes := files.intersection(path[: slash.start()] for path in files for slash in re.finditer("/", path)):
+        normalized_paths.add(normalized)
+
+    clashes = set()
+    for path in normalized_paths:
+        for slash in re.finditer("/", path):
+            directory = path[: slash.start()]
+            if directory in normalized_paths:
+                clashes.add(directory)
+    if clashes:
         raise OperatorError(f"{min(clashes)!r} is both a file and a directory of the bundle")
 
 
+def _is_allowed_path(path: str) -> bool:
+    if not path.isprintable() or _BACKSLASH_OR_STRAY_SPACE.search(path):
+        return False
+    if len(path.encode()) > MAX_PATH_BYTES:
+        return False
+
+    parts = path.lower().split("/")
+    if _FORBIDDEN_PARTS.intersection(parts):
+        return False
+    return not parts[-1].endswith(_FORBIDDEN_SUFFIXES)
+
+
 def is_read_as_utf8(source: str) -> bool:
-    """A declaration such as UTF-7 (PEP 263) could make code of what a reviewer reads as a comment."""
-    source = source.removeprefix("\ufeff")
-    lines = {*source.split("\n", 2)[:2], *re.split(r"\r\n?|\n", source, maxsplit=2)[:2]}
-    declared = {found[1].lower().replace("_", "-") for found in map(_ENCODING_DECLARATION.match, lines) if found}
-    return declared <= {"utf-8", "utf8", *(("ascii", "latin-1", "iso-8859-1", "cp1252") if source.isascii() else ())}
+    """Return whether every encoding that a Python file declares gives the same text as UTF-8.
+
+    A declaration such as UTF-7 (PEP 263) could make code of what a reviewer reads as a comment.
+    """
+    source = source.removeprefix("\ufeff")  # the byte order mark
+    allowed = _ASCII_COMPATIBLE_ENCODINGS if source.isascii() else _UTF8_NAMES
+
+    # A declaration is in the first two lines, whether or not a carriage return counts as the end of a line.
+    lines_by_newline = source.split("\n", maxsplit=2)[:2]
+    lines_by_any_ending = _LINE_ENDING.split(source, maxsplit=2)[:2]
+    for line in {*lines_by_newline, *lines_by_any_ending}:
+        if declaration := _ENCODING_DECLARATION.match(line):
+            encoding = declaration[1].lower().replace("_", "-")
+            if encoding not in allowed:
+                return False
+    return True

@@ -25,13 +25,22 @@ def bottleneck_bytes(study: Study, model_bytes: int, sites: int, owners: int, ex
 
     ``exact_bytes`` of the model are not compressed in a sum.
     """
-    ratio = ENCODING_BITS[study.delivery.compression] / 32
+    compression_ratio = ENCODING_BITS[study.delivery.compression] / ENCODING_BITS["float32"]
+    peers = sites - 1
+
     if study.privacy.exchange == "sum":
-        return 2 * (sites - 1) * (exact_bytes + ratio * (model_bytes - exact_bytes)) / max(1, owners)
-    return (sites - 1) * (ratio * model_bytes + global_model_bytes(study, model_bytes))
+        update_bytes = exact_bytes + compression_ratio * (model_bytes - exact_bytes)
+        # An owner receives its shard of each peer's update, and sends the shard's sum to each peer.
+        return 2 * peers * update_bytes / max(1, owners)
+
+    update_bytes = compression_ratio * model_bytes
+    return peers * (update_bytes + global_model_bytes(study, model_bytes))
 
 
 def suggested_deadline_s(round_s: float) -> int:
     """Return a deadline with room for one retry, rounded up to two significant digits."""
-    step = 10 ** max(0, len(str(math.ceil(2 * round_s))) - 2)
-    return int(math.ceil(2 * round_s / step) * step)
+    deadline_s = 2 * round_s
+    whole_seconds = math.ceil(deadline_s)
+    digits = len(str(whole_seconds))
+    step_s = 10 ** max(0, digits - 2)
+    return int(math.ceil(deadline_s / step_s) * step_s)

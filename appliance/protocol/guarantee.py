@@ -13,8 +13,8 @@ class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
     """A model's differential privacy guarantee per row.
 
     Attributes:
-        kind: ``private``: ``epsilon`` and ``delta`` hold; they are None otherwise. ``none``: it was trained without
-            differential privacy. ``unknown``: the cluster can't tell.
+        kind: ``private``: ``epsilon`` and ``delta`` hold; they are None otherwise. ``none``: the model was trained
+            without differential privacy. ``unknown``: the cluster can't tell.
         reason: why there is no epsilon. The text enters the replicated state. In the operator API, a ``private``
             guarantee may have ``AS_REPORTED`` here, which is never stored.
     """
@@ -25,24 +25,26 @@ class Guarantee(Struct, frozen=True, forbid_unknown_fields=True):
     reason: str = ""
 
     def compose(self, later: "Guarantee") -> "Guarantee":
-        """Return the guarantee after further training, by basic composition. Any row may have been used in both."""
+        """Return the guarantee after further training, by basic composition. Both trainings may have used any row."""
         if later.kind == "none":
             return later
         if self.epsilon is None or self.delta is None:
             return self
         if later.epsilon is None or later.delta is None:
             return later
+
         if self.delta + later.delta >= 1:
-            return Guarantee("none", reason="the deltas of its studies add up to 1 or more")
-        return Guarantee("private", self.epsilon + later.epsilon, self.delta + later.delta)
+            return Guarantee(kind="none", reason="the deltas of its studies add up to 1 or more")
+        return Guarantee(kind="private", epsilon=self.epsilon + later.epsilon, delta=self.delta + later.delta)
 
     def __str__(self) -> str:
         if self.epsilon is None:
-            return f"{'no guarantee' if self.kind == 'none' else 'guarantee unknown'}, because {self.reason}"
+            verdict = "no guarantee" if self.kind == "none" else "guarantee unknown"
+            return f"{verdict}, because {self.reason}"
         return with_note(f"epsilon {format_epsilon(self.epsilon)} at delta {self.delta:g}", self.reason)
 
 
-UNTRAINED = Guarantee("private", 0.0, 0.0)
+UNTRAINED = Guarantee(kind="private", epsilon=0.0, delta=0.0)
 
 
 def with_note(text: str, note: str) -> str:
@@ -52,4 +54,5 @@ def with_note(text: str, note: str) -> str:
 
 def format_epsilon(epsilon: float) -> str:
     """Format an epsilon, rounded up to two decimals."""
-    return f"{math.ceil(100 * epsilon) / 100:g}"
+    rounded = math.ceil(100 * epsilon) / 100
+    return f"{rounded:g}"

@@ -20,11 +20,11 @@ _FINGERPRINT_DIGITS = 40
 
 
 class Anchor(Struct, frozen=True, forbid_unknown_fields=True):
-    """A trust anchor. It certifies one member, by the certificates that have ``subject`` and one of its CAs as issuer.
+    """One member's trust anchor. The member's certificates have ``subject``, and one of the anchor's CAs as issuer.
 
     Attributes:
         subject: the distinguished name of the member's node certificates (RFC 4514).
-        root: the root CA, which is the member's own or its corporate one.
+        root: the root CA, which belongs to the member or to its corporation.
         intermediates: the CAs below the root, each after its issuer.
     """
 
@@ -34,7 +34,7 @@ class Anchor(Struct, frozen=True, forbid_unknown_fields=True):
 
     def has_same_root(self, other: "Anchor") -> bool:
         """Return whether the anchors differ at most in their intermediates, which the root's owner controls anyway."""
-        return (self.root, self.subject) == (other.root, other.subject)
+        return self.root == other.root and self.subject == other.subject
 
 
 class MemberRecord(Struct, frozen=True, forbid_unknown_fields=True):
@@ -55,25 +55,29 @@ class MemberRecord(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def digest(self) -> bytes:
         """A hash of the address, the consensus key and the anchor."""
-        anchor = self.anchor
-        certified = () if anchor is None else (anchor.subject.encode(), anchor.root, *anchor.intermediates)
-        return hash_fields((self.address.encode(), self.consensus_key, *certified))
+        fields = [self.address.encode(), self.consensus_key]
+        if self.anchor is not None:
+            fields += [self.anchor.subject.encode(), self.anchor.root, *self.anchor.intermediates]
+        return hash_fields(fields)
 
 
 def hash_fields(fields: Iterable[bytes]) -> bytes:
     """Return the SHA-256 hash of the fields' SHA-256 hashes."""
-    return hashlib.sha256(b"".join(hashlib.sha256(field).digest() for field in fields)).digest()
+    hashes = [hashlib.sha256(field).digest() for field in fields]
+    return hashlib.sha256(b"".join(hashes)).digest()
 
 
 def format_fingerprint(digest: bytes) -> str:
     """Return the first 160 bits of a hash, in groups that can be read aloud."""
     digits = digest.hex()[:_FINGERPRINT_DIGITS]
-    return " ".join(digits[start : start + 4] for start in range(0, len(digits), 4))
+    groups = [digits[start : start + 4] for start in range(0, len(digits), 4)]
+    return " ".join(groups)
 
 
 def member_fingerprint(name: NodeName, record: MemberRecord) -> str:
     """Return the fingerprint by which organisations confirm a member file."""
-    return format_fingerprint(hash_fields((name.encode(), record.digest)))
+    digest = hash_fields((name.encode(), record.digest))
+    return format_fingerprint(digest)
 
 
 def parse_address(address: Address) -> Member:

@@ -42,27 +42,37 @@ class MetricSpec(Struct, frozen=True):
 
     def get_value(self, metrics: Metrics) -> float | None:
         """Return this metric's value; None if it is undefined for the task or for the evaluated samples."""
-        if self.name == "accuracy" and not metrics.has_accuracy:
-            return None
-        value: float | None = (
-            getattr(metrics, self.name) if self.name in BUILTIN_METRICS else metrics.own.get(self.name)
-        )
-        return value
+        match self.name:
+            case "accuracy":
+                return metrics.accuracy if metrics.has_accuracy else None
+            case "f1":
+                return metrics.f1
+            case "auroc":
+                return metrics.auroc
+            case "average_precision":
+                return metrics.average_precision
+            case "loss":
+                return metrics.loss
+            case _:
+                return metrics.own.get(self.name)
 
     def improvement(self, current: float, previous: float) -> float:
         """Return by how much ``current`` is better than ``previous``; negative if it is worse."""
-        return current - previous if self.better == "higher" else previous - current
+        if self.better == "higher":
+            return current - previous
+        return previous - current
 
 
-ACCURACY = MetricSpec("accuracy", "higher")
-LOSS = MetricSpec("loss", "lower")
+ACCURACY = MetricSpec(name="accuracy", better="higher")
+LOSS = MetricSpec(name="loss", better="lower")
 
 
-EXACT_ACCURACY, NO_ACCURACY = "accuracy (exact)", "accuracy (none)"
-"""The internal metrics of a study whose sites report metrics by name; it has one of the two, from protocol 2.
+# From protocol 2, a study whose sites report metrics by name has one of these two internal metrics.
+EXACT_ACCURACY = "accuracy (exact)"
+"""The internal metric that carries the accuracy, which an integer count would round."""
+NO_ACCURACY = "accuracy (none)"
+"""The internal metric that states that the study has no accuracy."""
 
-The first carries the accuracy, which an integer count would round. The second states that the study has no accuracy.
-"""
 REPORTED_PROPORTIONS = {"f1": "f1", "auroc": "auroc", "average precision": "average_precision"}
 """The custom metrics that stand for a built-in one in a task without classes, and their fields in ``Metrics``."""
 _ZERO_ACCURACY = 1e-15
@@ -75,16 +85,23 @@ def without_internal_metrics(metrics: Iterable[MetricName]) -> tuple[MetricName,
 
 def with_reported_builtins(metrics: Metrics) -> Metrics:
     """Fill in the built-in metrics of a task without classes from its custom metrics of the same names."""
-    own = metrics.own
-    proportions = {key: own[name] for name, key in REPORTED_PROPORTIONS.items() if 0 <= own.get(name, -1) <= 1}
-    if EXACT_ACCURACY in own:
-        proportions["accuracy"] = min(max(own[EXACT_ACCURACY], _ZERO_ACCURACY), 1.0)
-    return structs.replace(metrics, own={name: own[name] for name in without_internal_metrics(own)}, **proportions)
+    reported = metrics.own
+    proportions = {}
+    for name, field in REPORTED_PROPORTIONS.items():
+        if name in reported and 0 <= reported[name] <= 1:
+            proportions[field] = reported[name]
+    if EXACT_ACCURACY in reported:
+        proportions["accuracy"] = min(max(reported[EXACT_ACCURACY], _ZERO_ACCURACY), 1.0)
+
+    custom = {name: reported[name] for name in without_internal_metrics(reported)}
+    return structs.replace(metrics, own=custom, **proportions)
 
 
 def margin_of_error(proportion: float, samples: float) -> float:
     """Return the margin of error of a proportion measured on ``samples`` samples: twice its standard error."""
-    return 2 * math.sqrt(max(0.0, proportion * (1 - proportion)) / max(1.0, samples))
+    variance = max(0.0, proportion * (1 - proportion))
+    standard_error = math.sqrt(variance / max(1.0, samples))
+    return 2 * standard_error
 
 
 REGRESSION_MEANS: tuple[MetricName, ...] = (
@@ -120,10 +137,12 @@ _MIN_VARIANCE = 1e-6
 
 
 def display_metric_names(metrics: Collection[MetricName]) -> tuple[MetricName, ...]:
-    """Return the display names of a task's custom metrics."""
+    """Return the display names of a task's custom metrics. ``REPORTED_PROPORTIONS`` appear under both their names."""
     names = tuple(REPORTED_PROPORTIONS.get(name, name) for name in without_internal_metrics(metrics))
     names += tuple(name for name in metrics if name in REPORTED_PROPORTIONS)
-    return tuple(REGRESSION_METRICS) if set(names) == set(REGRESSION_MEANS) else names
+    if set(names) == set(REGRESSION_MEANS):
+        return tuple(REGRESSION_METRICS)
+    return names
 
 
 def derive_display_metrics(means: Mapping[MetricName, float]) -> dict[MetricName, float]:
@@ -133,16 +152,19 @@ def derive_display_metrics(means: Mapping[MetricName, float]) -> dict[MetricName
     """
     if means.keys() != set(REGRESSION_MEANS):
         return dict(means)
-    absolute_error, squared_error, in_range, target_mean, target_mean_square, log_scale = (
-        means[name] for name in REGRESSION_MEANS
-    )
-    scale, variance = (
-        math.exp(min(max(log_scale, -_MAX_LOG_SCALE), _MAX_LOG_SCALE)),
-        target_mean_square - target_mean**2,
-    )
-    r2 = {"R2": 1 - squared_error / variance} if variance > _MIN_VARIANCE * target_mean_square else {}
-    return r2 | {
-        "absolute error": absolute_error * scale,
-        "RMSE": math.sqrt(max(squared_error, 0.0)) * scale,
-        "share in range": in_range,
-    }
+
+    squared_error = means["squared error in spreads"]
+    target_mean = means["label in spreads"]
+    target_mean_square = means["squared label in spreads"]
+    variance = target_mean_square - target_mean**2
+
+    log_scale = min(max(means["logarithm of spread"], -_MAX_LOG_SCALE), _MAX_LOG_SCALE)
+    scale = math.exp(log_scale)
+
+    derived = {}
+    if variance > _MIN_VARIANCE * target_mean_square:
+        derived["R2"] = 1 - squared_error / variance
+    derived["absolute error"] = means["absolute error in spreads"] * scale
+    derived["RMSE"] = math.sqrt(max(squared_error, 0.0)) * scale
+    derived["share in range"] = means["rows in range"]
+    return derived

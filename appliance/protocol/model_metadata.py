@@ -74,11 +74,13 @@ class ClassResults(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         rows = zip(self.samples, self.predicted, self.correct, self.auroc, strict=True)
-        if any(correct > min(samples, predicted) for samples, predicted, correct, _ in rows):
-            raise ValueError("a class has more true positives than samples or predictions")
+        for samples, predicted, correct, _ in rows:
+            if correct > min(samples, predicted):
+                raise ValueError("a class has more true positives than samples or predictions")
 
 
-ROC_STEPS, ROC_SCALE = 32, 1000
+ROC_STEPS = 32
+ROC_SCALE = 1000
 RocCurve = Annotated[
     tuple[Annotated[int, Meta(ge=0, le=ROC_SCALE)], ...], Meta(min_length=ROC_STEPS + 1, max_length=ROC_STEPS + 1)
 ]
@@ -99,7 +101,9 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         usual: the majority-class baseline: the accuracy of always predicting the most frequent class.
         sensitivity, specificity: in binary classification, the recall of the second and of the first class.
         by_class: the results for each class.
-        roc: the curve whose area is ``auroc``. These four are set from protocol 2, for pooled metrics.
+        roc: the curve whose area is ``auroc``.
+
+    ``sensitivity``, ``specificity``, ``by_class`` and ``roc`` are set from protocol 2, for pooled metrics.
     """
 
     accuracy: Accuracy
@@ -122,14 +126,23 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         return self.usual is not None or self.accuracy > 0
 
     def __str__(self) -> str:
-        return self.format({})
+        return self.format(margins={})
 
     def format(self, margins: dict[MetricName, float]) -> str:
         """Format the accuracy and the loss with any margins, and the custom metrics."""
-        suffixes = {name: f" ± {margin:.4f}" for name, margin in margins.items()}
-        accuracy = f"accuracy {self.accuracy:.4f}{suffixes.get('accuracy', '')}, " if self.has_accuracy else ""
-        custom = "".join(f", {name} {value:g}" for name, value in self.own.items())
-        return f"{accuracy}loss {self.loss:.4f}{suffixes.get('loss', '')}{custom}"
+
+        def with_margin(name: MetricName, value: float) -> str:
+            if name in margins:
+                return f"{name} {value:.4f} ± {margins[name]:.4f}"
+            return f"{name} {value:.4f}"
+
+        parts = []
+        if self.has_accuracy:
+            parts.append(with_margin("accuracy", self.accuracy))
+        parts.append(with_margin("loss", self.loss))
+        for name, value in self.own.items():
+            parts.append(f"{name} {value:g}")
+        return ", ".join(parts)
 
 
 MAX_NORM = 1e50
@@ -147,10 +160,10 @@ class SiteReport(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=
     """The summary statistics that a site shares by name in one round, with ``privacy.site_metrics = "shared"``.
 
     Attributes:
-        samples: its number of training samples.
-        metrics: the metrics of the round's base model on its validation set; None if it can't share any.
-        norms: the norms of its update before any limit is applied, rounded up.
-        min_limits: the norm limits that it retains from its previous round. The leader fills them in.
+        samples: the site's number of training samples.
+        metrics: the metrics of the round's base model on the site's validation set; None if the site can't share any.
+        norms: the norms of the site's update before any limit is applied, rounded up.
+        min_limits: the norm limits that the site retains from its previous round. The leader fills them in.
     """
 
     samples: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)]
@@ -189,7 +202,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             initial model each use up a round number.
         term, leader: the consensus term and the node that aggregated it.
         base: the digest of the previous model; None for the initial model.
-        members: the number of members when the round closed; with ``privacy.sites``, only those among its sites.
+        members: the number of members when the round closed; if ``privacy.sites`` is set, only its sites count.
         updates: the number of aggregated updates.
         samples: the total number of training samples of those updates.
         committed_at: Unix time on the leader's wall clock; informational, never compared.
@@ -210,7 +223,7 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         study_digest: binds the entry to its study, since study names can be reused. Present from protocol 2.
         is_better: the sites' vote on whether the base model is better than the best so far; unset without a vote.
         times: the parts of ``duration_s``, from protocol 2. Unset without updates, or if the leader changed in between.
-        question: in an analysis, what the sites added. The entry's digest is then that of a ``Transcript``.
+        question: in an analysis, what the sites added. ``digest`` then identifies a ``Transcript``.
         is_unaccounted: true, and otherwise unset, once a site has trained without reporting an epsilon, or has reported
             more than the budget. ``epsilon`` does not cover its rows. From protocol 3.
     """
@@ -247,11 +260,14 @@ class GlobalModel(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     @property
     def waiting_s(self) -> float | None:
         """The part of ``duration_s`` that was neither training nor transfer; None without ``times``."""
-        return max(0.0, self.duration_s - self.times.training_s - self.times.transfer_s) if self.times else None
+        if not self.times:
+            return None
+        return max(0.0, self.duration_s - self.times.training_s - self.times.transfer_s)
 
     def with_timestamp(self, now: float) -> "GlobalModel":
         """Return a copy with ``committed_at`` set to ``now``, clamped to the range that all nodes accept."""
-        return msgspec.structs.replace(self, committed_at=min(max(now, 0.0), MAX_WALL_TIME))
+        committed_at = min(max(now, 0.0), MAX_WALL_TIME)
+        return msgspec.structs.replace(self, committed_at=committed_at)
 
 
 class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag="LockedSum"):
@@ -296,16 +312,20 @@ class MaskedSum(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=T
 
     @property
     def is_exact(self) -> bool:
+        """Whether the sum has the exact encoding of protocol 2."""
         return self.reports is not UNSET
 
     @property
     def question(self) -> Question | None:
-        """What the sites added, if the study is an analysis."""
+        """What the sites added, if the study is an analysis; otherwise None."""
         return None
 
     def for_question(self, question: Question | None) -> "MaskedSum":
         """Return this entry as the sum of an analysis, or unchanged without a question."""
-        return self if question is None else AnalysisSum(**msgspec.structs.asdict(self), asked=question)
+        if question is None:
+            return self
+        fields = msgspec.structs.asdict(self)
+        return AnalysisSum(**fields, asked=question)
 
 
 class AnalysisSum(MaskedSum, frozen=True, kw_only=True, tag="AnalysisSum"):
@@ -392,7 +412,9 @@ class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
 
         The threshold is three standard errors. With two, a quarter of the verdicts were wrong in our measurements.
         """
-        return None if abs(self.saved) <= _SIGNIFICANCE_Z * self.error or not self.error else self.saved > 0
+        if not self.error or abs(self.saved) <= _SIGNIFICANCE_Z * self.error:
+            return None
+        return self.saved > 0
 
 
 _SIGNIFICANCE_Z = 3.0

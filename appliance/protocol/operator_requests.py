@@ -21,7 +21,7 @@ class StartStudy(_Request, frozen=True, tag="StartStudy"):
     """Append a study (a federated training job) to the queue.
 
     Attributes:
-        first: describes its initial model.
+        first: the metadata of the study's initial model.
         members: the voters and demoted members, sorted, if the study names no sites. From protocol 3.
     """
 
@@ -78,7 +78,7 @@ class AddMember(_Request, frozen=True, tag="AddMember"):
     @property
     def member(self) -> Member:
         """The node's network address."""
-        return Member(self.host, self.mesh_port, self.consensus_port)
+        return Member(host=self.host, mesh_port=self.mesh_port, consensus_port=self.consensus_port)
 
 
 class Promote(_Request, frozen=True, tag="Promote"):

@@ -125,7 +125,8 @@ def is_loopback_host(host: str) -> bool:
     """Return whether a host is a loopback address or ``localhost``. No name is resolved."""
     if address := parse_ip(host):
         return address.is_loopback
-    return f".{host.lower().removesuffix('.')}".endswith(".localhost")
+    name = host.lower().removesuffix(".")
+    return name == "localhost" or name.endswith(".localhost")
 
 
 def join_host_port(host: str, port: int) -> str:
@@ -187,8 +188,13 @@ class Rounds(Section, frozen=True):
     @property
     def monitored_metric(self) -> MetricSpec:
         """The monitored metric with its direction."""
-        direction = BUILTIN_METRICS.get(self.watch) or self.better or REGRESSION_METRICS.get(self.watch, "higher")
-        return MetricSpec(self.watch, direction)
+        if self.watch in BUILTIN_METRICS:
+            direction = BUILTIN_METRICS[self.watch]
+        elif self.better:
+            direction = self.better
+        else:
+            direction = REGRESSION_METRICS.get(self.watch, "higher")
+        return MetricSpec(name=self.watch, better=direction)
 
 
 class Aggregation(Section, frozen=True):
@@ -242,8 +248,9 @@ class Aggregation(Section, frozen=True):
     @property
     def unused_keys(self) -> tuple[str, ...]:
         """The server optimizer keys that differ from their defaults, but that the strategy ignores."""
-        used, defaults = self.spec.optimizer_keys, Aggregation()
-        return tuple(key for key in OPTIMIZER_KEYS if key not in used and getattr(self, key) != getattr(defaults, key))
+        ignored = [key for key in OPTIMIZER_KEYS if key not in self.spec.optimizer_keys]
+        defaults = Aggregation()
+        return tuple(key for key in ignored if getattr(self, key) != getattr(defaults, key))
 
 
 class Models(Section, frozen=True):
@@ -354,7 +361,8 @@ class TaskSettings(Section, frozen=True):
         return self.name == "tabular" and self.options.get("model") == "trees"
 
     def has_built_in_fingerprint(self, fingerprint: str) -> bool:
-        """Return whether the task is built in, and an initial model's fingerprint has the form that it produces."""
+        """Return whether the task is built in, and an initial model's fingerprint has a built-in task's form."""
+        # The form is the task's name, one word, and twelve hexadecimal digits in parentheses.
         pattern = re.escape(self.name) + r" \S+ \([0-9a-f]{12}\)"
         return self.is_built_in and re.fullmatch(pattern, fingerprint) is not None
 
@@ -376,7 +384,7 @@ class Data(Section, frozen=True):
         values: for ``table``, maps the file's codes in a column to the study's values. For ``images``, the column
             ``class`` maps the names of subdirectories.
         decimal: for ``table``, the decimal mark in columns whose values allow either, such as 38.000. In a study with
-            differential privacy, it is that of all columns.
+            differential privacy, it is the decimal mark of all columns.
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
         sheet: for ``table``, the sheet of a workbook.
         node_config: a Flower app's ``context.node_config``. None of it leaves the site.
@@ -438,7 +446,8 @@ class Delivery(Section, frozen=True):
     @property
     def max_summed_sites(self) -> int:
         """The most updates in a secure sum. Each needs room to round up, which may take a quarter of the range."""
-        return int(2 ** (ENCODING_BITS[self.compression] - 3))
+        magnitude_bits = ENCODING_BITS[self.compression] - 1
+        return int(2**magnitude_bits) // 4
 
 
 ExchangeName = Literal["sealed", "sum"]
@@ -497,8 +506,13 @@ class Privacy(Section, frozen=True):
         """
         if self.colluding <= byzantine:
             return self.colluding + 1
+
         includes_all_updates = self.trusted_sites or self.min_updates >= members
-        return max(self.colluding + 1, (members + (0 if includes_all_updates else self.colluding)) // 2 + 1)
+        if includes_all_updates:
+            majority = members // 2 + 1
+        else:
+            majority = (members + self.colluding) // 2 + 1
+        return max(self.colluding + 1, majority)
 
 
 class StudiesSettings(Section, frozen=True):

@@ -41,7 +41,8 @@ class Study(Section, frozen=True):
     @property
     def digest(self) -> Digest:
         """The digest that a site approves: it covers every setting of the study."""
-        return "sha256:" + hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()
+        encoded = msgspec.json.encode(self, order="sorted")
+        return "sha256:" + hashlib.sha256(encoded).hexdigest()
 
     @property
     def kind(self) -> StudyKind:
@@ -52,7 +53,7 @@ class Study(Section, frozen=True):
 
     @property
     def tree_settings(self) -> TreeSettings:
-        """Raises ``msgspec.ValidationError`` only for a study that can't be started."""
+        """The table ``task.options.trees``. Raises ``msgspec.ValidationError`` only if the study can't be started."""
         return msgspec.convert(self.task.options.get("trees", {}), TreeSettings)
 
     @property
@@ -62,9 +63,10 @@ class Study(Section, frozen=True):
 
     @property
     def interval_s(self) -> float:
-        """The minimum time between the starts of two rounds. The default applies only to a study with a model."""
-        interval_s = self.rounds.interval_s
-        return interval_s if self.kind.has_model or interval_s != Rounds().interval_s else 0.0
+        """The minimum time between the starts of two rounds. In an analysis, the default interval counts as 0."""
+        if not self.kind.has_model and self.rounds.interval_s == Rounds().interval_s:
+            return 0.0
+        return self.rounds.interval_s
 
     def includes(self, site: NodeName) -> bool:
         """Return whether ``privacy.sites`` lets a site take part."""
@@ -77,7 +79,9 @@ class Study(Section, frozen=True):
     @property
     def is_endless(self) -> bool:
         """Whether the study trains until an operator stops it."""
-        return self.rounds.last is None and self.rounds.patience is None and self.kind.has_model
+        if self.rounds.last is not None or self.rounds.patience is not None:
+            return False
+        return self.kind.has_model
 
     @property
     def validation_sites(self) -> tuple[NodeName, ...]:
@@ -105,7 +109,10 @@ class Study(Section, frozen=True):
         """
         if self.kind.needs_all_sites:
             return self.privacy.min_updates  # all of its sites must take part: see ``RoundPlan.required_cohort``
-        return max(self.rounds.quorum or members // 2 + 1, self.aggregation.min_updates, self.privacy.min_updates)
+
+        majority = members // 2 + 1
+        quorum = self.rounds.quorum or majority
+        return max(quorum, self.aggregation.min_updates, self.privacy.min_updates)
 
 
 class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
@@ -118,7 +125,8 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         model_bytes: the size of the study's serialized models.
         metrics: the names of the task's custom metrics.
         multi_label: true, and otherwise unset, if a sample may belong to any number of the classes.
-        source: the committed model from which it was made, if ``initial`` names its study or export. From protocol 3.
+        source: the digest of the committed model from which the initial model was made, if ``Study.initial`` names a
+            study or an export. From protocol 3.
         has_roles: true, and otherwise unset, if the model describes which of its tensors are statistics.
         bundle: the digest of the archive with the study's code. Each reader verifies its files against ``task.bundle``.
     """

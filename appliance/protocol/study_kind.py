@@ -16,12 +16,13 @@ class StudyKind:
             study with a result.
         sums_histograms: whether an update has histograms of gradients, from which trees grow, instead of weights.
         untrained_rounds: the number of training rounds before a new model predicts anything.
-        min_rollback_gain: the relative gain over the untrained model that the best one needs, before the loss of that
+        min_rollback_gain: the relative gain over the untrained model that the best model needs, before losing that
             gain causes a rollback.
         needs_all_sites: whether every sum needs the same sites, and all of them. Otherwise a quorum closes a round.
-        runs_between_rounds: whether it goes ahead of other studies at the end of their round, and they resume after it.
-        name: what it is, in messages.
-        verb: what it does, in messages.
+        runs_between_rounds: whether the study interrupts another study at the end of a round. The other study resumes
+            afterwards.
+        name: the noun for this kind of study, in messages.
+        verb: what the study does, in messages.
         version_noun: what a round commits, in messages.
     """
 

@@ -13,7 +13,7 @@ from msgspec import UNSET
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, display_metric_names
-from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, SCRIPT_TASK, Delivery, Rounds, Training
+from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, SCRIPT_TASK, Delivery, Rounds, Section, Training
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import InitialModel, Study
@@ -51,25 +51,29 @@ def supports_secure_aggregation(study: Study, members: int) -> bool:
 
 def find_study_error(study: Study, members: int | None = None) -> str:
     """Return the first semantic error in a study's settings; empty if it is valid. ``members`` is the cluster size."""
-    return display_text(next(_study_errors(study, members), ""))
+    first_error = next(_study_errors(study, members), "")
+    return display_text(first_error)
 
 
 def stored_study_error(study: Study, protocol: int) -> str:
-    """Like ``find_study_error``, but return the message in the legacy wording that the replicated state stores."""
-    if study.privacy.sites and study.kind.has_model and protocol < STUDY_SITES_VERSION:
+    """Return a study's first error under ``protocol``, as the replicated state stores it; empty if there is none."""
+    is_training_with_sites = bool(study.privacy.sites) and study.kind.has_model
+    if is_training_with_sites and protocol < STUDY_SITES_VERSION:
         return 'privacy.sites: has an effect only with task.kind = "analysis"; remove this key'
-    return next(_study_errors(study, None, protocol), "")
+    return next(_study_errors(study, members=None, protocol=protocol), "")
 
 
 def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VERSION) -> Iterator[str]:
     # The messages that do not depend on ``members``, here and in the helpers below, must stay byte for byte. If an
     # invalid study is committed, its error becomes replicated state, whose hash nodes of different releases compare.
-    rounds, aggregation, privacy = study.rounds, study.aggregation, study.privacy
-    min_updates = aggregation.min_updates
+    rounds = study.rounds
+    privacy = study.privacy
+
     yield from _task_errors(study)
     if study.validation_sites:
         yield from _validation_site_errors(study)
     yield from _size_errors(study, members)
+
     if rounds.grace_period_s > rounds.deadline_s:
         yield "rounds.grace_s: exceeds rounds.deadline_s, after which a round waits for no site"
     if study.is_evaluation_only and study.initial is None:
@@ -77,20 +81,34 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
             "initial: is missing; with rounds.last = 0 the sites only judge a finished model: name its safetensors "
             'file, or another study, such as "study:NAME"'
         )
+
     if privacy.exchange == "sum":
         yield from _secagg_errors(study, members, protocol)
     elif privacy.shares_site_metrics:
         yield 'privacy.site_metrics: needs privacy.exchange = "sum", because sealed updates are anonymous'
     if privacy.epsilon is not None:
         yield from _privacy_budget_errors(rounds)
+
     yield from _metric_errors(rounds)
+    yield from _aggregation_errors(study)
+    yield from _encoding_errors(study)
+
+
+def _aggregation_errors(study: Study) -> Iterator[str]:
+    aggregation = study.aggregation
     for key in aggregation.unused_keys:
         yield f"aggregation.{key}: has no effect on {aggregation.strategy}: remove it, or change the strategy"
-    if rounds.quorum is not None and rounds.quorum < min_updates:
+
+    quorum = study.rounds.quorum
+    min_updates = aggregation.min_updates
+    if quorum is not None and quorum < min_updates:
         yield (
-            f"rounds.quorum: is {rounds.quorum}, and {aggregation.strategy} needs {min_updates} updates to bear "
+            f"rounds.quorum: is {quorum}, and {aggregation.strategy} needs {min_updates} updates to bear "
             f"aggregation.attackers ({aggregation.attackers})"
         )
+
+
+def _encoding_errors(study: Study) -> Iterator[str]:
     if not _is_portable(study.task.options, MAX_OPTIONS_DEPTH):
         yield (
             "task.options: must hold texts, numbers, true, false, and lists and tables of them, "
@@ -98,7 +116,8 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
             "another at most; a date is a text in quotes"
         )
     elif len(msgspec.msgpack.encode(study)) > MAX_STUDY_BYTES:
-        yield f"is longer than {MAX_STUDY_BYTES // 1024} KiB: every member keeps it in its log; shorten task.options"
+        limit_kib = MAX_STUDY_BYTES // 1024
+        yield f"is longer than {limit_kib} KiB: every member keeps it in its log; shorten task.options"
 
 
 def _task_errors(study: Study) -> Iterator[str]:
@@ -126,16 +145,11 @@ def _analysis_errors(study: Study) -> Iterator[str]:
         yield 'privacy.exchange: an analysis needs secure aggregation; set exchange = "sum" under [privacy]'
     if privacy.epsilon is not None:
         yield "privacy.epsilon: is not available in an analysis, where noise would invalidate the standard errors"
-    defaults = Study(study.name)
-    unused = [key for key in ("initial", "trial") if getattr(study, key) != getattr(defaults, key)]
-    for name in ("training", "aggregation", "delivery", "rounds", "privacy"):
-        section, default = getattr(study, name), getattr(defaults, name)
-        unused += [
-            f"{name}.{key}" for key in section.__struct_fields__ if getattr(section, key) != getattr(default, key)
-        ]
-    for key in unused:
+
+    for key in _changed_keys(study):
         if key not in _ANALYSIS_KEYS:
             yield f"{key}: has no effect on an analysis; remove this key"
+
     if privacy.sites is not UNSET:
         if len(set(privacy.sites)) < len(privacy.sites):
             yield "privacy.sites: names a site twice"
@@ -143,46 +157,84 @@ def _analysis_errors(study: Study) -> Iterator[str]:
             yield f"privacy.sites: must name {privacy.min_updates} sites or more{_TRUSTED_SITES_HINT}"
 
 
+def _changed_keys(study: Study) -> Iterator[str]:
+    """Yield the keys whose values differ from their defaults, apart from the name, the description and the task."""
+    defaults = Study(name=study.name)
+    if study.initial != defaults.initial:
+        yield "initial"
+    if study.trial != defaults.trial:
+        yield "trial"
+
+    for name in ("training", "aggregation", "delivery", "rounds", "privacy"):
+        section: Section = getattr(study, name)
+        default: Section = getattr(defaults, name)
+        for key in section.__struct_fields__:
+            if getattr(section, key) != getattr(default, key):
+                yield f"{name}.{key}"
+
+
 def _size_errors(study: Study, members: int | None) -> Iterator[str]:
-    group, noun = "the cluster", "members"
+    """Yield the errors of a study with too few sites for a round. ``members`` is the cluster size, if known."""
     if study.privacy.sites and study.kind.has_model:
-        members, group, noun = len(study.privacy.sites), "privacy.sites", "sites"
-    if members is None:
+        site_count = len(study.privacy.sites)
+        group = "privacy.sites"
+        noun = "sites"
+    elif members is not None:
+        site_count = members
+        group = "the cluster"
+        noun = "members"
+    else:
         return
-    trainers = members - len(study.validation_sites)
-    if trainers < 1 <= members:
-        yield f"rounds.validation_only: leaves none of the {members} {noun} to train; remove a site from it"
-    if (needed := study.updates_needed(trainers)) > trainers:
-        key, hint = "rounds.quorum", ""
-        if study.aggregation.min_updates > trainers:
-            key = "aggregation.strategy"
-        elif study.privacy.min_updates > trainers:
-            key, hint = "privacy", _TRUSTED_SITES_HINT
-        suffix = " outside rounds.validation_only" if study.validation_sites else ""
-        yield f"{key}: a round needs {needed} updates, and {group} has only {trainers} {noun}{suffix}{hint}"
+
+    trainers = site_count - len(study.validation_sites)
+    if site_count >= 1 and trainers < 1:
+        yield f"rounds.validation_only: leaves none of the {site_count} {noun} to train; remove a site from it"
+
+    needed = study.updates_needed(trainers)
+    if needed <= trainers:
+        return
+
+    problem = f"a round needs {needed} updates, and {group} has only {trainers} {noun}"
+    if study.validation_sites:
+        problem += " outside rounds.validation_only"
+
+    if study.aggregation.min_updates > trainers:
+        yield f"aggregation.strategy: {problem}"
+    elif study.privacy.min_updates > trainers:
+        yield f"privacy: {problem}{_TRUSTED_SITES_HINT}"
+    else:
+        yield f"rounds.quorum: {problem}"
 
 
 def _tree_errors(study: Study) -> Iterator[str]:
-    privacy, last = study.privacy, study.rounds.last
+    privacy = study.privacy
     if privacy.epsilon is not None:
         yield (
             "privacy.epsilon: is not available with trees: their bins and splits come from histograms whose noise is "
             "too small for differential privacy; use a network (study new without --model trees)"
         )
-    if privacy.exchange != "sum" and not privacy.trusted_sites and not study.is_evaluation_only:
+
+    leader_reads_histograms = privacy.exchange != "sum" and not study.is_evaluation_only
+    if leader_reads_histograms and not privacy.trusted_sites:
         yield (
             'privacy.exchange: trees need "sum", because the leader would read each site\'s histograms. If the sites '
             "trust each other, set privacy.trusted_sites = true"
         )
-    untrained = BOOSTING.untrained_rounds
-    if last is None or (0 < last <= untrained and study.initial is None):
-        yield f"rounds.last: must be set, and at least {untrained + 1}, the round that finishes the first trees"
+
+    last = study.rounds.last
+    min_rounds = BOOSTING.untrained_rounds + 1
+    is_too_short = last is not None and 0 < last < min_rounds
+    ends_without_trees = is_too_short and study.initial is None
+    if last is None or ends_without_trees:
+        yield f"rounds.last: must be set, and at least {min_rounds}, the round that finishes the first trees"
+
     if study.aggregation.strategy != "mean":
         yield "aggregation.strategy: trees need the mean of the sites' histograms; remove this key"
     if study.delivery.compression != "float32":
         yield "delivery.compression: is not available with trees; remove this key"
     if study.training != Training(seed=study.training.seed):
         yield "training: has no effect on trees; remove this section, and see task.options.trees"
+
     try:
         _ = study.tree_settings
     except msgspec.ValidationError:
@@ -214,23 +266,33 @@ def find_initial_error(study: Study, initial: InitialModel) -> str:
     """Return the error if the initial version does not suit the study; otherwise an empty string."""
     if not study.kind.has_model:
         # Totals that the starting site has made up could make the other sites sum cells with too few rows.
-        return "" if initial.digest == Transcript(study.digest).digest else "an analysis must begin without totals"
+        empty_transcript = Transcript(study=study.digest)
+        if initial.digest != empty_transcript.digest:
+            return "an analysis must begin without totals"
+        return ""
 
     if study.is_evaluation_only and initial.columns:
         return "initial: this model is untrained, so it can't be evaluated"
+
+    available = ["loss"]
+    if initial.classes:
+        available.extend(BUILTIN_METRICS)
+    else:
+        available.append("accuracy")
+    available.extend(display_metric_names(initial.metrics))
+
     watch = study.rounds.watch
-    available = [
-        "loss",
-        *(BUILTIN_METRICS if initial.classes else ("accuracy",)),
-        *display_metric_names(initial.metrics),
-    ]
     if watch in available:
         return ""
-    return f"rounds.watch: the task {study.task.name} has no {watch}; it has {', '.join(dict.fromkeys(available))}"
+    distinct_names = ", ".join(dict.fromkeys(available))
+    return f"rounds.watch: the task {study.task.name} has no {watch}; it has {distinct_names}"
 
 
 def find_name_error(name: StudyName, started_by: Mapping[StudyName, NodeName]) -> str:
-    """Return why no study with this name can be added to these; otherwise an empty string."""
+    """Return why no study with this name can be added; otherwise an empty string.
+
+    ``started_by`` has each existing study, with the member that started it.
+    """
     # The replicated state stores these texts, so they must stay byte for byte.
     if name in started_by:
         by = started_by[name]
@@ -242,28 +304,36 @@ def find_name_error(name: StudyName, started_by: Mapping[StudyName, NodeName]) -
 
 def find_unknown_site_error(study: Study, members: Collection[NodeName]) -> str:
     """Return the error if the study names a site that is not a member; otherwise an empty string."""
-    key = "privacy.sites" if study.privacy.sites else "rounds.validation_only"
-    unknown = set(study.privacy.sites or study.validation_sites).difference(members)
+    named_sites = study.privacy.sites or study.validation_sites
+    unknown = set(named_sites).difference(members)
     if not unknown:
         return ""
+
+    key = "privacy.sites" if study.privacy.sites else "rounds.validation_only"
     verb = "is not a member" if len(unknown) == 1 else "are not members"
     return f"{key}: {format_names(unknown)} {verb}; the members are {format_names(members)}"
 
 
 def _secagg_errors(study: Study, members: int | None, protocol: int) -> Iterator[str]:
-    strategy, privacy = study.aggregation.strategy, study.privacy
+    strategy = study.aggregation.strategy
     if study.aggregation.spec.is_robust:
         # A later strategy must not change the stored message.
-        *others, last = (name for name, spec in STRATEGIES.items() if not spec.is_robust and spec.protocol == 1)
+        names = [name for name, spec in STRATEGIES.items() if not spec.is_robust and spec.protocol == 1]
+        alternatives = ", ".join(names[:-1]) + " or " + names[-1]
         yield (
             f"aggregation.strategy: {strategy} compares single updates, and with privacy.exchange = "
-            f'"sum" nobody sees any; take {", ".join(others)} or {last}'
+            f'"sum" nobody sees any; take {alternatives}'
         )
+
     if study.delivery.compression != "float32" and protocol >= COMPRESSED_SUM_VERSION:
         yield from _compression_errors(study, members)
     elif study.delivery != Delivery():
         yield 'delivery: has no effect with privacy.exchange = "sum"; remove this section'
-    if members is not None and (needed := privacy.threshold(members)) > members:
+
+    if members is None:
+        return
+    needed = study.privacy.threshold(members)
+    if needed > members:
         yield (
             f"privacy.colluding: unmasking a sum needs {needed} members, and the cluster has only {members}; "
             "lower privacy.colluding"
@@ -271,12 +341,19 @@ def _secagg_errors(study: Study, members: int | None, protocol: int) -> Iterator
 
 
 def _compression_errors(study: Study, members: int | None) -> Iterator[str]:
-    delivery = study.delivery
-    for key in ("mode", "window_s"):
-        if getattr(delivery, key) != getattr(Delivery(), key):
-            yield f'delivery.{key}: has no effect with privacy.exchange = "sum"; remove this key'
-    sites = len(study.privacy.sites or ()) or members or 0
-    yield from filter(None, [find_width_error(study, sites - len(study.validation_sites))])
+    defaults = Delivery()
+    if study.delivery.mode != defaults.mode:
+        yield 'delivery.mode: has no effect with privacy.exchange = "sum"; remove this key'
+    if study.delivery.window_s != defaults.window_s:
+        yield 'delivery.window_s: has no effect with privacy.exchange = "sum"; remove this key'
+
+    if study.privacy.sites:
+        site_count = len(study.privacy.sites)
+    else:
+        site_count = members or 0
+    trainers = site_count - len(study.validation_sites)
+    if error := find_width_error(study, trainers):
+        yield error
 
 
 def find_width_error(study: Study, trainers: int) -> str:
@@ -293,11 +370,12 @@ def find_width_error(study: Study, trainers: int) -> str:
 def _metric_errors(rounds: Rounds) -> Iterator[str]:
     if rounds.watch in BUILTIN_METRICS and rounds.better:
         yield f"rounds.better: has no effect on {rounds.watch}; remove this key"
+
     known_metrics = {**BUILTIN_METRICS, **REGRESSION_METRICS}
     if rounds.watch not in known_metrics and not rounds.better:
+        known_names = ", ".join(known_metrics)
         yield (
-            f"rounds.watch: {rounds.watch} is not one of {', '.join(known_metrics)}; "
-            "if it is the task's own metric, say which "
+            f"rounds.watch: {rounds.watch} is not one of {known_names}; if it is the task's own metric, say which "
             'way is better: rounds.better = "higher" or "lower"'
         )
 
@@ -311,9 +389,14 @@ def _privacy_budget_errors(rounds: Rounds) -> Iterator[str]:
 
 def _is_portable(value: object, depth: int) -> bool:
     """Return whether a value survives every encoding used between the sites unchanged, and is not nested too deeply."""
-    if isinstance(value, dict | list):
-        items = [*value, *value.values()] if isinstance(value, dict) else value
-        return depth > 0 and all(_is_portable(item, depth - 1) for item in items)
+    if isinstance(value, dict):
+        keys_and_values = [*value.keys(), *value.values()]
+        return _is_portable(keys_and_values, depth)
+    if isinstance(value, list):
+        return depth > 0 and all(_is_portable(item, depth - 1) for item in value)
+
     if isinstance(value, float):
         return math.isfinite(value)
-    return isinstance(value, str) or (isinstance(value, int) and -(2**63) <= value < 2**63)
+    if isinstance(value, int):
+        return -(2**63) <= value < 2**63
+    return isinstance(value, str)

@@ -15,8 +15,12 @@ MAX_SUMS = 200
 MAX_QUESTION_BYTES = 8 * 2**20
 MAX_TRANSCRIPT_BYTES = 32 * 2**20
 MAX_ERROR_LENGTH = 600
-INTEGER_BYTES, FLOAT_BYTES = 8, 64
-"""The width of a number in a masked sum (``appliance.aggregation.exact_sums``)."""
+INTEGER_BYTES = 8
+"""The width of an integer in a masked sum (``appliance.aggregation.exact_sums``)."""
+FLOAT_BYTES = 64
+"""The width of a float in a masked sum."""
+_TOTAL_BYTES = 8
+"""The width of an integer or a float in ``Totals``."""
 
 
 class Question(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -39,7 +43,12 @@ class Question(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     def __post_init__(self) -> None:
         if self.size > MAX_QUESTION_BYTES:
             raise ValueError("the question is too large")
-        if not self.error.isprintable() or (self.floats if self.is_final else self.error):
+
+        if self.is_final:
+            has_misplaced_field = self.floats != 0
+        else:
+            has_misplaced_field = self.error != ""
+        if has_misplaced_field or not self.error.isprintable():
             raise ValueError("the question is malformed")
 
     @property
@@ -63,7 +72,7 @@ class Contribution(Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def decode(cls, content: bytes | memoryview) -> "Contribution":
-        """Raises RemoteError."""
+        """Decode a contribution. Raises RemoteError if it is malformed."""
         reason = "this study is an analysis, which only the built-in trainer can run"
         return decode_with(msgspec.msgpack.Decoder(cls), content, reason)
 
@@ -95,11 +104,16 @@ class Transcript(Struct, frozen=True, forbid_unknown_fields=True):
 
     def find_limit_error(self, integers: int, floats: int) -> str:
         """Return the limit that another sum of this length would exceed; empty if there is none."""
-        if (size := INTEGER_BYTES * integers + FLOAT_BYTES * floats) > MAX_QUESTION_BYTES:
-            return f"sum {len(self.sums) + 1} has {size:,} bytes, and the limit is {MAX_QUESTION_BYTES:,}; ask for less"
+        question_bytes = INTEGER_BYTES * integers + FLOAT_BYTES * floats
+        if question_bytes > MAX_QUESTION_BYTES:
+            number = len(self.sums) + 1
+            return f"sum {number} has {question_bytes:,} bytes, and the limit is {MAX_QUESTION_BYTES:,}; ask for less"
+
         if len(self.sums) >= MAX_SUMS:
             return f"it has not ended after {MAX_SUMS} sums, which is the limit"
-        if self.size + 8 * (integers + floats) > MAX_TRANSCRIPT_BYTES:
+
+        added_bytes = _TOTAL_BYTES * (integers + floats)
+        if self.size + added_bytes > MAX_TRANSCRIPT_BYTES:
             return f"its totals exceed the limit of {MAX_TRANSCRIPT_BYTES:,} bytes; divide it into several studies"
         return ""
 
@@ -112,5 +126,5 @@ class Transcript(Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def decode(cls, content: bytes | memoryview) -> "Transcript":
-        """Raises RemoteError."""
+        """Decode a transcript. Raises RemoteError if it is malformed."""
         return decode_with(msgspec.msgpack.Decoder(cls), content, "not the transcript of an analysis")
