@@ -20,8 +20,8 @@ class ArchivedStudy(Struct, frozen=True, forbid_unknown_fields=True):
     """A study as it was before a deletion or a rollback. The field names are part of a file format.
 
     Attributes:
-        index: the log index of that change, or of the snapshot that included it.
-        by: the site that requested it; None if the node learned of it from a snapshot.
+        index: the log index of the deletion or rollback, or of the snapshot that included the change.
+        by: the site that requested the change; None if the node learned of the change from a snapshot.
     """
 
     saved: StudySnapshot
@@ -32,48 +32,65 @@ class ArchivedStudy(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def key(self) -> str:
-        """The name of its directory in the archive."""
+        """The name of the study's directory in the archive."""
         return f"{self.saved.study.name}@{self.index}"
 
 
 def copy_if_destructive(studies: Studies, payload: object) -> tuple[Studies, NodeName | None] | None:
-    """Return a copy of the state and the requesting site, if a log entry is a deletion or an operator's rollback."""
+    """Return a copy of the state and the requesting site, if a log entry is a deletion or an operator's rollback.
+
+    The site is None if no signed request authorizes the rollback. For any other entry, the whole result is None.
+    """
     match payload:
         case CommittedChange(by=by, change=SetStudyState(to="delete")):
             return studies.copy(), by
         case GlobalModel(study=name, request=request) if request is not None:
             before = studies.copy()
             before.unshare(name)
-            return before, next(
-                (by for by, each in before.authorized.rollbacks.items() if each.request == request), None
-            )
+            for by, rollback in before.authorized.rollbacks.items():
+                if rollback.request == request:
+                    return before, by
+            return before, None
     return None
 
 
 def find_archivable(before: Studies, after: Studies, index: int, by: NodeName | None) -> list[ArchivedStudy]:
     """Return the studies of ``before`` that were deleted, or rolled back to another model than their best."""
     origins = find_origins(before.by_name)
-    return [
-        ArchivedStudy(StudySnapshot.from_state(state), origins[name], index, cause, by)
-        for name, state in before.by_name.items()
-        if (cause := _find_cause(state, after.by_name.get(name))) is not None
-    ]
+    archivable = []
+    for name, state in before.by_name.items():
+        cause = _find_cause(state, after.by_name.get(name))
+        if cause is not None:
+            saved = StudySnapshot.from_state(state)
+            archivable.append(ArchivedStudy(saved=saved, origin=origins[name], index=index, cause=cause, by=by))
+    return archivable
 
 
 def _is_lost(model: GlobalModel, lineage: Lineage) -> bool:
-    """Return whether a lineage was recovered from a log that ended before a model. Thinning may hide its version."""
+    """Return whether a lineage was recovered from a log that ended before ``model`` was committed."""
     if model.version >= lineage.next_version:
         return True
-    return any(each.version <= model.version and each.term > model.term for each in lineage.models)
+    # Thinning may have dropped the entry with the model's version, so earlier entries count too.
+    return any(entry.version <= model.version and entry.term > model.term for entry in lineage.models)
 
 
 def _find_cause(old: StudyState, new: StudyState | None) -> Cause | None:
-    if new is None or (new.started_by, new.started_at) != (old.started_by, old.started_at):
+    """Return why the change from ``old`` to ``new`` calls for archiving the study; None if it does not."""
+    if new is None:
         return "deleted"
+    is_name_reused = new.started_by != old.started_by or new.started_at != old.started_at
+    if is_name_reused:
+        return "deleted"
+
     if old.lineage.best is None:
         return None
-    best, first_new = old.lineage.best[0], old.lineage.next_version
+    best, _ = old.lineage.best
     if _is_lost(best, new.lineage):
         return "rolled back"
-    targets = {each.digest for each in new.lineage.models if each.version >= first_new and each.request is not None}
-    return "rolled back" if targets - {best.digest} else None
+
+    first_new_version = old.lineage.next_version
+    for entry in new.lineage.models:
+        is_new_operator_rollback = entry.version >= first_new_version and entry.request is not None
+        if is_new_operator_rollback and entry.digest != best.digest:
+            return "rolled back"
+    return None

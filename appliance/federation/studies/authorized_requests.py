@@ -26,15 +26,18 @@ class AuthorizedRequests(Struct, forbid_unknown_fields=True):
     rollbacks: dict[NodeName, AuthorizeRollback] = {}
 
     def copy(self) -> "AuthorizedRequests":
-        return AuthorizedRequests(dict(self.additions), list(self.promotions), dict(self.rollbacks))
+        return AuthorizedRequests(
+            additions=dict(self.additions), promotions=list(self.promotions), rollbacks=dict(self.rollbacks)
+        )
 
     def add(self, by: NodeName, request: AddMember | Promote | AuthorizeRollback) -> None:
         match request:
             case AddMember():
-                self.additions.pop(request.node, None)
+                self.additions.pop(request.node, None)  # a repeated request becomes the newest
                 self.additions[request.node] = request.member.address
                 if len(self.additions) > MAX_ADDITIONS:
-                    del self.additions[next(iter(self.additions))]
+                    oldest = next(iter(self.additions))
+                    del self.additions[oldest]
             case Promote():
                 self.promotions = sorted({*self.promotions, by})
             case AuthorizeRollback():
@@ -44,7 +47,7 @@ class AuthorizedRequests(Struct, forbid_unknown_fields=True):
         self.rollbacks = {by: rollback for by, rollback in self.rollbacks.items() if rollback.request != request}
 
     def retain_signers(self, signers: Collection[NodeName]) -> None:
-        """Drop the promotions and rollbacks that other members have requested."""
+        """Keep only the promotions and rollbacks that ``signers`` have requested."""
         self.promotions = [node for node in self.promotions if node in signers]
         self.rollbacks = {by: rollback for by, rollback in self.rollbacks.items() if by in signers}
 

@@ -33,8 +33,8 @@ class SavedLineage(Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         thinned_at: the newest version at the last thinning.
-        metrics: those of each evaluated version whose successor was dropped.
-        study_rounds: the training round of each version up to the first one after the last gap.
+        metrics: the metrics of each evaluated version whose successor was dropped.
+        study_rounds: the training round of each version, up to the first version after the last gap.
         untrained: the digests of newly initialized networks.
     """
 
@@ -47,7 +47,7 @@ class SavedLineage(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Lineage:
-    """An append-only sequence of a study's committed global models, oldest first. A long one lacks old versions.
+    """An append-only sequence of a study's committed global models, oldest first. A long lineage lacks old versions.
 
     Every node applies the same log entries in the same order. Whether an entry extends the lineage depends only on the
     entries before it, so all nodes accept and ignore the same ones. Two leaders that both proposed a model for the same
@@ -63,27 +63,33 @@ class Lineage:
         saved: SavedLineage | None = None,
         noise: MetricNoise | None = None,
     ) -> None:
-        """Restore a lineage from the ``entries`` of another one.
+        """Create an empty lineage, or restore a lineage from its ``entries``.
 
         Args:
             metric: the metric by which models are compared.
             untrained_versions: the number of versions at the start of the study that are untrained, and so can't be
                 the best model.
-            saved: the result of the other lineage's ``save``.
+            saved: the result of the original lineage's ``save``.
             noise: the noise that model selection allows for.
         """
-        entries = list(models)
-        self._final_evaluation = entries.pop() if entries and entries[-1].is_tally else None
-        self._models = entries
-        self._metric, self._noise = metric, noise
+        self._models = list(models)
+        self._final_evaluation: GlobalModel | None = None
+        if self._models and self._models[-1].is_tally:
+            self._final_evaluation = self._models.pop()
+
+        self._metric = metric
+        self._noise = noise
         self._untrained_versions = untrained_versions
         self._retained_cache: tuple[Models, frozenset[Digest]] | None = None
         self._thinned_at: Version | None = None
         self._metrics_before_gaps: dict[Version, Metrics] = {}
         self.study_rounds: dict[Version, int | None] = {}
-        """The training rounds of the versions for which a gap makes it impossible to count them."""
-        self._rebuild_tracker(self.entries if saved is None else ())
-        if saved is not None:
+        """The training round of each version for which a gap makes it impossible to count the rounds."""
+
+        if saved is None:
+            self._rebuild_tracker(self.entries)
+        else:
+            self._rebuild_tracker(entries=())
             self._restore(saved)
 
     def _rebuild_tracker(self, entries: Sequence[GlobalModel]) -> None:
@@ -95,40 +101,61 @@ class Lineage:
             self._track(model, successor)
 
     def _track(self, model: GlobalModel, successor: GlobalModel) -> None:
-        """Record the evaluation of ``model`` that ``successor`` carries, and the rollback if ``successor`` is one."""
+        """Record what ``successor`` adds: an evaluation of ``model``, a rollback, or both."""
         if model.version < self._untrained_versions:
             self._untrained.add(model.digest)
+
         # A statistics round that is repeated yields the untrained network under a later version.
-        is_initial = (
-            self._untrained_versions > 1 and self._models[0].version == 0 and model.digest == self._models[0].digest
-        )
-        if is_initial and not model.updates and successor.updates and successor.study_digest is not UNSET:
+        is_protocol_2_result = successor.updates > 0 and successor.study_digest is not UNSET
+        if is_protocol_2_result and self._awaits_statistics(model):
             self._untrained.add(successor.digest)
+
         metrics = successor.judged
         if metrics is not None:
             self._last_evaluated = model.version, metrics
-        elif successor.updates and successor.digest == model.digest and successor.study_digest is not UNSET:
+        elif is_protocol_2_result and successor.digest == model.digest:
             metrics = self.tracker.get_metrics(model.digest)  # a converged study runs out of patience in any case
+
         if metrics is not None:
             absent = frozenset(successor.absent) if successor.updates else None
             vote = None if successor.is_better is UNSET else successor.is_better
-            evaluated = EvaluatedModel(model.version, model.digest, metrics, absent, successor.members, vote)
+            evaluated = EvaluatedModel(
+                version=model.version,
+                digest=model.digest,
+                metrics=metrics,
+                absent=absent,
+                members=successor.members,
+                is_better=vote,
+            )
             self.tracker.record(evaluated, is_trained=self.is_trained(model.digest))
-        if successor.rolled_back_to is not None and successor.request is not None:
-            self.tracker.on_operator_rollback(successor.digest)
-        elif successor.rolled_back_to is not None and successor.digest != successor.base:
-            self.tracker.on_automatic_rollback(successor.digest)
+
+        if successor.rolled_back_to is not None:
+            if successor.request is not None:
+                self.tracker.on_operator_rollback(successor.digest)
+            elif successor.digest != successor.base:
+                self.tracker.on_automatic_rollback(successor.digest)
+
+    def _awaits_statistics(self, model: GlobalModel) -> bool:
+        """Return whether an entry commits or restores an initial model that its next round leaves untrained."""
+        if self._untrained_versions <= 1 or model.updates:
+            return False
+        oldest = self._models[0]
+        return oldest.version == 0 and model.digest == oldest.digest
 
     def is_trained(self, digest: Digest) -> bool:
-        """Return whether a model that has a successor is more than a newly initialized network."""
+        """Return False for a newly initialized network. The result is valid once the model has a successor."""
         return digest not in self._untrained
 
     @property
     def best(self) -> tuple[GlobalModel, Metrics] | None:
         """The best model and its metrics; None until a trained model has been evaluated."""
         evaluated = self.tracker.best
-        model = None if evaluated is None else self.get(evaluated.version)
-        return None if evaluated is None or model is None else (model, evaluated.metrics)
+        if evaluated is None:
+            return None
+        model = self.get(evaluated.version)
+        if model is None:
+            return None
+        return model, evaluated.metrics
 
     @property
     def models(self) -> Sequence[GlobalModel]:
@@ -155,28 +182,39 @@ class Lineage:
     @property
     def entries(self) -> list[GlobalModel]:
         """All entries needed to restore this lineage: the models, and the final evaluation if there is one."""
-        return [*self._models, *(() if self._final_evaluation is None else (self._final_evaluation,))]
+        if self._final_evaluation is None:
+            return list(self._models)
+        return [*self._models, self._final_evaluation]
 
     @property
     def last_evaluated(self) -> tuple[GlobalModel, Metrics] | None:
-        """The most recently evaluated model and its metrics."""
-        if self._last_evaluated is None or (model := self.get(self._last_evaluated[0])) is None:
+        """The most recently evaluated model and its metrics; None if there is none, or if it has been dropped."""
+        if self._last_evaluated is None:
             return None
-        return model, self._last_evaluated[1]
+
+        version, metrics = self._last_evaluated
+        model = self.get(version)
+        if model is None:
+            return None
+        return model, metrics
 
     def get(self, version: Version) -> GlobalModel | None:
         """Return a version's entry; None if it has been trimmed, or does not exist yet."""
         models = self._models
         if not models or version > models[-1].version:
             return None
-        index = max(0, len(models) - 1 - (models[-1].version - version))
+
+        # Recent versions are consecutive, so they need no search.
+        versions_behind_head = models[-1].version - version
+        index = max(0, len(models) - 1 - versions_behind_head)
         if models[index].version != version:
             index = bisect_left(models, version, key=attrgetter("version"))
         return models[index] if models[index].version == version else None
 
     def get_metrics(self, version: Version) -> Metrics | None:
-        """Return the metrics of a retained version, which the entry after it carried; None if it has none."""
-        if (metrics := self._metrics_before_gaps.get(version)) is not None:
+        """Return a retained version's metrics, which the next entry carried; None if the version has none."""
+        metrics = self._metrics_before_gaps.get(version)
+        if metrics is not None:
             return metrics
         successor = self._get_successor(version)
         return None if successor is None else successor.judged
@@ -184,23 +222,38 @@ class Lineage:
     def evaluating_sites(self, model: GlobalModel) -> int:
         """Return an upper bound on the number of sites that evaluated a model."""
         successor = self._get_successor(model.version)
-        return model.members if successor is None else successor.updates or successor.members or model.members
+        if successor is None:
+            return model.members
+        return successor.updates or successor.members or model.members
 
     def _get_successor(self, version: Version) -> GlobalModel | None:
-        return self._final_evaluation if version == self.next_version - 1 else self.get(version + 1)
+        head_version = self.next_version - 1
+        if version == head_version:
+            return self._final_evaluation
+        return self.get(version + 1)
 
     def retained_models(self, policy: Models) -> frozenset[Digest]:
-        """Return the models to retain on disk: the best one, and those that the policy selects."""
-        if self._retained_cache is None or self._retained_cache[0] != policy:
-            best = () if self.best is None else (self.best[0],)
-            digests = frozenset(model.digest for model in (*select_models(self._models, policy), *best))
-            self._retained_cache = policy, digests
-        return self._retained_cache[1]
+        """Return the digests of the models to retain on disk: the best model, and the policy's selection."""
+        if self._retained_cache is not None:
+            cached_policy, cached_digests = self._retained_cache
+            if cached_policy == policy:
+                return cached_digests
+
+        retained = select_models(self._models, policy)
+        if self.best is not None:
+            best, _ = self.best
+            retained.append(best)
+
+        digests = frozenset(model.digest for model in retained)
+        self._retained_cache = policy, digests
+        return digests
 
     def copy(self) -> "Lineage":
         """Return an independent copy."""
         other = copy.copy(self)
-        other._models, other._untrained, other.tracker = [*self._models], {*self._untrained}, self.tracker.copy()
+        other._models = list(self._models)
+        other._untrained = set(self._untrained)
+        other.tracker = self.tracker.copy()
         return other
 
     @property
@@ -213,57 +266,93 @@ class Lineage:
 
         ``study_rounds`` has the training round of each version.
         """
-        models = self._models
-        detailed = {model.version for model in models[-min(limit, DETAILED_ENTRIES) :]} | self.tracker.candidates
-        rollbacks = islice((each for each in reversed(models) if each.rolled_back_to is not None), _RETAINED_ROLLBACKS)
-        selected = (*models[-limit:], *select_models(models, Models(limit, limit, limit)), *rollbacks)
-        versions = {*range(_FIRST_VERSIONS), *detailed, *(model.version for model in selected)}
-        versions.update(() if self._last_evaluated is None else (self._last_evaluated[0],))
-        retained = [model for model in models if model.version in versions]
+        detailed_count = min(limit, DETAILED_ENTRIES)
+        recent_versions = {model.version for model in self._models[-detailed_count:]}
+        detailed_versions = recent_versions | self.tracker.candidates
+        retained_versions = self._select_versions(limit) | detailed_versions
+        retained = [model for model in self._models if model.version in retained_versions]
 
-        def reduce(version: Version, metrics: Metrics | None) -> Metrics | None:
-            return metrics if metrics is None or version in detailed else without_details(metrics)
+        def thin_metrics(version: Version, metrics: Metrics | None) -> Metrics | None:
+            if metrics is None or version in detailed_versions:
+                return metrics
+            return without_details(metrics)
 
+        # An entry carries the metrics of the version before it. At a gap, these metrics are stored separately.
         other = self.copy()
-        other._models, other._metrics_before_gaps, last_gap = retained[:1], {}, -1
+        other._models = retained[:1]  # the loop adds all entries but the oldest
+        other._metrics_before_gaps = {}
+        last_gap_end = -1  # below every version
         for previous, model in pairwise(retained):
             if previous.version + 1 == model.version:
-                judged = reduce(previous.version, model.judged)
+                carried_metrics = thin_metrics(previous.version, model.judged)
             else:
-                judged, last_gap = None, model.version
-                if metrics := reduce(previous.version, self.get_metrics(previous.version)):
+                carried_metrics = None
+                last_gap_end = model.version
+                metrics = thin_metrics(previous.version, self.get_metrics(previous.version))
+                if metrics is not None:
                     other._metrics_before_gaps[previous.version] = metrics
-            other._models.append(model if judged is model.judged else replace(model, judged=judged))
-        other.study_rounds = {each.version: study_rounds[each.version] for each in retained if each.version <= last_gap}
+
+            if carried_metrics is model.judged:
+                other._models.append(model)
+            else:
+                other._models.append(replace(model, judged=carried_metrics))
+
+        uncountable_versions = [model.version for model in retained if model.version <= last_gap_end]
+        other.study_rounds = {version: study_rounds[version] for version in uncountable_versions}
+
         digests = {model.digest for model in retained}
-        other.tracker.retain(digests, {model.digest for model in retained if model.version in detailed})
+        detailed_digests = {model.digest for model in retained if model.version in detailed_versions}
+        other.tracker.retain(digests, detailed_digests)
         other._untrained &= digests
-        other._thinned_at, other._retained_cache = self.next_version - 1, None
+        other._thinned_at = self.next_version - 1
+        other._retained_cache = None
         return other
+
+    def _select_versions(self, limit: int) -> set[Version]:
+        """Return the versions that outlast a thinning to this retention limit, apart from the tracker's candidates."""
+        largest_policy = Models(keep=limit, hourly=limit, daily=limit)
+        rollbacks = (model for model in reversed(self._models) if model.rolled_back_to is not None)
+
+        selected = self._models[-limit:]
+        selected.extend(select_models(self._models, largest_policy))
+        selected.extend(islice(rollbacks, _RETAINED_ROLLBACKS))
+
+        versions = {model.version for model in selected}
+        versions.update(range(_FIRST_VERSIONS))
+        if self._last_evaluated is not None:
+            last_evaluated_version, _ = self._last_evaluated
+            versions.add(last_evaluated_version)
+        return versions
 
     def save(self) -> SavedLineage | None:
         """Return what a snapshot needs besides ``entries``; None unless the lineage was thinned."""
         if self._thinned_at is None:
             return None
+
         results = {model.version: self._get_result(model.version) for model in self._models}
         return SavedLineage(
-            self._thinned_at,
-            self._metrics_before_gaps,
-            self.study_rounds,
-            sorted(self._untrained),
-            self._last_evaluated,
-            self.tracker.save(results.get),
+            thinned_at=self._thinned_at,
+            metrics=self._metrics_before_gaps,
+            study_rounds=self.study_rounds,
+            untrained=sorted(self._untrained),
+            last_evaluated=self._last_evaluated,
+            tracker=self.tracker.save(results.get),
         )
 
     def _restore(self, saved: SavedLineage) -> None:
-        self._thinned_at, self._metrics_before_gaps = saved.thinned_at, saved.metrics
-        self.study_rounds, self._untrained = saved.study_rounds, set(saved.untrained)
+        self._thinned_at = saved.thinned_at
+        self._metrics_before_gaps = saved.metrics
+        self.study_rounds = saved.study_rounds
+        self._untrained = set(saved.untrained)
         self._last_evaluated = saved.last_evaluated
         self.tracker.restore(saved.tracker, self._get_result)
 
     def _get_result(self, version: Version) -> tuple[Digest, Metrics] | None:
-        model, metrics = self.get(version), self.get_metrics(version)
-        return None if model is None or metrics is None else (model.digest, metrics)
+        model = self.get(version)
+        metrics = self.get_metrics(version)
+        if model is None or metrics is None:
+            return None
+        return model.digest, metrics
 
     def apply(self, model: GlobalModel, *, trims: bool = True) -> bool:
         """Apply a committed model or final evaluation if it extends the head, and return whether it does.
@@ -275,12 +364,14 @@ class Lineage:
         """
         if not self._extends_head(model):
             return False
+
         if self.head is not None:
             self._track(self.head, model)
         if model.is_tally:
             self._final_evaluation = model
         else:
             self._models.append(model)
+
         if trims and len(self._models) >= MAX_ENTRIES:
             del self._models[:-RETAINED_ENTRIES]
             self._rebuild_tracker(self.entries)  # the same state as on a node that restores them from a snapshot
@@ -288,12 +379,19 @@ class Lineage:
         return True
 
     def _extends_head(self, model: GlobalModel) -> bool:
+        if self._final_evaluation is not None:
+            return False  # no entry can follow the final evaluation
+
         head = self.head
         base = None if head is None else head.digest
-        if self._final_evaluation is not None or model.base != base:
-            return False  # no entry can follow the final evaluation
+        if model.base != base:
+            return False
+
         if model.is_tally:
-            return head is not None and (model.version, model.digest) == (head.version, head.digest)
+            if head is None:
+                return False
+            return model.version == head.version and model.digest == head.digest
+
         if model.rolled_back_to is not None:
             target = self.get(model.rolled_back_to)
             if target is None or target.digest != model.digest:

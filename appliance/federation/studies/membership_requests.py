@@ -16,7 +16,7 @@ MAX_ADMISSIONS = 8
 MAX_UPDATES = 100
 """The limit on a member's changes to its own record, because every node keeps each of them for good."""
 MAX_DEMOTIONS = MAX_UPDATES // 2
-"""The limit on a member's restores, for the same reason. Each changes the voters twice."""
+"""The limit on a member's restores. Each restore changes the voters twice, and every node keeps both changes."""
 MAX_EVENTS = 1000
 
 EventKind = Literal["added", "removed", "replaced", "updated", "demoted", "migrated", "recovered"]
@@ -27,9 +27,9 @@ class MembershipEvent(Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         node: the member concerned; empty for the migration from a shared CA.
-        by: the members that asked for it.
-        at: the leader's time of the last membership request before it.
-        fingerprint: that of the member's new record, if it has an anchor.
+        by: the members that asked for the change.
+        at: the leader's time of the last membership request before the change.
+        fingerprint: the fingerprint of the member's new record; empty unless the record has an anchor.
     """
 
     kind: EventKind
@@ -72,7 +72,8 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
         )
 
     def may_demote(self, node: NodeName) -> bool:
-        return (self.demotion_counts or {}).get(node, 0) < MAX_DEMOTIONS
+        counts = self.demotion_counts or {}
+        return counts.get(node, 0) < MAX_DEMOTIONS
 
     def admission_requesters(self) -> dict[AdmitMember, list[NodeName]]:
         """Return each pending admission or replacement with the members that asked for exactly that record."""
@@ -83,11 +84,13 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
         return requesters
 
     def add(self, by: NodeName, request: AdmitMember | UpdateMember | Demote | AcceptAnchors) -> None:
-        """Record a committed request. It supersedes the member's earlier one about the same node."""
+        """Record a committed request. It supersedes the member's earlier request about the same node."""
         match request:
             case AdmitMember():
-                others = tuple(each for each in self.admissions.get(by, ()) if each.node != request.node)
-                self.admissions[by] = (*others, request) if request.wanted else others
+                admissions = [earlier for earlier in self.admissions.get(by, ()) if earlier.node != request.node]
+                if request.wanted:
+                    admissions.append(request)
+                self.admissions[by] = tuple(admissions)
             case UpdateMember():
                 self.updates[by] = request.record
             case Demote():
@@ -97,49 +100,102 @@ class MembershipRequests(Struct, forbid_unknown_fields=True):
 
     def record(self, kind: EventKind, node: str, by: Iterable[NodeName], record: MemberRecord | None = None) -> None:
         """Append a change to the history."""
-        fingerprint = "" if record is None or record.anchor is None else member_fingerprint(node, record)
-        event = MembershipEvent(kind, node, tuple(sorted(by)), self.requested_at, fingerprint)
-        self.events = (*self.events[1 - MAX_EVENTS :], event)
+        fingerprint = ""
+        if record is not None and record.anchor is not None:
+            fingerprint = member_fingerprint(node, record)
+
+        event = MembershipEvent(
+            kind=kind, node=node, by=tuple(sorted(by)), at=self.requested_at, fingerprint=fingerprint
+        )
+        events = (*self.events, event)
+        self.events = events[-MAX_EVENTS:]
 
     def on_membership(
         self, members: Mapping[NodeName, Address | MemberRecord], learners: Collection[NodeName], protocol: int
     ) -> set[NodeName]:
-        """Record the requests that a new membership fulfils, and drop those that it makes obsolete.
+        """Record the requests that a new membership fulfils, and drop the requests that it makes obsolete.
 
-        Return the members whose requests still count. Those under a replaced anchor, or under the shared CA before a
-        migration, do not: whoever held that key may have forged them.
+        Return the members whose requests still count. Requests that were signed under a replaced anchor, or under the
+        shared CA before a migration, do not count: whoever held that key may have forged them.
         """
+        updated = self._record_updates(members)
+        admitted = self._record_admissions(members, updated)
+        for node in sorted(self.added_by.keys() & members.keys()):
+            requester = self.added_by.pop(node)
+            self.record("added", node, by=[requester])
+        demotion_counts = self._record_demotions(learners)
+
+        signers = members.keys() - admitted
+        if self.acceptances and _has_anchors(members):
+            self.record("migrated", node="", by=self.acceptances)
+            self.added_by = {}
+            signers = set()
+
+        self._drop_obsolete_admissions(members, admitted, signers)
+        self.updates = {by: record for by, record in self.updates.items() if by in signers}
+        self.update_counts = {by: count for by, count in self.update_counts.items() if by in signers}
+        if protocol >= RESTORE_RULES_VERSION:
+            retained_counts = {by: count for by, count in demotion_counts.items() if by in signers}
+            self.demotion_counts = retained_counts or UNSET
+        self.demotions = tuple(by for by in self.demotions if by in signers and by not in learners)
+        self.acceptances = {by: key for by, key in self.acceptances.items() if by in signers}
+        return signers
+
+    def _record_updates(self, members: Mapping[NodeName, Address | MemberRecord]) -> set[NodeName]:
+        """Record the members' changes to their own records that have taken effect, and return these members."""
         updated = {node for node, record in self.updates.items() if members.get(node) == record}
         for node in sorted(updated):
-            self.record("updated", node, [node], self.updates.pop(node))
+            record = self.updates.pop(node)
+            self.record("updated", node, by=[node], record=record)
             self.update_counts[node] = self.update_counts.get(node, 0) + 1
+        return updated
+
+    def _record_admissions(
+        self, members: Mapping[NodeName, Address | MemberRecord], updated: Collection[NodeName]
+    ) -> set[NodeName]:
+        """Record the admissions and replacements that have taken effect, and return the nodes concerned."""
         admitted = set()
         for request, requesters in self.admission_requesters().items():
             if members.get(request.node) == request.record and request.node not in updated:
-                self.record("replaced" if request.replaces else "added", request.node, requesters, request.record)
+                kind: EventKind = "replaced" if request.replaces else "added"
+                self.record(kind, request.node, by=requesters, record=request.record)
                 admitted.add(request.node)
-        for node in sorted(self.added_by.keys() & members.keys()):
-            self.record("added", node, [self.added_by.pop(node)])
+        return admitted
+
+    def _record_demotions(self, learners: Collection[NodeName]) -> dict[NodeName, int]:
+        """Record the demotions that have taken effect, and return a copy of ``demotion_counts`` that includes them."""
         counts = dict(self.demotion_counts or {})
         for node in self.demotions:
             if node in learners:
-                self.record("demoted", node, [node])
+                self.record("demoted", node, by=[node])
                 counts[node] = counts.get(node, 0) + 1
-        self.demoted = tuple(sorted(node for node in {*self.demoted, *self.demotions} if node in learners))
-        valid = members.keys() - admitted
-        if self.acceptances and any(isinstance(each, MemberRecord) and each.anchor for each in members.values()):
-            self.record("migrated", "", self.acceptances)
-            self.added_by, valid = {}, set()
+
+        demoted = {*self.demoted, *self.demotions}.intersection(learners)
+        self.demoted = tuple(sorted(demoted))
+        return counts
+
+    def _drop_obsolete_admissions(
+        self,
+        members: Mapping[NodeName, Address | MemberRecord],
+        admitted: Collection[NodeName],
+        signers: Collection[NodeName],
+    ) -> None:
+        """Keep only the admissions that ``signers`` have requested, and that can still take effect."""
 
         def is_pending(request: AdmitMember) -> bool:
-            is_done = request.node in admitted or members.get(request.node) == request.record
-            return not is_done and request.replaces == (request.node in members)
+            if request.node in admitted or members.get(request.node) == request.record:
+                return False
+            if request.replaces:
+                return request.node in members
+            return request.node not in members
 
-        self.admissions = {by: tuple(filter(is_pending, each)) for by, each in self.admissions.items() if by in valid}
-        self.updates = {by: record for by, record in self.updates.items() if by in valid}
-        self.update_counts = {by: count for by, count in self.update_counts.items() if by in valid}
-        if protocol >= RESTORE_RULES_VERSION:
-            self.demotion_counts = {by: count for by, count in counts.items() if by in valid} or UNSET
-        self.demotions = tuple(by for by in self.demotions if by in valid and by not in learners)
-        self.acceptances = {by: key for by, key in self.acceptances.items() if by in valid}
-        return valid
+        pending = {}
+        for by, requests in self.admissions.items():
+            if by in signers:
+                pending[by] = tuple(filter(is_pending, requests))
+        self.admissions = pending
+
+
+def _has_anchors(members: Mapping[NodeName, Address | MemberRecord]) -> bool:
+    """Return whether any member has its own trust anchor."""
+    return any(isinstance(record, MemberRecord) and record.anchor for record in members.values())

@@ -6,7 +6,8 @@ from appliance.common.ids import Digest
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.settings import Models
 
-_HOUR_S, _DAY_S = 3600, 86_400
+_HOUR_S = 3600
+_DAY_S = 86_400
 
 
 def select_models(models: Sequence[GlobalModel], policy: Models) -> list[GlobalModel]:
@@ -19,15 +20,20 @@ def select_models(models: Sequence[GlobalModel], policy: Models) -> list[GlobalM
     hours: dict[float, GlobalModel] = {}
     days: dict[float, GlobalModel] = {}
     previous_hour = None
+
     for model in reversed(models):
         if len(newest) < policy.keep:
             newest.setdefault(model.digest, model)
+
         hour = model.committed_at // _HOUR_S
         if hour == previous_hour:
             continue
         previous_hour = hour
+
         if len(hours) < policy.hourly:
             hours.setdefault(hour, model)
         if len(days) < policy.daily:
-            days.setdefault(model.committed_at // _DAY_S, model)
+            day = model.committed_at // _DAY_S
+            days.setdefault(day, model)
+
     return [*newest.values(), *hours.values(), *days.values()]

@@ -58,33 +58,41 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     @property
     def recent(self) -> tuple[dict[NodeName, SiteReport], ...]:
         """The reports of the latest rounds, oldest first."""
-        return tuple(self.reports[version] for version in sorted(self.reports)[-MIN_RETAINED_ROUNDS:])
+        versions = sorted(self.reports)[-MIN_RETAINED_ROUNDS:]
+        return tuple(self.reports[version] for version in versions)
 
     def with_reports(self, base: Version, reports: dict[NodeName, SiteReport], best: Version | None) -> "SiteHistory":
-        """Add the reports of a round, and drop the oldest."""
+        """Add the reports of the round that started from ``base``. Drop the oldest reports, except for ``best``."""
         rounds = {**self.reports, base: reports}
-        recent = sorted(rounds)[-max(MIN_RETAINED_ROUNDS, RETAINED_REPORTS // len(reports)) :]
-        return replace(self, reports={version: rounds[version] for version in rounds if version in {*recent, best}})
+        round_count = max(MIN_RETAINED_ROUNDS, RETAINED_REPORTS // len(reports))
+        recent = sorted(rounds)[-round_count:]
+        retained_versions = {*recent, best}
+        retained = {version: rounds[version] for version in rounds if version in retained_versions}
+        return replace(self, reports=retained)
 
     def with_untrained(self, reports: dict[NodeName, SiteReport]) -> "SiteHistory":
-        """Record an evaluation of the untrained model."""
+        """Record an evaluation of the untrained model. A site's earlier evaluation takes precedence."""
         return replace(self, untrained=_site_metrics(reports) | self.untrained)
 
     def with_best(self, reports: dict[NodeName, SiteReport], *, is_new: bool = True) -> "SiteHistory":
-        """Record an evaluation of a new best model, or another one of the same, as after a rollback."""
-        return replace(self, reference=({} if is_new else self.reference) | _site_metrics(reports))
+        """Record an evaluation of the best model. ``is_new`` is False if it is evaluated again, as after a rollback."""
+        metrics = _site_metrics(reports)
+        if is_new:
+            return replace(self, reference=metrics)
+        return replace(self, reference=self.reference | metrics)
 
     def with_peaks(self, monitored: MetricSpec) -> "SiteHistory":
         """Record the references that are their site's best so far, so that a slow decline can't hide in the margins."""
         peaks = dict(self.peaks)
         for site, current in self.reference.items():
             peak = peaks.get(site, current)
-            if _gain(_informative_metric(monitored, current, peak), current, peak) >= 0:
+            metric = _informative_metric(monitored, current, peak)
+            if _gain(metric, current, peak) >= 0:
                 peaks[site] = current
         return replace(self, peaks=peaks)
 
     def after_operator_rollback(self) -> "SiteHistory":
-        """Forget the best model's metrics. The restored model is evaluated next, and provides new ones."""
+        """Forget the best model's metrics. The restored model is evaluated next, and provides new metrics."""
         return replace(self, reference={}, peaks={})
 
     def vote(
@@ -101,70 +109,113 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         ``is_constant``: whether the monitored metric was the same for all trained models so far. The loss then decides
         even if every site is tied, as it does without a vote.
 
-        With ``noise``, a site prefers the newer model unless that is worse beyond the margins.
+        With ``noise``, a site prefers the newer model unless the newer model is worse beyond the margins.
         """
         metrics = _site_metrics(reports)
         if len(metrics) < MIN_VOTING_SITES:
             return None
+
         max_faulty = max_byzantine(members)
         references = self._references(metrics, study.rounds.monitored_metric, max_faulty)
-        better = improved = worse = 0
+
+        has_improved = False
+        better_votes = 0
+        worse_votes = 0
         for site, best in references.items():
             current = metrics[site]
-            metric = _informative_metric(study.rounds.monitored_metric, current, best)
-            gain, margin = _gain(metric, current, best), 0.0
-            if noise is not None:
-                interval, peak = noise.interval(metric, current), noise.interval(metric, self.peaks.get(site, best))
-                gain = -1.0 if interval.is_worse_than(peak, metric) else 1.0
-                margin = interval.margin + noise.interval(metric, best).margin
-            defects, best_defects = (_defects(each, study.rounds.watch) for each in (current, best))
-            if defects > best_defects:
-                gain = -1.0
-            elif defects < best_defects and site in self.reference:  # another site's reference may be forged
-                gain = 1.0
-            improved += gain > 0
-            # Ties are common on a small validation set.
-            better += gain > 0 or (gain == 0 and current.loss < best.loss)
-            if site in self.reference:
-                worse += is_much_worse(
-                    metric,
-                    current,
-                    best,
-                    self.untrained.get(site),
-                    study.aggregation.most_drop,
-                    margin=margin,
-                    min_gain=study.kind.min_rollback_gain,
-                )
+            gain, is_site_much_worse = self._compare_at_site(site, current, best, study, noise)
+            if gain > 0:
+                has_improved = True
+                better_votes += 1
+            elif gain == 0 and current.loss < best.loss:  # ties are common on a small validation set
+                better_votes += 1
+            if is_site_much_worse:
+                worse_votes += 1
+
         # With at most f reports, a majority is still safer than pooled metrics, which one site could forge.
-        needed = max(len(references) // 2, max_faulty if len(metrics) > max_faulty else 0) + 1
-        return Vote(better >= needed and (improved > 0 or is_constant), worse >= needed, len(references), worse)
+        votes_needed = len(references) // 2 + 1
+        if len(metrics) > max_faulty:
+            votes_needed = max(votes_needed, max_faulty + 1)
+
+        may_be_better = has_improved or is_constant
+        return Vote(
+            is_better=may_be_better and better_votes >= votes_needed,
+            is_much_worse=worse_votes >= votes_needed,
+            voters=len(references),
+            worse=worse_votes,
+        )
+
+    def _compare_at_site(
+        self, site: NodeName, current: Metrics, best: Metrics, study: Study, noise: MetricNoise | None
+    ) -> tuple[float, bool]:
+        """Return a site's gain from the best model to the current model, and whether the current model is much worse.
+
+        Only the sign of the gain has a meaning: it is positive if the site prefers the current model, and 0 for a tie.
+        """
+        metric = _informative_metric(study.rounds.monitored_metric, current, best)
+        if noise is None:
+            gain = _gain(metric, current, best)
+            margin = 0.0
+        else:
+            interval = noise.interval(metric, current)
+            peak = noise.interval(metric, self.peaks.get(site, best))
+            gain = -1.0 if interval.is_worse_than(peak, metric) else 1.0
+            margin = interval.margin + noise.interval(metric, best).margin
+
+        has_own_reference = site in self.reference
+        severity = _defect_severity(current, study.rounds.watch)
+        best_severity = _defect_severity(best, study.rounds.watch)
+        if severity > best_severity:
+            gain = -1.0
+        elif severity < best_severity and has_own_reference:  # another site's reference may be forged
+            gain = 1.0
+
+        if not has_own_reference:
+            return gain, False
+        justifies_rollback = is_much_worse(
+            metric,
+            head=current,
+            best=best,
+            initial=self.untrained.get(site),
+            max_drop=study.aggregation.most_drop,
+            margin=margin,
+            min_gain=study.kind.min_rollback_gain,
+        )
+        return gain, justifies_rollback
 
     def voting_metrics(self, monitored: MetricSpec, best: Version) -> set[MetricSpec]:
         """Return the metrics by which the sites have compared the best model with its successors, for display."""
-        return {
-            _informative_metric(monitored, current, self.reference[site])
-            for version, reports in self.reports.items()
-            for site, current in _site_metrics(reports).items()
-            if version >= best and site in self.reference
-        }
+        metrics = set()
+        for version, reports in self.reports.items():
+            for site, current in _site_metrics(reports).items():
+                if version >= best and site in self.reference:
+                    metrics.add(_informative_metric(monitored, current, self.reference[site]))
+        return metrics
 
     def _references(
         self, sites: Collection[NodeName], monitored: MetricSpec, max_faulty: int
     ) -> dict[NodeName, Metrics]:
-        """Return the sites that vote, each with the metrics that it must beat.
+        """Return the sites that vote, each with the metrics that a new model must beat there.
 
-        If too few of them have evaluated the best model, no model could ever replace it. The others then compare with
-        its result at a median site, or at a better one if f sites could have understated that.
+        If too few sites have evaluated the best model, no model could ever replace it. The other sites then compare
+        with the best model's result at the median site, or at a better site if f sites could have understated it.
         """
-        own = {site: self.reference[site] for site in sites if site in self.reference}
-        if len(own) > max_faulty or not self.reference:
-            return own
+        own_references = {site: self.reference[site] for site in sites if site in self.reference}
+        if len(own_references) > max_faulty or not self.reference:
+            return own_references
+
         metric = _informative_metric(monitored, *self.reference.values())
-        ranked = sorted(
-            self.reference.values(), key=lambda each: metric.improvement(0.0, metric.get_value(each) or 0.0)
-        )
-        typical = ranked[max(0, min((len(ranked) - 1) // 2, len(ranked) - max_faulty - 1))]
-        return dict.fromkeys(sites, typical) | own
+
+        def score(metrics: Metrics) -> float:
+            """Return the metric's value, with the sign that makes higher better."""
+            value = metric.get_value(metrics) or 0.0
+            return metric.improvement(current=value, previous=0.0)
+
+        best_first = sorted(self.reference.values(), key=score, reverse=True)
+        median_index = (len(best_first) - 1) // 2
+        last_trusted_index = max(0, len(best_first) - max_faulty - 1)
+        typical = best_first[min(median_index, last_trusted_index)]
+        return dict.fromkeys(sites, typical) | own_references
 
 
 def _site_metrics(reports: dict[NodeName, SiteReport]) -> dict[NodeName, Metrics]:
@@ -172,12 +223,23 @@ def _site_metrics(reports: dict[NodeName, SiteReport]) -> dict[NodeName, Metrics
 
 
 def _gain(metric: MetricSpec, current: Metrics, previous: Metrics) -> float:
-    return metric.improvement(metric.get_value(current) or 0.0, metric.get_value(previous) or 0.0)
+    """Return the improvement from ``previous`` to ``current``. An undefined value counts as 0."""
+    current_value = metric.get_value(current) or 0.0
+    previous_value = metric.get_value(previous) or 0.0
+    return metric.improvement(current_value, previous_value)
 
 
-def _defects(metrics: Metrics, watch: str) -> tuple[bool, bool]:
-    """Return whether the loss was NaN, and whether a custom metric of this name was. Such a model loses to others."""
-    return metrics.loss >= MAX_LOSS, watch not in metrics.own
+def _defect_severity(metrics: Metrics, watch: str) -> int:
+    """Rate a model's NaN results. Of two models, the model with the higher severity loses.
+
+    A loss that was NaN outweighs a missing custom metric named ``watch``, which is what a NaN value leaves behind.
+    """
+    severity = 0
+    if metrics.loss >= MAX_LOSS:
+        severity += 2
+    if watch not in metrics.own:
+        severity += 1
+    return severity
 
 
 def _informative_metric(monitored: MetricSpec, *models: Metrics) -> MetricSpec:
@@ -185,4 +247,6 @@ def _informative_metric(monitored: MetricSpec, *models: Metrics) -> MetricSpec:
     if any(monitored.get_value(metrics) is None for metrics in models):
         return LOSS
     is_baseline = all(metrics.usual is not None and not beats_baseline(metrics) for metrics in models)
-    return LOSS if monitored == ACCURACY and is_baseline else monitored
+    if monitored == ACCURACY and is_baseline:
+        return LOSS
+    return monitored

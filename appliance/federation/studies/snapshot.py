@@ -38,23 +38,60 @@ class StudySnapshot(Struct, frozen=True, forbid_unknown_fields=True):
     thinning: _Thinning | UnsetType = UNSET
 
     @classmethod
-    def from_state(cls, s: StudyState) -> "StudySnapshot":
-        progress = UNSET if s.progress == Progress() else s.progress
-        start = s.study, s.initial, s.started_by, s.started_at, s.state, s.state_reason, s.approvals, s.lineage.entries
-        if (lineage := s.lineage.save()) is None:
-            return cls(*start, s.cohorts, progress)
-        bases: dict[tuple[NodeName, ...], list[Digest]] = {}
-        for base in sorted(s.cohorts):
-            bases.setdefault(s.cohorts[base], []).append(base)
-        return cls(*start, {}, progress, _Thinning(lineage, s.retention_limit, [*bases.items()]))
+    def from_state(cls, state: StudyState) -> "StudySnapshot":
+        snapshot = cls(
+            study=state.study,
+            first=state.initial,
+            by=state.started_by,
+            at=state.started_at,
+            state=state.state,
+            why=state.state_reason,
+            sites=state.approvals,
+            models=state.lineage.entries,
+            summed=state.cohorts,
+            progress=UNSET if state.progress == Progress() else state.progress,
+        )
+        saved_lineage = state.lineage.save()
+        if saved_lineage is None:
+            return snapshot
+
+        bases_by_cohort: dict[tuple[NodeName, ...], list[Digest]] = {}
+        for base, cohort in sorted(state.cohorts.items()):
+            bases_by_cohort.setdefault(cohort, []).append(base)
+        cohorts = list(bases_by_cohort.items())
+
+        thinning = _Thinning(lineage=saved_lineage, retention_limit=state.retention_limit, cohorts=cohorts)
+        return msgspec.structs.replace(snapshot, summed={}, thinning=thinning)
 
     def to_state(self) -> StudyState:
-        start = self.study, self.first, self.by, self.at, self.state, self.why, dict(self.sites)
-        progress, thinning = self.progress or Progress(), self.thinning
+        """Restore the study's state. Raises msgspec.ValidationError if a thinned lineage is inconsistent."""
+        thinning = self.thinning
         if thinning is UNSET:
-            return StudyState(*start, dict(self.summed), self.models, progress)
-        cohorts = {base: cohort for cohort, bases in thinning.cohorts for base in bases}
+            return self._build_state(cohorts=dict(self.summed), saved=None)
+
+        cohorts = {}
+        for cohort, bases in thinning.cohorts:
+            for base in bases:
+                cohorts[base] = cohort
+
         try:
-            return StudyState(*start, cohorts, self.models, progress, thinning.lineage, thinning.retention_limit)
+            state = self._build_state(cohorts=cohorts, saved=thinning.lineage)
         except ValueError as error:
             raise msgspec.ValidationError(str(error)) from None
+        state.retention_limit = thinning.retention_limit
+        return state
+
+    def _build_state(self, cohorts: dict[Digest, tuple[NodeName, ...]], saved: SavedLineage | None) -> StudyState:
+        return StudyState(
+            study=self.study,
+            initial=self.first,
+            started_by=self.by,
+            started_at=self.at,
+            state=self.state,
+            state_reason=self.why,
+            approvals=dict(self.sites),
+            cohorts=cohorts,
+            models=self.models,
+            progress=self.progress or Progress(),
+            saved=saved,
+        )

@@ -36,9 +36,9 @@ class AnalysisProgress(Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """The state of an analysis.
 
     Attributes:
-        sites: the sites of its first committed masked sum, and so of all; empty before it.
-        sums: the number of totals in its transcript.
-        has_result: whether the newest version has the result, in which tables may be missing if it has failed.
+        sites: the sites of the first committed masked sum, which every later sum must have too; empty until then.
+        sums: the number of totals in the transcript.
+        has_result: whether the newest version has the result. The result of a failed analysis may lack tables.
     """
 
     sites: tuple[NodeName, ...] = ()
@@ -51,7 +51,7 @@ class Origin(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
     """Where a study's initial model came from; see ``appliance.federation.studies.provenance``.
 
     Attributes:
-        guarantee: that of the initial model, over all earlier studies.
+        guarantee: the privacy guarantee of the initial model, over all earlier studies.
         study, study_digest, version: the study that had the model, and its version there; None if there is none.
     """
 
@@ -71,8 +71,10 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         sites: the sites' reports, if the study shares site metrics.
         predates_upgrade: whether the study committed a model under protocol 1.
         is_resumed: whether an operator resumed this trial study, and it has not committed a model since.
-        origin: recorded if the study starts under protocol 3, and has ``initial`` or a privacy budget.
-        members: as in ``StartStudy``.
+        origin: where the initial model came from. It is recorded only if the study starts under protocol 3, and has
+            ``initial`` or a privacy budget.
+        members: the voters and demoted members when the study started; empty if the study names its sites, or started
+            before protocol 3.
         joined: for each member that was admitted later, the round in which it first approved the study.
     """
 
@@ -92,13 +94,14 @@ class StudyState:
     """The replicated state of one study.
 
     Attributes:
-        started_by, started_at: the site that started it, and the leader's wall time at that moment.
-        approvals: the sites that have approved it (True) or refused it (False).
-        state_reason: the reason why it is paused or finished.
+        started_by, started_at: the site that started the study, and the leader's wall time at that moment.
+        approvals: the sites that have approved the study (True) or refused it (False).
+        state_reason: the reason why the study is paused or finished.
         cohorts: with secure aggregation, the sites whose updates were summed, keyed by the digest of the round's base
             model; see ``RoundPlan.required_cohort``.
         lineage: the study's committed global models, restored from ``models`` and ``saved``.
-        retention_limit: see ``appliance.federation.studies.state_size``.
+        retention_limit: the largest value of ``models.keep``, ``models.hourly`` and ``models.daily`` that the lineage
+            supports; see ``appliance.federation.studies.state_size``.
         digest: the digest of the study's settings.
     """
 
@@ -118,30 +121,49 @@ class StudyState:
     digest: Digest = field(init=False)
 
     def __post_init__(self, models: Iterable[GlobalModel], saved: SavedLineage | None) -> None:
-        untrained_rounds = self.has_statistics_round + self.study.kind.untrained_rounds
+        untrained_rounds = self.study.kind.untrained_rounds
+        if self.has_statistics_round:
+            untrained_rounds += 1
+        # A newly initialized network is itself an untrained version.
         untrained_versions = 0 if self.study.initial else 1 + untrained_rounds
+
         metric = self.study.rounds.monitored_metric
         self.lineage = Lineage(models, metric, untrained_versions=untrained_versions, saved=saved, noise=self.noise)
         self.digest = self.study.digest
 
     @property
     def noise(self) -> MetricNoise | None:
-        """The noise that model selection allows for. A study that started before protocol 3 keeps its rules."""
+        """The DP noise that model selection allows for; None without DP, or if the study started before protocol 3."""
         return None if self.progress.origin is None else metric_noise(self.study)
 
     def thin(self) -> None:
         """Drop the versions beyond the retention limit. Changes no object that a copy of this state shares."""
-        if (head := self.lineage.head) is None:
+        head = self.lineage.head
+        if head is None:
             return
-        self.lineage = self.lineage.thinned(self.retention_limit, dict(self.study_rounds()))
+
+        study_rounds = dict(self.study_rounds())
+        self.lineage = self.lineage.thinned(self.retention_limit, study_rounds)
+
         # Every model that a rollback can restore keeps its cohort, which prevents a differencing attack.
-        bases = {head.digest} if self.state == "finished" else {model.digest for model in self.lineage.models}
-        self.cohorts = {base: cohort for base, cohort in self.cohorts.items() if base in bases}
         if self.state == "finished":
-            sites = self.progress.sites
-            versions = {*sorted(sites.reports)[-MIN_RETAINED_ROUNDS:], *self.lineage.tracker.candidates}
-            reports = {version: each for version, each in sites.reports.items() if version in versions}
-            self.progress = replace(self.progress, sites=replace(sites, reports=reports))
+            bases = {head.digest}
+        else:
+            bases = {model.digest for model in self.lineage.models}
+        self.cohorts = {base: cohort for base, cohort in self.cohorts.items() if base in bases}
+
+        if self.state == "finished":
+            self._thin_site_reports()
+
+    def _thin_site_reports(self) -> None:
+        """Keep only the sites' reports of the latest rounds, and of the candidates for the best model."""
+        history = self.progress.sites
+        recent = sorted(history.reports)[-MIN_RETAINED_ROUNDS:]
+        versions = {*recent, *self.lineage.tracker.candidates}
+        retained = {version: reports for version, reports in history.reports.items() if version in versions}
+
+        thinned = replace(history, reports=retained)
+        self.progress = replace(self.progress, sites=thinned)
 
     def reset_retention_limit(self) -> None:
         """Let a study that can still train retain as many versions as the settings allow."""
@@ -154,17 +176,28 @@ class StudyState:
 
     @property
     def initial_sites(self) -> tuple[NodeName, ...]:
-        """``privacy.sites``, or else the members at the start, sorted. Empty if it has neither, before protocol 3."""
+        """The sites in ``privacy.sites``, sorted; if unset, the members when the study started.
+
+        The result is empty if the study names no sites and started before protocol 3.
+        """
         return tuple(sorted(self.study.privacy.sites or self.progress.members))
 
     @property
     def fixed_sites(self) -> tuple[NodeName, ...]:
-        """The sites that every sum of an analysis needs; empty in training, and while they are whoever is a member."""
-        return (self.progress.analysis.sites or self.initial_sites) if self.study.kind.needs_all_sites else ()
+        """The sites that every sum of an analysis needs.
+
+        The result is empty for a study that trains, and until the first sum of an analysis without ``initial_sites``.
+        """
+        if not self.study.kind.needs_all_sites:
+            return ()
+        return self.progress.analysis.sites or self.initial_sites
 
     def sites(self, members: Collection[NodeName]) -> tuple[NodeName, ...]:
         """Return the sites that may take part, sorted. A new member may join a training that names no sites."""
-        return self.fixed_sites or tuple(sorted(filter(self.study.includes, members)))
+        if fixed_sites := self.fixed_sites:
+            return fixed_sites
+        included = filter(self.study.includes, members)
+        return tuple(sorted(included))
 
     def undecided_sites(self, members: Collection[NodeName]) -> tuple[NodeName, ...]:
         """Return the members whose approval or refusal the study needs before it begins."""
@@ -175,33 +208,53 @@ class StudyState:
     def controlling_sites(self, members: Collection[NodeName]) -> frozenset[NodeName]:
         """Return the members that may pause, resume, stop, delete or roll back the study.
 
-        They are the sites that it names unless they have refused it, or else those that have approved it. Until it
-        begins, the site that started it may withdraw it. Any member controls a trial, and a study without sites.
+        If the study names its sites, each of them controls it unless it has refused. Otherwise the sites that have
+        approved it do. Until the study begins, the site that started it may withdraw it. All members control a trial,
+        and a study that no site would control.
         """
-        candidates = {*self.sites(members), *([self.started_by] if self.lineage.head is None else [])}
-        is_named = bool(self.study.privacy.sites)
-        sites = frozenset(site for site in candidates if site in members and self.approvals.get(site, is_named))
-        return sites if sites and not self.study.is_trial else frozenset(members)
+        candidates = set(self.sites(members))
+        if self.lineage.head is None:
+            candidates.add(self.started_by)
+
+        controls_if_undecided = bool(self.study.privacy.sites)
+        sites = set()
+        for site in candidates:
+            if site in members and self.approvals.get(site, controls_if_undecided):
+                sites.add(site)
+
+        if not sites or self.study.is_trial:
+            return frozenset(members)
+        return frozenset(sites)
 
     def find_approval_error(self, site: NodeName) -> str:
         """Return why the study has no room for this site; otherwise an empty string."""
-        approved = filter(self.study.includes, {site, *self.approvers(self.approvals)})
-        return find_width_error(self.study, len(self.study.training_sites(approved)))
+        approvers = self.approvers(self.approvals) | {site}
+        included = filter(self.study.includes, approvers)
+        training_sites = self.study.training_sites(included)
+        return find_width_error(self.study, len(training_sites))
 
     def record_decision(self, site: NodeName, next_round: Round, *, approves: bool) -> None:
-        self.approvals[site], progress = approves, self.progress
-        if approves and progress.members and site not in (*progress.members, *progress.joined):
+        """Record a site's approval or refusal. An analysis fails if a site that it has summed refuses."""
+        self.approvals[site] = approves
+
+        progress = self.progress
+        is_new_site = site not in progress.members and site not in progress.joined
+        if approves and progress.members and is_new_site:
             self.progress = replace(progress, joined={**progress.joined, site: next_round})
+
         if not approves and site in progress.analysis.sites:
             self.fail_analysis(f"{site} has withdrawn, and sums without it would reveal its numbers")
 
     def update_analysis(self, **changes: object) -> None:
-        self.progress = replace(self.progress, analysis=replace(self.progress.analysis, **changes))
+        """Replace the named fields of ``progress.analysis``."""
+        analysis = replace(self.progress.analysis, **changes)
+        self.progress = replace(self.progress, analysis=analysis)
 
     def fail_analysis(self, reason: str) -> None:
         """End this analysis without a complete result, unless it has ended."""
         if self.state != "finished":
-            self.state, self.state_reason = "finished", f"it has failed: {reason}"
+            self.state = "finished"
+            self.state_reason = f"it has failed: {reason}"
             self.update_analysis(has_failed=True)
 
     def record_sum(self, question: Question) -> None:
@@ -210,9 +263,14 @@ class StudyState:
         if not question.is_final:
             self.update_analysis(sums=sums + 1)
             return
+
         # A final sum that was committed before the study was stopped still gives the result.
-        success = f"it has its result after {sums} sum{'s' * (sums != 1)}"
-        self.state, self.state_reason = "finished", f"it has failed: {question.error}" if question.error else success
+        self.state = "finished"
+        if question.error:
+            self.state_reason = f"it has failed: {question.error}"
+        else:
+            noun = "sum" if sums == 1 else "sums"
+            self.state_reason = f"it has its result after {sums} {noun}"
         self.update_analysis(has_result=True, has_failed=bool(question.error))
 
     @property
@@ -225,8 +283,11 @@ class StudyState:
 
         A trial that an operator has resumed stays in the queue until it has had its turn.
         """
-        if self.study.is_trial and not other.is_trial and self.state == "open" and not self.progress.is_resumed:
-            self.state, self.state_reason = "paused", PAUSED_FOR_STUDY + other.name
+        if not self.study.is_trial or other.is_trial:
+            return
+        if self.state == "open" and not self.progress.is_resumed:
+            self.state = "paused"
+            self.state_reason = PAUSED_FOR_STUDY + other.name
 
     @property
     def has_statistics_round(self) -> bool:
@@ -238,7 +299,9 @@ class StudyState:
     @property
     def untrained_versions(self) -> int:
         """The number of versions after the initial model that do not count towards ``rounds.last``."""
-        return self.has_statistics_round + self.progress.untrained
+        if self.has_statistics_round:
+            return self.progress.untrained + 1
+        return self.progress.untrained
 
     @property
     def trained_rounds(self) -> int:
@@ -248,45 +311,68 @@ class StudyState:
 
     @property
     def study_round(self) -> int | None:
-        """The number of the next round among the study's training rounds, from 1; None if it is not one of them."""
-        is_training = self.state != "finished" and self.lineage.head is not None and self.next_round_kind == "train"
-        return self.trained_rounds + 1 if is_training else None
+        """The number of the next round among the study's training rounds, from 1; None unless that round trains."""
+        if self.state == "finished" or self.lineage.head is None:
+            return None
+        if self.next_round_kind != "train":
+            return None
+        return self.trained_rounds + 1
 
     def study_rounds(self) -> Iterator[tuple[Version, int | None]]:
-        """Yield each retained version, newest first, with the training round that produced it, if one did."""
-        untrained, models = self.untrained_versions, self.lineage.models
+        """Yield each retained version, newest first, with the training round that produced it, or None if none did."""
+        untrained = self.untrained_versions
+        models = self.lineage.models
         for index in reversed(range(len(models))):
             model = models[index]
             if model.version in self.lineage.study_rounds:
                 yield model.version, self.lineage.study_rounds[model.version]
                 continue
+
             is_statistics = index > 0 and self._needs_statistics(models[index - 1])
-            is_trained = model.version > 0 and model.rolled_back_to is None and not is_statistics
-            yield model.version, model.version - untrained if is_trained else None
-            untrained -= model.study_digest is not UNSET and self._is_uncounted(model, is_statistics=is_statistics)
+            is_rollback = model.rolled_back_to is not None
+            if model.version == 0 or is_rollback or is_statistics:
+                yield model.version, None
+            else:
+                yield model.version, model.version - untrained
+
+            # Only entries from protocol 2 on have a study digest, and were added to ``Progress.untrained``.
+            if model.study_digest is not UNSET and self._is_uncounted(model, is_statistics=is_statistics):
+                untrained -= 1
 
     def _is_uncounted(self, model: GlobalModel, *, is_statistics: bool) -> bool:
         """Return whether protocol 2 adds an entry to ``Progress.untrained``."""
         # A privacy budget is planned for ``rounds.last`` rounds, and a discarded round spends it too.
-        is_free = self.study.privacy.epsilon is None and model.version > self.has_statistics_round
-        return is_free and (model.rolled_back_to is not None or is_statistics)
+        if self.study.privacy.epsilon is not None:
+            return False
+
+        first_trained_version = 2 if self.has_statistics_round else 1
+        if model.version < first_trained_version:
+            return False
+        return model.rolled_back_to is not None or is_statistics
 
     def _needs_statistics(self, base: GlobalModel) -> bool:
+        """Return whether the round that starts from ``base`` is a statistics round."""
+        if base.digest != self.initial.digest or not self.has_statistics_round:
+            return False
+
         # The statistics round is repeated after a rollback to the initial model. Its own result may have the same
         # bytes, if no site has enough rows.
-        is_result = base.updates and base.study_digest is not UNSET
-        return base.digest == self.initial.digest and self.has_statistics_round and not is_result
+        is_statistics_result = base.updates > 0 and base.study_digest is not UNSET
+        return not is_statistics_result
 
     @property
     def stop_reason(self) -> str:
         """The reason why training has ended; empty while it continues. The text enters the replicated state."""
-        rounds, head, tracker = self.study.rounds, self.lineage.head, self.lineage.tracker
-        if head is None:
+        if self.lineage.head is None:
             return ""
         if self.study.is_evaluation_only:
             return "it has judged its model"
+
+        rounds = self.study.rounds
         if rounds.last is not None and self.trained_rounds >= rounds.last:
             return f"it has trained {_format_rounds(rounds.last)}"
+
+        tracker = self.lineage.tracker
         if rounds.patience and tracker.since_best >= rounds.patience:
             return f"{tracker.metric.name} has not improved for {_format_rounds(rounds.patience)}"
         return ""
@@ -308,7 +394,10 @@ class StudyState:
             return tracker.rollback_reason(
                 head, self.study.aggregation.most_drop, min_gain=self.study.kind.min_rollback_gain
             )
-        if not vote.is_much_worse or tracker.best is None or not tracker.may_restore_best(head.digest):
+
+        if not vote.is_much_worse:
+            return ""
+        if tracker.best is None or not tracker.may_restore_best(head.digest):
             return ""
         return (
             f"{vote.worse} of {vote.voters} sites found version {head.version} much worse than version "
@@ -317,32 +406,62 @@ class StudyState:
 
     def record_progress(self, model: GlobalModel, plan: RoundPlan, previous_best: EvaluatedModel | None) -> None:
         """Update ``progress`` after the lineage has accepted the result of ``plan``, and pause a failing study."""
-        progress, best = self.progress, self.lineage.tracker.best
-        untrained, failures, sites = progress.untrained, progress.failures, progress.sites
-        is_rollback = model.rolled_back_to is not None
-        untrained += self._is_uncounted(model, is_statistics=plan.kind == "describe")
-        if best != previous_best or (best is None and model.updates):
-            failures = 0
-        if model.request is not None:
-            sites = sites.after_operator_rollback()
-        elif is_rollback:
-            failures += model.because not in TIMEOUT_REASONS
-        if plan.masked_sum is not None and plan.masked_sum.reports and model.judged is not None:
-            reports = self.study.of_training_sites(plan.masked_sum.reports)
-            if not self.lineage.is_trained(plan.base):
-                sites = sites.with_untrained(reports)
-            elif not sites.reference or (best is not None and best.digest == plan.base):
-                sites = sites.with_best(reports, is_new=best != previous_best)
-                sites = sites if self.noise is None else sites.with_peaks(self.study.rounds.monitored_metric)
-        self.progress = replace(progress, untrained=untrained, failures=failures, sites=sites, is_resumed=False)
+        untrained = self.progress.untrained
+        if self._is_uncounted(model, is_statistics=plan.kind == "describe"):
+            untrained += 1
+        failures = self._count_failures(model, previous_best)
+        history = self._updated_site_history(model, plan, previous_best)
+        self.progress = replace(self.progress, untrained=untrained, failures=failures, sites=history, is_resumed=False)
+
         recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
-        keeps_failing = all(each.rolled_back_to is not None and each.request is None for each in recent)
-        if (
-            (failures >= MAX_FAILED_ROUNDS or keeps_failing)
-            and self.state == "open"
-            and self.next_round_kind != "judge"
-        ):
-            self.state, self.state_reason = "paused", PAUSED_AFTER_FAILURES
+        keeps_rolling_back = all(_is_automatic_rollback(entry) for entry in recent)
+        is_failing = failures >= MAX_FAILED_ROUNDS or keeps_rolling_back
+        if not is_failing:
+            return
+        if self.state == "open" and self.next_round_kind != "judge":
+            self.state = "paused"
+            self.state_reason = PAUSED_AFTER_FAILURES
+
+    def _count_failures(self, model: GlobalModel, previous_best: EvaluatedModel | None) -> int:
+        """Return the value of ``Progress.failures`` after the lineage has accepted ``model``."""
+        failures = self.progress.failures
+        best = self.lineage.tracker.best
+        has_advanced_without_metrics = best is None and model.updates > 0
+        if best != previous_best or has_advanced_without_metrics:
+            failures = 0
+
+        if _is_automatic_rollback(model) and model.because not in TIMEOUT_REASONS:
+            failures += 1
+        return failures
+
+    def _updated_site_history(
+        self, model: GlobalModel, plan: RoundPlan, previous_best: EvaluatedModel | None
+    ) -> SiteHistory:
+        """Return the value of ``Progress.sites`` after the lineage has accepted ``model``, the result of ``plan``."""
+        history = self.progress.sites
+        if model.request is not None:
+            history = history.after_operator_rollback()
+
+        if plan.masked_sum is None or not plan.masked_sum.reports:
+            return history
+        if model.judged is None:
+            return history
+
+        reports = self.study.of_training_sites(plan.masked_sum.reports)
+        if not self.lineage.is_trained(plan.base):
+            return history.with_untrained(reports)
+
+        best = self.lineage.tracker.best
+        is_base_best = best is not None and best.digest == plan.base
+        if is_base_best or not history.reference:
+            history = history.with_best(reports, is_new=best != previous_best)
+            if self.noise is not None:
+                history = history.with_peaks(self.study.rounds.monitored_metric)
+        return history
+
+
+def _is_automatic_rollback(entry: GlobalModel) -> bool:
+    return entry.rolled_back_to is not None and entry.request is None
 
 
 def _format_rounds(count: int) -> str:

@@ -15,7 +15,7 @@ THINNING_INTERVAL_ROUNDS = 500
 TARGET_STATE_BYTES = 26 * 2**20
 """Below the limit of a snapshot, ``MAX_STATE_BYTES``, by more than the state grows between two thinnings."""
 MIN_RETENTION_LIMIT = 30
-"""Covers the default settings."""
+"""No retention limit is lowered below this value, which covers the default settings."""
 
 
 def thin_studies(studies: Collection[StudyState], measure: Callable[[], int]) -> bool:
@@ -25,34 +25,55 @@ def thin_studies(studies: Collection[StudyState], measure: Callable[[], int]) ->
             state.thin()
     if measure() <= TARGET_STATE_BYTES:
         return True
+
     for state in studies:
         state.thin()  # also drops details that a short or finished study still has
-    while (size := measure()) > TARGET_STATE_BYTES:
-        longest = max((min(state.retention_limit, len(state.lineage.models)) for state in studies), default=0)
+
+    size = measure()
+    while size > TARGET_STATE_BYTES:
+        longest = max((_effective_limit(state) for state in studies), default=0)
         if longest <= MIN_RETENTION_LIMIT:
             return False
-        limit = max(MIN_RETENTION_LIMIT, min(longest * 7 // 8, longest * TARGET_STATE_BYTES // size))
+
+        # The limit shrinks in proportion to the excess size, and by at least an eighth.
+        proportional_limit = longest * TARGET_STATE_BYTES // size
+        limit = min(longest * 7 // 8, proportional_limit)
+        limit = max(MIN_RETENTION_LIMIT, limit)
+
         for state in studies:
-            if min(state.retention_limit, len(state.lineage.models)) > limit:
+            if _effective_limit(state) > limit:
                 state.retention_limit = limit
                 state.thin()
+        size = measure()
     return True
+
+
+def _effective_limit(state: StudyState) -> int:
+    """Return a study's retention limit, or the length of its lineage if that is smaller."""
+    return min(state.retention_limit, len(state.lineage.models))
 
 
 def describe_unmet_retention(state: StudyState, policy: Models, *, is_thinned: bool) -> str:
     """Return a note if a study's lineage can't support a node's retention policy; otherwise an empty string."""
-    name, limit = state.study.name, state.retention_limit
+    name = state.study.name
+    limit = state.retention_limit
+
     if not is_thinned:
-        if len(state.lineage.models) < lineage.RETAINED_ENTRIES // 2 or state.state == "finished":
+        is_far_from_limit = len(state.lineage.models) < lineage.RETAINED_ENTRIES // 2
+        if is_far_from_limit or state.state == "finished":
             return ""
         return (
             f"Protocol 1 keeps only the last {lineage.RETAINED_ENTRIES:,} versions of {name}, and deletes older "
             "models, even the best one. To keep them, run p2pfl-node member finalize."
         )
-    keys = [f"models.{key}" for key in ("keep", "hourly", "daily") if getattr(policy, key) > limit]
-    if not keys:
+
+    settings = {"models.keep": policy.keep, "models.hourly": policy.hourly, "models.daily": policy.daily}
+    unmet_keys = [key for key, value in settings.items() if value > limit]
+    if not unmet_keys:
         return ""
+
+    keys = " and ".join(unmet_keys)
     return (
-        f"For {name}, {' and '.join(keys)} can't exceed {limit:,}, because the studies' lineages fill a snapshot. "
+        f"For {name}, {keys} can't exceed {limit:,}, because the studies' lineages fill a snapshot. "
         "Export the models that you need, and delete studies that nobody needs."
     )
