@@ -19,7 +19,10 @@ def _without_torn_changes(history: VoterHistory, state: HardState) -> VoterHisto
 
     A sole voter commits such a change within one write, which stores the history first. No other node has seen it.
     """
-    durable_index = max(state.commit, 0 if state.prepared_qc is None else state.prepared_qc.vote.point.index)
+    durable_index = state.commit
+    if state.prepared_qc is not None:
+        durable_index = max(durable_index, state.prepared_qc.vote.point.index)
+
     changes = list(history.changes)
     while changes and changes[-1].entry.index > durable_index:
         voters = decode_membership(changes[-1].entry).voters.keys()
@@ -50,12 +53,15 @@ class CertifiedState:
         self._log = log
         self._keys = keys
         self.abstains = False
+
+        if state.voter_history is None:
+            # Use the log's latest membership, committed or not, as release 0.1 did.
+            history = VoterHistory(first=log.membership)
+        else:
+            history = _without_torn_changes(state.voter_history, state)
         is_new = log.membership_index == 0 and state.prepared_qc is None
-        # Without a stored voter history, use the log's latest membership, committed or not, as release 0.1 did.
-        history = (
-            _without_torn_changes(state.voter_history, state) if state.voter_history else VoterHistory(log.membership)
-        )
-        self.voters = Voters(history, keys, alternatives if is_new else ())
+        self.voters = Voters(history, keys, alternatives=alternatives if is_new else ())
+
         self.equivocation_detector = EquivocationDetector(self.voters)
         self.amnesia_detector = AmnesiaDetector(state.high_water_marks)
         self.prepared_qc = state.prepared_qc
@@ -75,14 +81,19 @@ class CertifiedState:
 
     @property
     def _first_blocked_change(self) -> Index | None:
-        """The index of the first voter change that this node must not sign yet, nor any entry after it; None if none.
+        """The index of the first voter change that this node must not sign yet; None if no change is blocked.
 
-        Only the first uncommitted change may be signed, and only if it is a valid step from the current voters.
+        Only the first uncommitted change may be signed, and only if it is a valid step from the current voters. A
+        blocked change also blocks all entries after it.
         """
-        first, *later = [*self._log.voter_change_indexes(self._voters_commit_index, self._log.last_index), None]
-        if first is None or self.voters.latest.can_transition_to(self._log.membership_at(first)):
-            return later[0] if later else None
-        return first
+        uncommitted = self._log.voter_change_indexes(self._voters_commit_index, self._log.last_index)
+        if not uncommitted:
+            return None
+
+        first, *later = uncommitted
+        if not self.voters.latest.can_transition_to(self._log.membership_at(first)):
+            return first
+        return later[0] if later else None
 
     def truncate_to_prepared(self) -> None:
         """Make a new leader's log end at the prepared point.
@@ -91,30 +102,43 @@ class CertifiedState:
         """
         self._log.restore_prepared(self.prepared_point, self.prepared_entries)
         self._log.truncate(self._first_unprepared_index)
-        if (blocked := self._first_blocked_change) is not None:
-            self._log.truncate(blocked)
+        blocked_index = self._first_blocked_change
+        if blocked_index is not None:
+            self._log.truncate(blocked_index)
 
     @property
     def _first_unprepared_index(self) -> Index:
         """The index of the first entry that is not prepared. Entries of release 0.1 count as prepared."""
         index = max(self._log.commit, self.prepared_point.index) + 1
-        while (point := self._log.point_at(index)) is not None and is_unchained(point):
+        while True:
+            point = self._log.point_at(index)
+            if point is None or not is_unchained(point):
+                return index
             index += 1
-        return index
 
     def may_sign(self, voters_key: Hash, point: LogPoint) -> bool:
         """Return whether this node may sign a point of its log for the voter set with this ``Membership.key``."""
-        if self._log.voter_change_indexes(self._voters_commit_index, point.index):
-            blocked = self._first_blocked_change
-            return voters_key == self.voters.latest.key and (blocked is None or point.index < blocked)
-        voters = self.voters.find(voters_key)
-        # A quorum of a set that tolerates fewer faults may share only a Byzantine node with one of the latest set.
-        return voters is not None and max_byzantine(len(voters.voters)) >= max_byzantine(len(self.voters.latest.voters))
+        uncommitted_changes = self._log.voter_change_indexes(self._voters_commit_index, point.index)
+        if uncommitted_changes:
+            blocked_index = self._first_blocked_change
+            if blocked_index is not None and point.index >= blocked_index:
+                return False
+            return voters_key == self.voters.latest.key
+
+        membership = self.voters.find(voters_key)
+        if membership is None:
+            return False
+
+        # A quorum of a set that tolerates fewer faults may share only a Byzantine node with a quorum of the latest set.
+        tolerated = max_byzantine(len(membership.voters))
+        tolerated_by_latest = max_byzantine(len(self.voters.latest.voters))
+        return tolerated >= tolerated_by_latest
 
     def can_sign(self, node: NodeName, voters: Membership) -> bool:
         """Return whether this node, named ``node``, has its key in a voter set, and does not abstain.
 
-        If a quorum needs every voter, it may: the leader is not restored, and remembers every certified vote.
+        A restored node still signs if a quorum needs every voter, because the leader is not restored, and remembers
+        every certified vote.
         """
         must_abstain = self.abstains and voters.quorum < len(voters.voters)
         return not must_abstain and self._keys.can_sign(voters.consensus_key(node))
@@ -122,7 +146,9 @@ class CertifiedState:
     def sign(self, node: NodeName, vote: Vote) -> Signature | None:
         """Sign a vote as this node, with its key in the voter set that the vote names. Return None if it can't."""
         voters = self.voters.find(vote.voters_key) or self.voters.latest
-        return self._keys.sign(encode_vote(vote), voters.consensus_key(node)) if self.can_sign(node, voters) else None
+        if not self.can_sign(node, voters):
+            return None
+        return self._keys.sign(encode_vote(vote), voters.consensus_key(node))
 
     def verify_and_record(self, qc: QuorumCertificate) -> QuorumCertificate | None:
         """Verify and record a QC for a point in the log. Return it with its valid signatures, or None if too few."""
@@ -138,10 +164,8 @@ class CertifiedState:
         self.amnesia_detector.record_qc(verified)
         self.equivocation_detector.record(verified)
         if point.entry_id > self.prepared_point.entry_id:
-            self.prepared_qc, self.prepared_entries = (
-                verified,
-                tuple(self._log.entries(self._log.commit + 1, point.index)),
-            )
+            self.prepared_qc = verified
+            self.prepared_entries = tuple(self._log.entries(self._log.commit + 1, point.index))
 
     def commit(self, qc: QuorumCertificate) -> None:
         """Advance the commit index to the point of a commit QC, and apply any voter change up to there."""
@@ -149,6 +173,7 @@ class CertifiedState:
         index = qc.vote.point.index
         if index > log.commit:
             self._commit_qc = qc
+
         changes = log.voter_change_indexes(self._voters_commit_index, index)
         if changes and log.membership_at(index).key != self.voters.latest.key:
             change_point = log.point_at(changes[-1])
@@ -156,17 +181,22 @@ class CertifiedState:
                 self.voters.reset_to(log.membership_at(index))
             else:
                 self.voters.add(log.certify_change(changes[-1], qc))
+
         log.commit_to(index)
 
     def drain(self) -> CertifiedEntries | None:
-        """Return the entries committed since the last call, with their QC. The first call includes earlier ones."""
+        """Return the entries committed since the last call, with their QC; None if there are no such entries.
+
+        The first result starts at the beginning of the log.
+        """
         qc = self._commit_qc
         self._commit_qc = None
         if qc is None or qc.vote.point.index <= self._log.compacted_index:
             return None
-        previous = self._log.point_at(max(self._drained_index, self._log.compacted_index))
+
+        previous_index = max(self._drained_index, self._log.compacted_index)
+        previous = self._log.point_at(previous_index)
         assert previous is not None  # noqa: S101 - the index is committed, and not compacted
         self._drained_index = qc.vote.point.index
-        return CertifiedEntries(
-            before=previous, entries=tuple(self._log.entries(previous.index + 1, self._drained_index)), commit_qc=qc
-        )
+        entries = self._log.entries(previous.index + 1, self._drained_index)
+        return CertifiedEntries(before=previous, entries=tuple(entries), commit_qc=qc)

@@ -18,6 +18,7 @@ from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import (
     COMMIT,
     ELECTION,
+    NULL_ENTRY_ID,
     PRE_VOTE,
     PREPARE,
     AppendEntries,
@@ -88,11 +89,13 @@ class Raft:
         self._incarnation = self._random.randbytes(8)
         self._is_well_formed = is_well_formed
         self._validate = validate
+
         self._certified = CertifiedState(self._log, keys, hard_state, alternatives)
         self._voters = self._certified.voters
         self._fetched_snapshots = FetchedSnapshots(node, self._voters, random)
         self.mismatched_leader: NodeName | None = None
         """A node that claims to lead, but whose voters differ from this new node's configuration; otherwise None."""
+
         self._outbox = Outbox(hard_state)
         self._send = self._outbox.send
         self._roles = Roles(
@@ -107,7 +110,8 @@ class Raft:
             validate=lambda proposal: self._validate(proposal),  # noqa: PLW0108 - simulators replace it
             now=now,
         )
-        self._ballot, self._lease = self._roles.ballot, self._roles.lease
+        self._ballot = self._roles.ballot
+        self._lease = self._roles.lease
 
     @property
     def _leader_state(self) -> LeaderState | None:
@@ -121,7 +125,7 @@ class Raft:
 
     @property
     def term(self) -> Term:
-        """The current leader's term, even if this node has entered a later one. Without a leader, this node's own."""
+        """The leader's term, even if this node has entered a later term. Without a leader, this node's own term."""
         return self._roles.term
 
     @property
@@ -221,7 +225,7 @@ class Raft:
         """Handle a new connection to a peer. If it is the leader, it is still alive."""
         self._roles.on_peer_connected(peer, now)
         if peer in self._log.membership.learners and self._voters.latest.is_anchored:
-            # Its cluster file may predate the leader's admission, and it does not campaign to ask for the changes.
+            # A learner's cluster file may predate the leader's admission, and it never campaigns to ask for changes.
             for change in self._voters.history.changes[-MAX_ANCHORED_CHANGES:]:
                 self._send(peer, change)
 
@@ -246,6 +250,7 @@ class Raft:
         check_proposal(data)
         if self._leader_state is None:
             return None
+
         position = self._leader_state.propose(data, now)
         self._roles.step_down_if_removed(now)
         return position
@@ -279,21 +284,24 @@ class Raft:
     def install_snapshot(self, sender: NodeName, snapshot: Snapshot, now: Monotonic) -> None:
         """Handle a snapshot requested by ``Ready.fetch_from``. Install it if it is newer and f + 1 voters sent it."""
         leader = self._lease.leader
-        prepared = self._certified.prepared_point
         if leader is None or self._leader_state is not None:
             return
-        conflicts = snapshot.index < prepared.index and snapshot.term > prepared.term
-        if snapshot.term > self._ballot.term or conflicts or not self._fetched_snapshots.confirm(sender, snapshot):
+
+        prepared = self._certified.prepared_point
+        conflicts_with_prepared = snapshot.index < prepared.index and snapshot.term > prepared.term
+        if snapshot.term > self._ballot.term or conflicts_with_prepared:
             return
+        is_confirmed = self._fetched_snapshots.confirm(sender, snapshot)
+        if not is_confirmed:
+            return
+
         self._log.install_snapshot(snapshot)
         self._lease.renew(now)
         self._roles.reset_election_timer(now)
-        self._send(
-            leader,
-            AppendEntriesReply(
-                term=self._lease.term, accepted=True, index=self._log.commit, certified_index=self._certified_index
-            ),
+        reply = AppendEntriesReply(
+            term=self._lease.term, accepted=True, index=self._log.commit, certified_index=self._certified_index
         )
+        self._send(leader, reply)
 
     def revoke_lease(self) -> None:
         """Stop honouring the lease of a leader that makes no progress: grant votes to others despite its heartbeats.
@@ -312,14 +320,18 @@ class Raft:
         The default target is the up-to-date follower that has led least often. After an election timeout the leader
         aborts the transfer, and continues to lead.
         """
-        return self._leader_state is not None and self._leader_state.transfer_leadership(now, target)
+        if self._leader_state is None:
+            return False
+        return self._leader_state.transfer_leadership(now, target)
 
     def resign(self, now: Monotonic) -> bool:
         """Transfer leadership, or step down after an election timeout. Then abstain from campaigning for a while.
 
         Returns False if this node is not the leader, or is the only voter.
         """
-        return self._leader_state is not None and self._leader_state.resign(now)
+        if self._leader_state is None:
+            return False
+        return self._leader_state.resign(now)
 
     def keep_alive(self) -> list[tuple[NodeName, RaftMessage]]:
         """Return heartbeats that a leader may send while a ``Ready`` is being persisted.
@@ -329,7 +341,9 @@ class Raft:
         vote, so it sends none.
         """
         is_sole_voter = len(self._voters.latest.voters) == 1
-        return [] if self._leader_state is None or is_sole_voter else self._leader_state.keep_alive()
+        if self._leader_state is None or is_sole_voter:
+            return []
+        return self._leader_state.keep_alive()
 
     def build_ping(self) -> Ping:
         """Return a ping for an idle connection. Call it only when every ``Ready`` has been executed."""
@@ -348,7 +362,10 @@ class Raft:
             voter_history=self._voters.history,
             high_water_marks=certified.amnesia_detector.high_water_marks,
         )
-        ready = self._outbox.drain(self._log, (self.members, self.committed_members), state, certified.drain())
+
+        members = (self.members, self.committed_members)
+        certified_entries = certified.drain()
+        ready = self._outbox.drain(self._log, members, state, certified_entries)
         if ready.members_changed:
             certified.amnesia_detector.retain(self.members.names | self.committed_members.names)
         return ready
@@ -360,8 +377,14 @@ class Raft:
 
     @property
     def _voters_hint(self) -> EntryId:
-        """Tells the leader which voter changes this node knows, with trust anchors. None is at index 1."""
-        return 0, max(1, self._voters.latest_index) if self._voters.latest.is_anchored else 0
+        """The ``AppendEntriesReply.hint`` that tells the leader which voter changes this node knows.
+
+        Its term is unused. Its index is that of the latest known voter change, or 0 without trust anchors.
+        """
+        if not self._voters.latest.is_anchored:
+            return NULL_ENTRY_ID
+        # The leader reads index 0 as "no hint". No voter change is at index 1, so 1 means "no change known".
+        return 0, max(1, self._voters.latest_index)
 
     # --- follower -----------------------------------------------------------------------------------------------------
 
@@ -369,79 +392,73 @@ class Raft:
         was_voter = self._roles.is_voter
         known_index = self._voters.latest_index
         self._voters.verify_and_add(change)
+
         if self._leader_state is not None:
             if self._voters.latest_index == known_index:
                 return
             self._roles.become_follower(now)  # it was elected without knowing that this change is committed
+
         if self._roles.is_voter and not was_voter:
             self._roles.reset_election_timer(now)
         elif self._roles.campaign is not None and not self._roles.is_voter:
             self._roles.become_follower(now)
+
         self._on_qc(sender, change.commit_qc, now)
 
     def _on_qc(self, sender: NodeName, qc: QuorumCertificate, now: Monotonic) -> None:
-        """Handle a QC. One that this node can't verify yet is dropped, and will be retransmitted."""
-        vote = qc.vote
-        point = qc.vote.point
+        """Handle a QC. A QC that this node can't verify yet is dropped, and will be retransmitted."""
         self._certified.equivocation_detector.check(qc)
-        if vote.kind == ELECTION:
-            if self._roles.on_election_qc(sender, qc, now):
+        if qc.vote.kind == ELECTION:
+            follows_sender = self._roles.on_election_qc(sender, qc, now)
+            if follows_sender:
                 self.mismatched_leader = None
-        elif vote.kind == PRE_VOTE:
+        elif qc.vote.kind == PRE_VOTE:
             self._roles.on_pre_vote_qc(qc, now)
-        elif self.role is Role.FOLLOWER:
+        elif self._roles.role is Role.FOLLOWER:
             # Only followers accept a later prepared point: a candidate must lead from the one that its voters signed.
-            is_newer = point.entry_id > self._certified.prepared_point.entry_id or (
-                vote.kind == COMMIT and point.index > self._log.commit
-            )
-            if point.index > self._log.last_index or not self._log.matches(point):
-                return
-            verified = self._certified.verify_and_record(qc) if is_newer else qc
+            self._on_prepare_or_commit_qc(sender, qc, now)
+
+    def _on_prepare_or_commit_qc(self, sender: NodeName, qc: QuorumCertificate, now: Monotonic) -> None:
+        """Commit the log up to the point of a commit QC, or answer the leader's prepare QC with a commit vote."""
+        vote = qc.vote
+        point = vote.point
+        if point.index > self._log.last_index or not self._log.matches(point):
+            return
+
+        advances_prepared = point.entry_id > self._certified.prepared_point.entry_id
+        advances_commit = vote.kind == COMMIT and point.index > self._log.commit
+        if advances_prepared or advances_commit:
+            verified = self._certified.verify_and_record(qc)
             if verified is None:
                 return
-            if vote.kind == COMMIT:
-                self._certified.commit(verified)
-                if self._voters.latest.voters.keys() == {self._node}:
-                    self._roles.reset_election_timer(now)  # no other node can lead
-            elif self._lease.is_held_by(point.term, sender):
-                self._send_vote(sender, Vote(kind=COMMIT, voters_key=vote.voters_key, point=point))
+            qc = verified
+
+        if vote.kind == COMMIT:
+            self._certified.commit(qc)
+            if self._voters.latest.voters.keys() == {self._node}:
+                self._roles.reset_election_timer(now)  # no other node can lead
+        elif self._lease.is_held_by(point.term, sender):
+            self._send_vote(sender, Vote(kind=COMMIT, voters_key=vote.voters_key, point=point))
 
     def _on_leader_message(self, sender: NodeName, message: AppendEntries | SnapshotOffer, now: Monotonic) -> None:
-        commit = self._log.commit
         if not self._lease.is_held_by(message.term, sender) or self._leader_state is not None:
-            if isinstance(message, AppendEntries) and self._voters.is_mismatch(message.voters_key):
-                self.mismatched_leader = sender
-            if not self._lease.is_banned(message.term, sender):
-                # The sender's election QC has yet to arrive, or arrived before this node restarted. Term 0 asks for it.
-                self._send(
-                    sender,
-                    AppendEntriesReply(
-                        term=0, accepted=False, index=0, certified_index=self._certified_index, hint=self._voters_hint
-                    ),
-                )
+            self._on_unknown_leader(sender, message)
             return
-        if self._lease.renew(now):
+
+        is_renewed = self._lease.renew(now)
+        if is_renewed:
             self._roles.reset_election_timer(now)
         self._ballot.start_cooldown(sender, now)
+
         is_ahead = self.is_ahead
         term_qc = self._ballot.term_qc
         if is_ahead and term_qc is not None and term_qc.vote.kind == PRE_VOTE:
             self._send(sender, term_qc)  # requests an election: see ``Roles.on_pre_vote_qc``
+
         if isinstance(message, SnapshotOffer):
-            # Everything committed here is durable here, and is in the leader's log too (leader completeness).
-            self._send(
-                sender,
-                AppendEntriesReply(
-                    term=message.term,
-                    accepted=True,
-                    index=commit,
-                    certified_index=self._certified_index,
-                    is_ahead=is_ahead,
-                ),
-            )
-            if message.index > commit:
-                self._outbox.fetch_from = self._fetched_snapshots.choose_sources(sender)
+            self._on_snapshot_offer(sender, message, is_ahead=is_ahead)
             return
+
         try:
             reply = handle_append_entries(
                 self._log,
@@ -456,35 +473,78 @@ class Raft:
             self._lease.ban(message.term, sender)
             self._roles.become_follower(now)
             raise
-        self._send(sender, replace(reply, hint=self._voters_hint) if reply.accepted else reply)
-        if reply.accepted and message.target_index <= reply.index:
+
+        if not reply.accepted:
+            self._send(sender, reply)
+            return
+        self._send(sender, replace(reply, hint=self._voters_hint))
+        if message.target_index <= reply.index:
             self._maybe_send_prepare(sender, message)
+
+    def _on_unknown_leader(self, sender: NodeName, message: AppendEntries | SnapshotOffer) -> None:
+        """Ask a node that acts as the leader, but that this node does not follow, for its election QC."""
+        if isinstance(message, AppendEntries) and self._voters.is_mismatch(message.voters_key):
+            self.mismatched_leader = sender
+        if self._lease.is_banned(message.term, sender):
+            return
+
+        # The sender's election QC has yet to arrive, or arrived before this node restarted. Term 0 asks for it.
+        reply = AppendEntriesReply(
+            term=0, accepted=False, index=0, certified_index=self._certified_index, hint=self._voters_hint
+        )
+        self._send(sender, reply)
+
+    def _on_snapshot_offer(self, leader: NodeName, offer: SnapshotOffer, *, is_ahead: bool) -> None:
+        """Acknowledge the committed entries, and fetch the offered snapshot if it covers more."""
+        # Everything committed here is durable here, and is in the leader's log too (leader completeness).
+        commit = self._log.commit
+        reply = AppendEntriesReply(
+            term=offer.term, accepted=True, index=commit, certified_index=self._certified_index, is_ahead=is_ahead
+        )
+        self._send(leader, reply)
+
+        if offer.index > commit:
+            self._outbox.fetch_from = self._fetched_snapshots.choose_sources(leader)
 
     def _maybe_send_prepare(self, leader: NodeName, message: AppendEntries) -> None:
         """Send a prepare vote for the index that the leader names, if the signing rules and the validator allow it."""
         commit = self._log.commit
         point = self._log.point_at(message.target_index)
-        base = self._lease.election_point
-        if point is None or point.term != message.term or point.index <= commit or not self._log.matches(base):
+        if point is None or point.term != message.term:
             return
+        election_point = self._lease.election_point
+        if point.index <= commit or not self._log.matches(election_point):
+            return
+
         if self._log.has_pending_snapshot or not self._certified.may_sign(message.voters_key, point):
             if self._voters.history.changes and message.voters_key != self._voters.latest.key:
                 self._send(leader, self._voters.history.changes[-1])  # the leader has missed its commit
             return
+
         # A quorum has validated the entries up to a prepared point. Those of release 0.1 can't be validated.
-        prepared = self._certified.prepared_point.index if self._log.matches(self._certified.prepared_point) else 0
-        unvalidated = self._log.chained_entries(max(commit, base.index, prepared) + 1, point.index)
-        if (
-            not unvalidated
-            or self._validate(Proposal.after(self._log, unvalidated[0].index - 1, unvalidated, point.term, leader))
-            is None
-        ):
-            self._send_vote(leader, Vote(kind=PREPARE, voters_key=message.voters_key, point=point))
+        validated_index = max(commit, election_point.index)
+        prepared = self._certified.prepared_point
+        if self._log.matches(prepared):
+            validated_index = max(validated_index, prepared.index)
+
+        unvalidated = self._log.chained_entries(validated_index + 1, point.index)
+        if unvalidated:
+            proposal = Proposal.after(
+                self._log, index=unvalidated[0].index - 1, entries=unvalidated, term=point.term, leader=leader
+            )
+            objection = self._validate(proposal)
+            if objection is not None:
+                return
+
+        self._send_vote(leader, Vote(kind=PREPARE, voters_key=message.voters_key, point=point))
 
     def _send_vote(self, leader: NodeName, vote: Vote) -> None:
         """Send a signed vote to the leader, unless this node has entered a later term than the vote's.
 
         Entering a term is a promise to sign nothing for earlier ones.
         """
-        if vote.point.term == self._ballot.term and (signature := self._certified.sign(self._node, vote)) is not None:
+        if vote.point.term != self._ballot.term:
+            return
+        signature = self._certified.sign(self._node, vote)
+        if signature is not None:
             self._send(leader, SignedVote(vote=vote, signature=signature))

@@ -26,16 +26,18 @@ def recover_log(state: HardState, persisted: PersistedLog) -> Log:
     That includes prepared entries (``CertifiedState``), because the lost nodes may have committed them.
     Raises ValueError if the persisted state is inconsistent.
     """
-    log = Log(persisted, state.commit, Membership({}))
+    log = Log(persisted, state.commit, bootstrap=Membership(voters={}))
     if state.prepared_qc is None:  # nothing is prepared, as under release 0.1: any entry may be committed
         log.commit_to(log.last_index)
         return log
+
     point = state.prepared_qc.vote.point
     log.restore_prepared(point, state.entries)
     if not log.matches(point):
         raise ValueError(
             f"the log does not contain entry {point.index} of term {point.term}, which a quorum has signed"
         )
+
     log.commit_to(point.index)
     log.truncate(log.commit + 1)
     return log
@@ -43,8 +45,10 @@ def recover_log(state: HardState, persisted: PersistedLog) -> Log:
 
 def force_new_cluster(log: Log, current_term: Term, members: Membership) -> None:
     """Append and commit the new cluster's membership, in the first recovery term after ``current_term``."""
-    term = (current_term // RECOVERY_TERM_STEP + 1) * RECOVERY_TERM_STEP
-    log.append([Entry(index=log.last_index + 1, term=term, kind="members", data=encode_membership(members))])
+    earlier_recoveries = current_term // RECOVERY_TERM_STEP
+    term = (earlier_recoveries + 1) * RECOVERY_TERM_STEP
+    entry = Entry(index=log.last_index + 1, term=term, kind="members", data=encode_membership(members))
+    log.append([entry])
     log.commit_to(log.last_index)
 
 
@@ -56,4 +60,7 @@ def build_initial_state(log: Log, state: bytes) -> tuple[HardState, Compaction]:
     log.compact(log.commit, state, keep=0)
     compaction, _, _ = log.drain_unstable()
     assert compaction is not None  # noqa: S101 - the log was just compacted
-    return HardState(term=log.last_term, commit=log.commit, voter_history=VoterHistory(log.membership)), compaction
+
+    history = VoterHistory(first=log.membership)
+    hard_state = HardState(term=log.last_term, commit=log.commit, voter_history=history)
+    return hard_state, compaction

@@ -49,17 +49,19 @@ class Tally:
         """
         if voter not in self._membership.voters or voter in self.granted:
             return
+
         self._rejected.discard(voter)
         if not granted:
             self._rejected.add(voter)
             return
+
         self.granted[voter] = signature
         if amnesiac:
             self._amnesiac.add(voter)
 
     @property
     def missing(self) -> frozenset[NodeName]:
-        """The voters that have not granted their vote. One that rejected a pre-vote may still grant it later."""
+        """The voters that have not granted their vote. A voter that rejected a pre-vote may still grant it later."""
         return frozenset(self._membership.voters) - self.granted.keys()
 
     @property
@@ -71,12 +73,21 @@ class Tally:
         two survive the loss of one disk.
         """
         quorum = self._membership.quorum
-        num_voters = len(self._membership.voters)
-        intact = len(self.granted) - len(self._amnesiac)
-        has_quorum = intact + min(len(self._amnesiac), self._membership.max_faulty) >= quorum
-        if has_quorum or (len(self.granted) == num_voters and len(self._amnesiac) < quorum):
+        num_amnesiac = len(self._amnesiac)
+        num_intact = len(self.granted) - num_amnesiac
+        counted_votes = num_intact + min(num_amnesiac, self._membership.max_faulty)
+        if counted_votes >= quorum:
             return ElectionOutcome.WON
-        return ElectionOutcome.LOST if num_voters - len(self._rejected) < quorum else ElectionOutcome.PENDING
+
+        num_voters = len(self._membership.voters)
+        is_unanimous = len(self.granted) == num_voters
+        if is_unanimous and num_amnesiac < quorum:
+            return ElectionOutcome.WON
+
+        possible_votes = num_voters - len(self._rejected)
+        if possible_votes < quorum:
+            return ElectionOutcome.LOST
+        return ElectionOutcome.PENDING
 
 
 PRE_VOTE_GRANT_TIMEOUTS = 0.5
@@ -111,7 +122,9 @@ class Campaign:
         self._vote = request.to_vote(node)
         self._retry_interval_s = settings.heartbeat_interval_s
         self._tally = Tally(voters)
-        self._tally.record(node, True, keys.sign(encode_vote(self._vote), voters.consensus_key(node)))
+
+        own_signature = keys.sign(encode_vote(self._vote), voters.consensus_key(node))
+        self._tally.record(node, granted=True, signature=own_signature)
 
     @property
     def is_pre_vote(self) -> bool:
@@ -126,13 +139,22 @@ class Campaign:
 
     def on_reply(self, voter: NodeName, reply: RequestVoteReply, *, amnesiac: bool) -> None:
         """Count a reply if it belongs to this campaign. ``amnesiac`` means that the voter has lost log entries."""
-        if reply.is_pre_vote != self.is_pre_vote or (reply.granted and reply.term != self.request.term):
+        if reply.is_pre_vote != self.is_pre_vote:
             return
-        key = self._voters.consensus_key(voter)
-        if reply.granted and not self._keys.verify(voter, encode_vote(self._vote), reply.signature, key):
-            return
-        if reply.granted or reply.term >= self.request.term - self.is_pre_vote:
-            self._tally.record(voter, reply.granted, reply.signature, amnesiac=amnesiac)
+
+        if reply.granted:
+            if reply.term != self.request.term:
+                return
+            key = self._voters.consensus_key(voter)
+            if not self._keys.verify(voter, encode_vote(self._vote), reply.signature, key):
+                return
+        else:
+            # A rejection carries the voter's own term, and a pre-vote asks for the term after the candidate's.
+            candidate_term = self.request.term - 1 if self.is_pre_vote else self.request.term
+            if reply.term < candidate_term:
+                return
+
+        self._tally.record(voter, reply.granted, reply.signature, amnesiac=amnesiac)
 
     @property
     def qc(self) -> QuorumCertificate:
@@ -183,17 +205,17 @@ class PreVoteGrant:
     def allows(self, candidate: NodeName, now: Monotonic) -> bool:
         """Return whether a candidate may get this node's pre-vote. The first to ask gets it, also when it retries.
 
-        Another candidate preempts it if it has had fewer expired grants; ties go to the one that has led less often,
-        then to the first by name. So the voters converge on one candidate, and a node that keeps requesting pre-votes
-        without ever campaigning can't block the others.
+        A candidate with a lower ``_rank`` preempts the preferred candidate. So the voters converge on one candidate,
+        and a node that keeps requesting pre-votes without ever campaigning can't block the others.
         """
-        return (
-            self._candidate in {None, candidate}
-            or self._is_expired(now)
-            or self._rank(candidate) < self._rank(self._candidate or "")
-        )
+        if self._candidate is None or self._candidate == candidate:
+            return True
+        if self._is_expired(now):
+            return True
+        return self._rank(candidate) < self._rank(self._candidate)
 
     def _rank(self, candidate: NodeName) -> tuple[int, int, NodeName]:
+        """Return a sort key that prefers fewer expired grants, then fewer terms as the leader, then the first name."""
         return self._expired_grants[candidate], self._log.turns.terms_led(candidate), candidate
 
 
@@ -248,16 +270,22 @@ class Ballot:
             self.term_qc = term_qc
         elif term_qc is not None and self._may_return_to(term):
             # This node may have voted in that term before, so its vote there counts as cast.
-            self.term, self.voted_for, self.term_qc = term, self._node, term_qc
+            self.term = term
+            self.voted_for = self._node
+            self.term_qc = term_qc
 
     def enter_certified_term(self, qc: QuorumCertificate) -> bool:
         """Enter the term of a valid pre-vote QC or election QC, and return whether the term changed."""
         vote = qc.vote
         may_enter = vote.term > self.term or self._may_return_to(vote.term)
-        verified = self._voters.verify(qc) if may_enter and vote.kind in {PRE_VOTE, ELECTION} else None
-        if verified is not None:
-            self.enter_term(vote.term, verified)
-        return verified is not None
+        if not may_enter or vote.kind not in {PRE_VOTE, ELECTION}:
+            return False
+
+        verified = self._voters.verify(qc)
+        if verified is None:
+            return False
+        self.enter_term(vote.term, verified)
+        return True
 
     def _may_return_to(self, term: Term) -> bool:
         """Return whether an earlier certified term may replace this node's term of release 0.1.
@@ -272,7 +300,8 @@ class Ballot:
         """Move towards a voter's later term if this node's own is from release 0.1. Return whether the term changed."""
         if not self._is_legacy_term or term <= self.term:
             return False
-        self.enter_term(min(term, self.term + MAX_LEGACY_TERM_JUMP), None)
+        next_term = min(term, self.term + MAX_LEGACY_TERM_JUMP)
+        self.enter_term(next_term, term_qc=None)
         return True
 
     @property
@@ -288,8 +317,12 @@ class Ballot:
         voters = self._voters.latest
         if not self._certified.can_sign(self._node, voters):
             return False
-        # A joining node may vote only if a quorum needs every voter: another voter then has every committed entry.
-        return self._node in voters.voters and (not self._is_joining or voters.quorum == len(voters.voters))
+        if self._node not in voters.voters:
+            return False
+        if self._is_joining:
+            # A joining node may vote only if a quorum needs every voter: another voter then has every committed entry.
+            return voters.quorum == len(voters.voters)
+        return True
 
     @property
     def _is_joining(self) -> bool:
@@ -298,38 +331,50 @@ class Ballot:
         A QC that names it as a voter may predate the erasure of its state, so a QC alone does not admit it.
         """
         log = self._log
-        changes = self._voters.history.changes
-        is_founder = self._node in log.membership_at(0).voters and not (changes and self._voters.latest.is_anchored)
-        if log.commit > 0 or self._certified.prepared_qc is not None or is_founder:
+        if log.commit > 0 or self._certified.prepared_qc is not None:
             return False
-        return not (changes and log.matches(changes[-1].commit_qc.vote.point))
+
+        is_initial_voter = self._node in log.membership_at(0).voters
+        changes = self._voters.history.changes
+        if not changes:
+            return not is_initial_voter
+        if is_initial_voter and not self._voters.latest.is_anchored:
+            return False
+
+        has_latest_change = log.matches(changes[-1].commit_qc.vote.point)
+        return not has_latest_change
 
     def try_grant(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
         """Decide on a vote or pre-vote request, and record a grant. Call it only while no leader's lease holds."""
         both_are_voters = self.is_voter and candidate in self._voters.latest.voters
         if not both_are_voters or not self._is_up_to_date(request):
             return False
-        return (
-            self._try_grant_pre_vote(candidate, request, now)
-            if request.is_pre_vote
-            else self._try_grant_vote(candidate, request, now)
-        )
+        if request.is_pre_vote:
+            return self._try_grant_pre_vote(candidate, request, now)
+        return self._try_grant_vote(candidate, request, now)
 
     def _try_grant_pre_vote(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
-        granted = self._allows_pre_vote_term(request) and now >= self._cooldown_until.get(candidate, now)
-        granted = granted and self._pre_vote_grant.allows(candidate, now)
-        if granted:
-            self._pre_vote_grant.prefer(candidate, now)
-        return granted
+        if not self._allows_pre_vote_term(request):
+            return False
+        is_in_cooldown = now < self._cooldown_until.get(candidate, now)
+        if is_in_cooldown or not self._pre_vote_grant.allows(candidate, now):
+            return False
+
+        self._pre_vote_grant.prefer(candidate, now)
+        return True
 
     def _try_grant_vote(self, candidate: NodeName, request: RequestVote, now: Monotonic) -> bool:
-        granted = request.term == self.term and self.voted_for in {None, candidate}
-        granted = granted and self._has_won_pre_vote(candidate, request)
-        if granted:
-            self.voted_for = candidate
-            self.term_qc = self.term_qc or request.term_qc  # a term with a signed vote is never given up
-            self.start_cooldown(candidate, now)
-        return granted
+        has_voted_for_another = self.voted_for not in {None, candidate}
+        if request.term != self.term or has_voted_for_another:
+            return False
+        if not self._has_won_pre_vote(candidate, request):
+            return False
+
+        self.voted_for = candidate
+        if self.term_qc is None:
+            self.term_qc = request.term_qc  # a term with a signed vote is never given up
+        self.start_cooldown(candidate, now)
+        return True
 
     def start_cooldown(self, node: NodeName, now: Monotonic) -> None:
         """Deny pre-votes to a node for a while, because it received a vote or sent a message as the leader."""
@@ -340,14 +385,16 @@ class Ballot:
 
         A candidate with a certified term can't jump to a term of release 0.1, so it may approach it one term at a time.
         """
-        is_catching_up = (
-            self._is_legacy_term and request.term_qc is not None and self._log.last_term < request.term <= self.term
-        )
-        return is_catching_up or self._is_next_term(request.term)
+        may_catch_up = self._is_legacy_term and request.term_qc is not None
+        if may_catch_up and self._log.last_term < request.term <= self.term:
+            return True
+        return self._is_next_term(request.term)
 
     def _is_next_term(self, term: Term) -> bool:
         """Return whether a term may directly follow this node's. Certified terms increase one at a time."""
-        return term == self.term + 1 or (self._is_legacy_term and self.term < term <= self.term + MAX_LEGACY_TERM_JUMP)
+        if term == self.term + 1:
+            return True
+        return self._is_legacy_term and self.term < term <= self.term + MAX_LEGACY_TERM_JUMP
 
     def _is_up_to_date(self, request: RequestVote) -> bool:
         """Return whether the candidate's prepared point equals this node's, or is later and has a valid QC.
@@ -356,20 +403,22 @@ class Ballot:
         """
         own_point = self._certified.prepared_point
         voters = self._voters.latest
-        if request.voters_key != voters.key and (voters.guarded or own_point != GENESIS):
+        needs_same_voters = voters.guarded or own_point != GENESIS
+        if needs_same_voters and request.voters_key != voters.key:
             return False
+
         if request.prepared_qc is None:  # nothing is prepared yet, as after an upgrade from 0.1: compare the logs
             is_up_to_date = self._log.is_up_to_date((request.last_term, request.last_index))
             return own_point == request.prepared_point == GENESIS and is_up_to_date
+
         if request.prepared_point == own_point:
             return True
+        if request.prepared_point.entry_id <= own_point.entry_id:
+            return False
+
         vote = request.prepared_qc.vote
         qc_matches = vote.point == request.prepared_point and vote.kind in {PREPARE, COMMIT}
-        return (
-            request.prepared_point.entry_id > own_point.entry_id
-            and qc_matches
-            and self._voters.verify(request.prepared_qc) is not None
-        )
+        return qc_matches and self._voters.verify(request.prepared_qc) is not None
 
     def _has_won_pre_vote(self, candidate: NodeName, request: RequestVote) -> bool:
         pre_vote = Vote(
@@ -380,4 +429,6 @@ class Ballot:
             node=candidate,
         )
         term_qc = request.term_qc
-        return term_qc is not None and term_qc.vote == pre_vote and self._voters.verify(term_qc) is not None
+        if term_qc is None or term_qc.vote != pre_vote:
+            return False
+        return self._voters.verify(term_qc) is not None

@@ -7,6 +7,7 @@ directory was erased or restored from an old copy. Such a node may sign a confli
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from appliance.cluster.raft.messages import (
     COMMIT,
@@ -14,6 +15,7 @@ from appliance.cluster.raft.messages import (
     NULL_ENTRY_ID,
     PREPARE,
     EntryId,
+    Hash,
     Index,
     Ping,
     QuorumCertificate,
@@ -58,16 +60,21 @@ class EquivocationDetector:
         Its signatures are verified only if there is a conflict.
         """
         slot = _slot(qc.vote)
-        recorded = None if slot is None else self._qcs_by_slot.get(slot)
-        if slot is None or recorded is None or _signed_value(recorded.vote) == _signed_value(qc.vote):
+        if slot is None or slot not in self._qcs_by_slot:
             return
-        if len(self.detected) < MAX_TRACKED_QCS and (verified := self._voters.verify(qc)) is not None:
-            del self._qcs_by_slot[slot]  # report each slot once
-            self.detected.append(
-                Equivocation(
-                    first=recorded, second=verified, nodes=recorded.signatures.keys() & verified.signatures.keys()
-                )
-            )
+        recorded = self._qcs_by_slot[slot]
+        if _signed_value(recorded.vote) == _signed_value(qc.vote):
+            return
+
+        if len(self.detected) >= MAX_TRACKED_QCS:
+            return
+        verified = self._voters.verify(qc)
+        if verified is None:
+            return
+
+        del self._qcs_by_slot[slot]  # report each slot once
+        signed_both = recorded.signatures.keys() & verified.signatures.keys()
+        self.detected.append(Equivocation(first=recorded, second=verified, nodes=signed_both))
 
     def record(self, verified: QuorumCertificate) -> None:
         """Record a verified QC."""
@@ -87,11 +94,11 @@ def _slot(vote: Vote) -> tuple[int, ...] | None:
         return (vote.term,)
     if vote.kind in {PREPARE, COMMIT}:
         return vote.point.entry_id
-
     return None
 
 
-def _signed_value(vote: Vote) -> object:
+def _signed_value(vote: Vote) -> NodeName | Hash | None:
+    """Return what a vote chooses for its ``_slot``: the candidate of an election, or else the log's chain hash."""
     return vote.node if vote.kind == ELECTION else vote.point.chain
 
 
@@ -104,6 +111,13 @@ class LostEntries:
     current_index: Index
 
 
+class _Rollback(NamedTuple):
+    """A node's highest prepared point before a restart, and the lower point that it reported afterwards."""
+
+    previous: EntryId
+    current: EntryId
+
+
 class AmnesiaDetector:
     """Detects members that have lost log entries.
 
@@ -114,7 +128,7 @@ class AmnesiaDetector:
     def __init__(self, high_water_marks: Mapping[NodeName, EntryId]) -> None:
         self.high_water_marks = dict(high_water_marks)
         self._incarnations: dict[NodeName, bytes] = {}
-        self._suspects: dict[NodeName, tuple[EntryId, EntryId]] = {}
+        self._suspects: dict[NodeName, _Rollback] = {}
 
     def record_qc(self, qc: QuorumCertificate) -> None:
         """Record the signers of a commit QC."""
@@ -122,11 +136,10 @@ class AmnesiaDetector:
             self._advance(qc.signatures, qc.vote.point.entry_id)
 
     def _advance(self, nodes: Iterable[NodeName], prepared: EntryId) -> None:
+        """Raise the nodes' high-water marks to a prepared point. No mark is lowered."""
+        advanced = {node: prepared for node in nodes if self.is_intact(node, prepared)}
         # Copy on write: the dictionary in a ``HardState`` that is being persisted must not change.
-        self.high_water_marks = {
-            **self.high_water_marks,
-            **{node: prepared for node in nodes if self.is_intact(node, prepared)},
-        }
+        self.high_water_marks = self.high_water_marks | advanced
 
     def is_intact(self, node: NodeName, prepared: EntryId) -> bool:
         """Return whether a node's reported prepared point is at least the highest one recorded for it."""
@@ -134,26 +147,31 @@ class AmnesiaDetector:
 
     def on_ping(self, node: NodeName, ping: Ping) -> None:
         """Handle a ping. After a restart, a node must report at least the highest point recorded for it."""
-        if not self.is_intact(node, ping.prepared_id) and ping.incarnation != self._incarnations.get(node):
-            self._suspects[node] = self.high_water_marks[node], ping.prepared_id
+        if not self.is_intact(node, ping.prepared_id):
+            has_restarted = ping.incarnation != self._incarnations.get(node)
+            if has_restarted:
+                self._suspects[node] = _Rollback(previous=self.high_water_marks[node], current=ping.prepared_id)
+
         self._incarnations[node] = ping.incarnation
         self.record_prepared(node, ping.prepared_id)
 
     def record_prepared(self, node: NodeName, prepared: EntryId) -> None:
         """Record the prepared point that a node reports, and clear its fault if it has caught up."""
-        if node in self._suspects and prepared >= self._suspects[node][0]:
+        if node in self._suspects and prepared >= self._suspects[node].previous:
             del self._suspects[node]
         self._advance([node], prepared)
 
     @property
     def faults(self) -> list[LostEntries]:
         """The nodes that have lost log entries and have not caught up again."""
-        return [
-            LostEntries(node=node, previous_index=previous[1], current_index=current[1])
-            for node, (previous, current) in sorted(self._suspects.items())
-        ]
+        faults = []
+        for node, rollback in sorted(self._suspects.items()):
+            _, previous_index = rollback.previous
+            _, current_index = rollback.current
+            faults.append(LostEntries(node=node, previous_index=previous_index, current_index=current_index))
+        return faults
 
     def retain(self, members: Collection[NodeName]) -> None:
         """Forget removed nodes, because a node that is added again starts with an empty log."""
         self.high_water_marks = {node: prepared for node, prepared in self.high_water_marks.items() if node in members}
-        self._suspects = {node: entry_ids for node, entry_ids in self._suspects.items() if node in members}
+        self._suspects = {node: rollback for node, rollback in self._suspects.items() if node in members}

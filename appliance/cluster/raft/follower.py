@@ -50,6 +50,7 @@ def handle_append_entries(
             hint=_conflict_hint(log, previous.entry_id),
             is_ahead=is_ahead,
         )
+
     _check_entries(log, leader, message, is_well_formed, bft_mode=bft_mode)
     match_index = log.maybe_append(previous.index, message.entries, term)
     if match_index is None:
@@ -67,10 +68,15 @@ def handle_append_entries(
 def _conflict_hint(log: Log, previous: EntryId) -> EntryId:
     """Return the last entry that may still match the leader's log (Raft paper, end of 5.3)."""
     term, index = previous
-    # Same term and index but another hash: that term's leader equivocated, so fall back to the commit index.
-    hash_differs = log.term_at(index) == term
-    index = log.commit if hash_differs else log.find_conflict_by_term((term, min(index, log.last_index)))
-    return log.term_at(index) or 0, index
+    if log.term_at(index) == term:
+        # Same term and index but another hash: that term's leader equivocated, so fall back to the commit index.
+        hint_index = log.commit
+    else:
+        last_shared_index = min(index, log.last_index)
+        hint_index = log.find_conflict_by_term((term, last_shared_index))
+
+    hint_term = log.term_at(hint_index) or 0
+    return hint_term, hint_index
 
 
 def _check_entries(
@@ -78,20 +84,34 @@ def _check_entries(
 ) -> None:
     """Raise RemoteError unless a correct leader could have proposed these entries."""
     check_sequence(message)
-    term = message.previous.term
+
+    previous_term = message.previous.term
     is_legacy = is_unchained(message.previous)
     for entry in message.entries:
-        is_legacy = is_legacy and entry.kind != TERM_START
-        expected_first = Entry(index=entry.index, term=message.term, kind=TERM_START, data=leader.encode())
-        starts_term = entry.term == message.term > term
-        is_malformed = (
-            entry != expected_first if starts_term else entry.kind == TERM_START and entry.term == message.term
-        )
-        term = entry.term
+        if entry.kind == TERM_START:
+            is_legacy = False
+        is_leaders_term = entry.term == message.term
+        starts_leaders_term = is_leaders_term and entry.term > previous_term
+        previous_term = entry.term
         if entry.index <= log.commit:
             continue
-        # Entries of release 0.1 can't be checked: it had no signatures, and trusted its leaders.
-        if is_malformed or (bft_mode if is_legacy else not is_well_formed(entry)):
+
+        # The leader's term has exactly one ``TERM_START`` entry, which comes first and names the leader.
+        if starts_leaders_term:
+            expected = Entry(index=entry.index, term=message.term, kind=TERM_START, data=leader.encode())
+            is_wrong_term_start = entry != expected
+        else:
+            is_wrong_term_start = is_leaders_term and entry.kind == TERM_START
+
+        if is_wrong_term_start:
+            is_acceptable = False
+        elif is_legacy:
+            # Entries of release 0.1 can't be checked: it had no signatures, and trusted its leaders.
+            is_acceptable = not bft_mode
+        else:
+            is_acceptable = is_well_formed(entry)
+        if not is_acceptable:
             raise RemoteError("an entry that no correct leader proposes")
+
         if entry.kind == "members":
-            decode_membership(entry)
+            decode_membership(entry)  # raises if it is malformed

@@ -27,8 +27,8 @@ class HardState(Record, frozen=True):
             and after an upgrade from release 0.1.
         commit: the commit index at the time of writing, and so a lower bound.
         prepared_qc: the QC of the latest prepared point; None if nothing is prepared yet.
-        entries: the entries up to that point that were uncommitted when it was prepared.
-        voter_history: the voter history. None on a new node, and after an upgrade from release 0.1.
+        entries: the entries up to the prepared point that were uncommitted when the point was prepared.
+        voter_history: the committed voter sets. None on a new node, and after an upgrade from release 0.1.
         high_water_marks: each member's highest known prepared point, for the ``AmnesiaDetector``. It may lag.
     """
 

@@ -15,7 +15,9 @@ def unchained_point(entry_id: EntryId) -> LogPoint:
 
     Nodes of that release retained different parts of their logs, so they can't all compute a hash of the whole log.
     """
-    return LogPoint(*entry_id, hashlib.sha256(_encoder.encode(entry_id)).digest())
+    term, index = entry_id
+    digest = hashlib.sha256(_encoder.encode(entry_id)).digest()
+    return LogPoint(term=term, index=index, chain=digest)
 
 
 GENESIS = unchained_point(NULL_ENTRY_ID)
@@ -33,7 +35,8 @@ def next_point(point: LogPoint, entry: Entry) -> LogPoint:
     """
     if entry.kind != TERM_START and is_unchained(point):
         return unchained_point((entry.term, entry.index))
-    return LogPoint(term=entry.term, index=entry.index, chain=extend_chain(point.chain, [hash_entry(entry)]))
+    chain = extend_chain(point.chain, [hash_entry(entry)])
+    return LogPoint(term=entry.term, index=entry.index, chain=chain)
 
 
 def hash_entry(entry: Entry) -> Hash:

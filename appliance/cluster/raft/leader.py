@@ -1,5 +1,6 @@
 """The leader's side of consensus: replication, commitment, membership changes, CheckQuorum and leadership transfer."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -87,7 +88,7 @@ class LeadershipTransfer:
 
     Attributes:
         target: the node that is to take over; None while no live follower is up to date. Only a resignation waits for
-            one.
+            a target.
         resign: if True, the leader steps down at the deadline. Otherwise it aborts the transfer, and continues to lead.
         announced: the other followers were sent ``TimeoutNow``, so that they release the lease and can vote for the
             target. That happens one round trip before the target campaigns.
@@ -120,6 +121,7 @@ class LeaderState:
         self.heartbeat_due = now
         self.grace_s = 0.0
         self.pending_transfer: LeadershipTransfer | None = None
+
         self._node = node
         self._term = term
         self._log = log
@@ -131,6 +133,7 @@ class LeaderState:
         self._key_generation = keys.generation
         self._validate = validate
         self._election_qc = election_qc
+
         self._collector = VoteCollector(node=node, term=term, log=log, voters=self._voters, keys=keys)
         self._followers: dict[NodeName, FollowerProgress] = {}
         self._sync_followers()
@@ -139,11 +142,13 @@ class LeaderState:
         """Send the election QC to all followers, and append the first entries of this term."""
         for name, follower in self._followers.items():
             self._send_election_qc(name, follower)
+
         # Entries of earlier terms are committed only through one of this term (Raft paper, figure 8; Raft thesis, 6.4).
         self.append(TERM_START, self._node.encode())
-        if not self._log.membership_index:
+        if self._log.membership_index == 0:
             # From here on the log defines the membership, instead of each node's configuration.
             self.append("members", encode_membership(self._log.membership))
+
         self.broadcast_heartbeat(now)
         self._cast_own_prepare()
 
@@ -151,13 +156,18 @@ class LeaderState:
     def next_deadline(self) -> Monotonic:
         """The time at which ``tick`` must be called next."""
         due = min(self.heartbeat_due, self.quorum_lost_at)
-        return due if self.pending_transfer is None else min(due, self.pending_transfer.deadline)
+        if self.pending_transfer is None:
+            return due
+        return min(due, self.pending_transfer.deadline)
 
     def tick(self, now: Monotonic) -> bool:
         """Run the expired timers. Return False if this node must step down."""
-        transfer_expired = self.pending_transfer is not None and now >= self.pending_transfer.deadline
-        if now >= self.quorum_lost_at or (transfer_expired and self.is_resigning):
+        if now >= self.quorum_lost_at:
             return False
+        transfer_expired = self.pending_transfer is not None and now >= self.pending_transfer.deadline
+        if transfer_expired and self.is_resigning:
+            return False
+
         if transfer_expired:
             self.pending_transfer = None
         elif now >= self.heartbeat_due:
@@ -168,29 +178,38 @@ class LeaderState:
     def has_stale_election_qc(self) -> bool:
         """Whether a follower can't verify the election QC, because the voters or their keys have changed since."""
         voters_changed = self._election_qc.vote.voters_key != self._voters.latest.key
-        return (voters_changed or self._keys.generation != self._key_generation) and any(
-            follower.election_qc_rejections >= MAX_ELECTION_QC_REJECTIONS for follower in self._followers.values()
-        )
+        if voters_changed or self._keys.generation != self._key_generation:
+            followers = self._followers.values()
+            return any(follower.election_qc_rejections >= MAX_ELECTION_QC_REJECTIONS for follower in followers)
+        return False
 
     # --- quorum and followers -----------------------------------------------------------------------------------------
 
     @property
     def quorum_lost_at(self) -> Monotonic:
         """The time at which the leader steps down unless more followers reply (CheckQuorum; Raft thesis, 6.2)."""
-
-        def last_contact(follower: FollowerProgress) -> float:
-            return self.elected_at if follower.last_reply_at is None or follower.is_ahead else follower.last_reply_at
-
         voters = self._voters.latest
+        contacts = [self._last_contact(name) for name in voters.voters]
+        last_quorum_contact = quorum_value(contacts, voters.quorum)
         timeout_s = self._settings.election_timeout_s + self.grace_s
-        contacts = [float("inf") if n == self._node else last_contact(self._followers[n]) for n in voters.voters]
-        return Monotonic(quorum_value(contacts, voters.quorum) + timeout_s)
+        return Monotonic(last_quorum_contact + timeout_s)
+
+    def _last_contact(self, voter: NodeName) -> float:
+        """Return the last time at which a voter counted towards this leader's quorum. The leader always counts."""
+        if voter == self._node:
+            return math.inf
+        follower = self._followers[voter]
+        if follower.last_reply_at is None or follower.is_ahead:
+            return self.elected_at
+        return follower.last_reply_at
 
     def _live_followers(self, now: Monotonic) -> frozenset[NodeName]:
         """Return the followers that replied within the last two election timeouts."""
         cutoff = now - 2 * self._settings.election_timeout_s
         return frozenset(
-            n for n, f in self._followers.items() if f.last_reply_at is not None and f.last_reply_at >= cutoff
+            name
+            for name, follower in self._followers.items()
+            if follower.last_reply_at is not None and follower.last_reply_at >= cutoff
         )
 
     def _sync_followers(self) -> None:
@@ -205,17 +224,13 @@ class LeaderState:
         """Return a live learner that has all committed entries and may be promoted, if any (Raft thesis, 4.2.1)."""
         live = self._live_followers(now)
         members = self._log.membership
-        caught_up = (
-            name for name in members.learners if name in live and self._followers[name].match >= self._log.commit
-        )
-        return next(
-            (
-                n
-                for n in caught_up
-                if not self._rejection_reason("members", encode_membership(members.with_promoted(n)))
-            ),
-            None,
-        )
+        for name in members.learners:
+            if name not in live or self._followers[name].match < self._log.commit:
+                continue
+            promotion = encode_membership(members.with_promoted(name))
+            if not self._rejection_reason("members", promotion):
+                return name
+        return None
 
     # --- proposals and membership changes (Raft thesis, 4) ------------------------------------------------------------
 
@@ -237,8 +252,11 @@ class LeaderState:
         """Return why followers would reject this as the next entry; empty if it may be valid."""
         last = self._log.last_index
         entry = Entry(index=last + 1, term=self._term, kind=kind, data=data)
-        objection = self._validate(Proposal.after(self._log, last, [entry], self._term, self._node))
-        return objection.reason if objection is not None and objection.is_invalid else ""
+        proposal = Proposal.after(self._log, index=last, entries=[entry], term=self._term, leader=self._node)
+        objection = self._validate(proposal)
+        if objection is not None and objection.is_invalid:
+            return objection.reason
+        return ""
 
     def _accepts_proposals(self, now: Monotonic) -> bool:
         """Return whether proposals are accepted: no transfer is in progress, and a quorum is active."""
@@ -246,9 +264,11 @@ class LeaderState:
 
     def append(self, kind: EntryKind, data: bytes) -> None:
         """Append an entry of this term, and send it to all followers that are not being probed."""
-        self._log.append([Entry(index=self._log.last_index + 1, term=self._term, kind=kind, data=data)])
+        entry = Entry(index=self._log.last_index + 1, term=self._term, kind=kind, data=data)
+        self._log.append([entry])
         if kind == "members":
             self._sync_followers()
+
         self._collector.advance_target()
         for name, follower in self._followers.items():
             self._fill_window(name, follower)
@@ -263,25 +283,39 @@ class LeaderState:
             raise OperatorError("this node is transferring leadership, or has no quorum; retry, or ask the next leader")
         if self._log.membership_index > self._log.commit:
             raise OperatorError("another membership change is in progress; retry when it is done")
+
         down = membership.voters.keys() - self._live_followers(now) - {self._node}
-        if len(membership.voters) - len(down) < membership.quorum:
+        num_voters = len(membership.voters)
+        if num_voters - len(down) < membership.quorum:
+            down_names = ", ".join(sorted(down))
             raise OperatorError(
-                f"the cluster would lose its quorum: {membership.quorum} of its {len(membership.voters)} voters "
-                f"would have to be up. The leader can't reach {', '.join(sorted(down))}. If it was only just elected, "
+                f"the cluster would lose its quorum: {membership.quorum} of its {num_voters} voters "
+                f"would have to be up. The leader can't reach {down_names}. If it was only just elected, "
                 "retry; otherwise start or remove these nodes first"
             )
-        if reason := self._rejection_reason("members", encode_membership(membership)):
+
+        data = encode_membership(membership)
+        if reason := self._rejection_reason("members", data):
             raise OperatorError(reason)
-        self.append("members", encode_membership(membership))
+        self.append("members", data)
         self._cast_own_prepare()
 
     def _maybe_promote(self, now: Monotonic) -> bool:
-        """Promote one learner that has caught up, unless a change is pending. Return whether one was promoted."""
+        """Promote one learner that has caught up, unless a change is pending. Return whether a learner was promoted."""
         log = self._log
-        learner = self._promotable_learner(now) if log.membership.learners else None
-        if learner is None or log.term_at(log.commit) != self._term or log.membership_index > log.commit:
+        if not log.membership.learners:
             return False
-        self.append("members", encode_membership(log.membership.with_promoted(learner)))
+        learner = self._promotable_learner(now)
+        if learner is None:
+            return False
+
+        has_committed_in_term = log.term_at(log.commit) == self._term
+        is_change_pending = log.membership_index > log.commit
+        if is_change_pending or not has_committed_in_term:
+            return False
+
+        promotion = encode_membership(log.membership.with_promoted(learner))
+        self.append("members", promotion)
         return True
 
     # --- commitment (Raft paper, 5.4.2) -------------------------------------------------------------------------------
@@ -294,11 +328,13 @@ class LeaderState:
         qc = self._collector.add_vote(name, vote, signature)
         if qc is None or not self._is_replicated_to_new_voters(vote):
             return
+
         self._broadcast_qc(qc)
         self._certified.record(qc)
         if vote.kind == PREPARE:
             self._cast_own_vote(Vote(kind=COMMIT, voters_key=vote.voters_key, point=vote.point))
             return
+
         self._certified.commit(qc)
         self._sync_followers()
         if self._node in self._voters.latest.voters and self._collector.target_index > self._log.commit:
@@ -309,11 +345,12 @@ class LeaderState:
 
         The old voters alone commit the change, but the log must not depend on a voter that is leaving.
         """
-        latest = self._log.membership_at(vote.point.index)
+        index = vote.point.index
+        latest = self._log.membership_at(index)
         if vote.voters_key == latest.key:
             return True
-        replicated = [name == self._node or self._followers[name].match >= vote.point.index for name in latest.voters]
-        return sum(replicated) >= latest.quorum
+        replicas = [name for name in latest.voters if name == self._node or self._followers[name].match >= index]
+        return len(replicas) >= latest.quorum
 
     def _cast_own_prepare(self) -> None:
         """Cast the leader's own prepare vote, under the same membership rules as a follower."""
@@ -323,7 +360,8 @@ class LeaderState:
             self._cast_own_vote(Vote(kind=PREPARE, voters_key=key, point=point))
 
     def _cast_own_vote(self, vote: Vote) -> None:
-        if (signature := self._certified.sign(self._node, vote)) is not None:
+        signature = self._certified.sign(self._node, vote)
+        if signature is not None:
             self.on_signed_vote(self._node, vote, signature)
 
     def _broadcast_qc(self, qc: QuorumCertificate) -> None:
@@ -331,7 +369,11 @@ class LeaderState:
         self._collector.record_qc(qc)
         for name in self._followers:
             self._send(name, qc)
-        if qc.vote.kind == PREPARE and self._collector.advance_target():
+        if qc.vote.kind != PREPARE:
+            return
+
+        has_new_target = self._collector.advance_target()
+        if has_new_target:
             for name, follower in self._followers.items():
                 self._send_append(name, follower)
 
@@ -341,107 +383,157 @@ class LeaderState:
         """Send a heartbeat to every follower, and retransmit whatever appears to be lost."""
         self.heartbeat_due = Monotonic(now + self._settings.heartbeat_interval_s)
         for name, follower in self._followers.items():
-            behind = follower.next > follower.match + 1
-            if behind and not follower.probing and follower.match == follower.match_at_heartbeat:
+            has_inflight_entries = follower.next > follower.match + 1
+            is_stalled = has_inflight_entries and follower.match == follower.match_at_heartbeat
+            if is_stalled and not follower.probing:
                 follower.probing = True
                 follower.next = follower.match + 1
             follower.match_at_heartbeat = follower.match
+
             follower.election_qc_sent = False
             if follower.last_reply_at is None:
                 self._send_election_qc(name, follower)
             elif follower.certified_index < self._log.last_index:
-                for change in self._missing_changes(follower)[:1]:
-                    self._send(name, change)
+                if missing_changes := self._missing_changes(follower):
+                    self._send(name, missing_changes[0])
                 for qc in self._collector.qcs.values():
                     self._send(name, qc)
             self._send_append(name, follower)
+
         if self.pending_transfer is not None:
             self._advance_transfer(self.pending_transfer, now)
         elif self.has_stale_election_qc:
-            self._start_transfer(now, None, resign=False)
+            self._start_transfer(now, target=None, resign=False)
 
     def _send_election_qc(self, name: NodeName, follower: FollowerProgress) -> None:
         """Send the election QC, preceded by the voter changes that the follower may lack."""
-        anchored = 0
+        anchored_changes = 0
         for change in self._missing_changes(follower):
             # Anchors are large, and a full send buffer would drop the QC. The follower's reply asks for the rest.
-            anchored += decode_membership(change.entry).is_anchored
-            if anchored > MAX_ANCHORED_CHANGES:
+            if decode_membership(change.entry).is_anchored:
+                anchored_changes += 1
+            if anchored_changes > MAX_ANCHORED_CHANGES:
                 break
             self._send(name, change)
+
         self._send(name, self._election_qc)
         follower.election_qc_sent = True
 
     def _missing_changes(self, follower: FollowerProgress) -> list[CertifiedConfigChange]:
-        return self._voters.changes_after(follower.voters_index or follower.certified_index)
+        """Return the voter changes that a follower may lack. Its ``voters_index`` is 0 without trust anchors."""
+        known_index = follower.voters_index or follower.certified_index
+        return self._voters.changes_after(known_index)
 
     def keep_alive(self) -> list[tuple[NodeName, RaftMessage]]:
         """Return heartbeats that refer only to entries that each follower has acknowledged."""
-        return [
-            (name, self._build_append(max(follower.match, self._log.compacted_index), ()))
-            for name, follower in self._followers.items()
-        ]
+        heartbeats: list[tuple[NodeName, RaftMessage]] = []
+        for name, follower in self._followers.items():
+            previous = max(follower.match, self._log.compacted_index)
+            heartbeat = self._build_append(previous, entries=())
+            heartbeats.append((name, heartbeat))
+        return heartbeats
 
     def on_reply(self, name: NodeName, reply: AppendEntriesReply, now: Monotonic) -> None:
         """Handle a follower's reply, unless it is for another term. Raises RemoteError if it is impossible."""
-        if reply.term not in {0, self._term}:
+        lacks_election_qc = reply.term == 0
+        if reply.term != self._term and not lacks_election_qc:
             return
-        if max(reply.index, reply.hint[1] if reply.term and not reply.accepted else 0) > self._log.last_index:
+
+        if reply.accepted or lacks_election_qc:
+            highest_index = reply.index  # the hint is about voter changes, not about this log
+        else:
+            _, hint_index = reply.hint
+            highest_index = max(reply.index, hint_index)
+        if highest_index > self._log.last_index:
             raise RemoteError("a reply about entries that were never sent")
-        if (follower := self._followers.get(name)) is not None:
-            self._update_progress(name, follower, reply, now)
-        if (point := self._log.point_at(reply.certified_index)) is not None:
-            self._certified.amnesia_detector.record_prepared(name, point.entry_id)
-        if self._maybe_promote(now) or self._log.membership.key != self._voters.latest.key:
+
+        follower = self._followers.get(name)
+        if follower is not None:
+            follower.certified_index = reply.certified_index
+            if lacks_election_qc:
+                self._on_election_qc_request(name, follower, reply)
+            else:
+                self._update_progress(name, follower, reply, now)
+
+        certified_point = self._log.point_at(reply.certified_index)
+        if certified_point is not None:
+            self._certified.amnesia_detector.record_prepared(name, certified_point.entry_id)
+
+        has_promoted = self._maybe_promote(now)
+        if has_promoted or self._log.membership.key != self._voters.latest.key:
             self._cast_own_prepare()  # a voter change waits until the new voters have replicated it
+
+    def _on_election_qc_request(self, name: NodeName, follower: FollowerProgress, reply: AppendEntriesReply) -> None:
+        """Send the election QC to a follower that has not accepted it yet, at most once per heartbeat."""
+        _, voters_index = reply.hint
+        is_catching_up = voters_index > follower.voters_index
+        follower.voters_index = voters_index
+
+        if not follower.election_qc_sent:
+            self._send_election_qc(name, follower)
+            self._send_append(name, follower)
+        elif not is_catching_up:
+            follower.election_qc_rejections += 1
 
     def _update_progress(
         self, name: NodeName, follower: FollowerProgress, reply: AppendEntriesReply, now: Monotonic
     ) -> None:
-        follower.certified_index = reply.certified_index
-        if reply.term == 0:  # it has not accepted the election QC yet
-            is_catching_up = reply.hint[1] > follower.voters_index
-            follower.voters_index = reply.hint[1]
-            follower.election_qc_rejections += follower.election_qc_sent and not is_catching_up
-            if not follower.election_qc_sent:
-                self._send_election_qc(name, follower)
-                self._send_append(name, follower)
-            return
-        follower.last_reply_at, follower.is_ahead, follower.election_qc_rejections = now, reply.is_ahead, 0
+        """Record the reply of a follower that has accepted this leader, and send the entries that it needs next."""
+        follower.last_reply_at = now
+        follower.is_ahead = reply.is_ahead
+        follower.election_qc_rejections = 0
+
+        probe_index = follower.next - 1
         if reply.accepted:
-            follower.voters_index = reply.hint[1]
+            _, follower.voters_index = reply.hint
             if reply.index > follower.match:
+                follower.match = reply.index
                 follower.window = min(follower.window + 1, MAX_INFLIGHT_ENTRIES)
-            follower.match = max(follower.match, reply.index)
             # An index below the probe's is a reply to a keep-alive, or a stale one; the probe is still outstanding.
-            if not follower.probing or reply.index >= follower.next - 1:
+            if not follower.probing or reply.index >= probe_index:
                 follower.next = max(follower.next, follower.match + 1)
                 # A follower that needs a snapshot gets one offer per heartbeat, and no more.
                 follower.probing = follower.next <= self._log.compacted_index
                 self._fill_window(name, follower)
-        elif not follower.probing or reply.index == follower.next - 1:
-            # Fast back-off (Raft paper, end of 5.3): skip our entries whose term is later than the hint's.
-            possible_match = self._log.find_conflict_by_term(reply.hint)
-            follower.next = min(reply.index - 1, possible_match) + 1 if reply.index else 1
-            follower.match = min(follower.match, follower.next - 1)  # it may have lost entries
-            if not follower.probing:
-                follower.probing, follower.window = True, max(follower.window // 2, 1)
+        elif not follower.probing or reply.index == probe_index:
+            self._back_off(follower, reply)
             self._send_append(name, follower)
+
         if self.pending_transfer is not None and self.pending_transfer.target in {None, name}:
             self._advance_transfer(self.pending_transfer, now)
 
+    def _back_off(self, follower: FollowerProgress, rejection: AppendEntriesReply) -> None:
+        """Move a follower's next index back to where the logs may match, and start probing there."""
+        if rejection.index == 0:
+            possible_match = 0
+        else:
+            # Fast back-off (Raft paper, end of 5.3): skip our entries whose term is later than the hint's.
+            hinted_match = self._log.find_conflict_by_term(rejection.hint)
+            possible_match = min(rejection.index - 1, hinted_match)
+        follower.next = possible_match + 1
+        follower.match = min(follower.match, possible_match)  # it may have lost entries
+
+        if not follower.probing:
+            follower.probing = True
+            follower.window = max(follower.window // 2, 1)
+
     def _fill_window(self, name: NodeName, follower: FollowerProgress) -> None:
-        while not follower.probing and follower.next <= min(self._log.last_index, follower.match + follower.window):
+        """Send entries up to the end of the log or of the flow control window, unless the follower is being probed."""
+        window_end = follower.match + follower.window
+        while not follower.probing and follower.next <= min(self._log.last_index, window_end):
             self._send_append(name, follower)
 
     def _send_append(self, name: NodeName, follower: FollowerProgress) -> None:
+        """Send the next batch of entries; a heartbeat if the window is full; a snapshot offer if they are compacted."""
         previous = follower.next - 1
         if previous < self._log.compacted_index:
             follower.probing = True
             self._send(name, SnapshotOffer(term=self._term, index=self._log.compacted_index))
             return
+
         entries: tuple[Entry, ...] = ()
-        if follower.probing or follower.next <= follower.match + follower.window:
+        is_in_window = follower.next <= follower.match + follower.window
+        if follower.probing or is_in_window:
             entries = limit_batch(self._log.entries(follower.next, previous + MAX_BATCH_ENTRIES))
         if not follower.probing:
             follower.next += len(entries)
@@ -472,19 +564,28 @@ class LeaderState:
 
     def transfer_leadership(self, now: Monotonic, target: NodeName | None) -> bool:
         """Start a transfer, by default to the node from ``_choose_transferee``. Return whether it started."""
-        return self.pending_transfer is None and self._start_transfer(now, target, resign=False)
+        if self.pending_transfer is not None:
+            return False
+        return self._start_transfer(now, target, resign=False)
 
     def resign(self, now: Monotonic) -> bool:
         """Start to resign, unless already resigning. Return whether a resignation is in progress."""
-        return self.is_resigning or self._start_transfer(now, None, resign=True)
+        if self.is_resigning:
+            return True
+        return self._start_transfer(now, target=None, resign=True)
 
     def _start_transfer(self, now: Monotonic, target: NodeName | None, *, resign: bool) -> bool:
-        others = self._log.membership.voters.keys() - {self._node}
-        if target is not None and target not in others:
+        """Start a leadership transfer, and return whether it started. Only a resignation starts without a target."""
+        other_voters = self._log.membership.voters.keys() - {self._node}
+        if not other_voters:
             return False
+        if target is not None and target not in other_voters:
+            return False
+
         transferee = target or self._choose_transferee(now)
-        if not others or (transferee is None and not resign):
+        if transferee is None and not resign:
             return False
+
         deadline = Monotonic(now + self._settings.election_timeout_s)
         self.pending_transfer = LeadershipTransfer(target=transferee, deadline=deadline, resign=resign)
         self._advance_transfer(self.pending_transfer, now)
@@ -496,9 +597,11 @@ class LeaderState:
             transfer.target = self._choose_transferee(now)
         if transfer.target is None or self._followers[transfer.target].match < self._log.last_index:
             return
+
         target = self._followers[transfer.target]
         if transfer.announced and target.certified_index < self._log.commit:
             return  # the others would reject its vote request
+
         for name in self._followers:
             if transfer.announced or name != transfer.target:
                 self._send(name, TimeoutNow(term=self._term, transferee=transfer.target))
@@ -510,4 +613,4 @@ class LeaderState:
         """Return the live voter with all committed entries that has led least often. Ties are broken by name."""
         live = self._live_followers(now) & self._log.membership.voters.keys()
         caught_up = [name for name in live if self._followers[name].match >= self._log.commit]
-        return min(caught_up, key=lambda name: (self._log.turns.terms_led(name), name), default=None)
+        return min(caught_up, key=self._log.turns.rotation_key, default=None)

@@ -54,18 +54,22 @@ class Membership(Record, frozen=True, dict=True):
 
         The entry that enables BFT mode and all later ones need a BFT quorum, whichever voters certify them.
         """
-        return quorum(len(self.voters), max_byzantine(len(self.voters)) if latest.guarded else 0)
+        num_voters = len(self.voters)
+        max_faulty = max_byzantine(num_voters) if latest.guarded else 0
+        return quorum(num_voters, max_faulty)
 
     @functools.cached_property
     def key(self) -> Hash:
         """A hash of the voters' names, the BFT flag, and the records of voters with anchors.
 
-        Every vote names it, and so the keys that verify the vote. A change of it is a voter change.
+        Every vote names this hash, and so the public keys that verify the vote. A change of the hash is a voter change.
         """
-        key = hashlib.sha256(_encoder.encode((sorted(self.voters), self.guarded))).digest()
+        names_and_mode = _encoder.encode((sorted(self.voters), self.guarded))
+        key = hashlib.sha256(names_and_mode).digest()
         for name, record in sorted(self.anchored_records.items()):
             if name in self.voters:
-                key = hash_fields((key, record.digest, bytes([record.accepts_shared_ca])))
+                shared_ca_flag = bytes([record.accepts_shared_ca])
+                key = hash_fields((key, record.digest, shared_ca_flag))
         return key
 
     @functools.cached_property
@@ -76,7 +80,7 @@ class Membership(Record, frozen=True, dict=True):
     @functools.cached_property
     def anchored_records(self) -> dict[NodeName, MemberRecord]:
         """The records of the members that have a trust anchor."""
-        return {name: each for name, each in self.entries.items() if isinstance(each, MemberRecord) and each.anchor}
+        return {name: entry for name, entry in self.entries.items() if isinstance(entry, MemberRecord) and entry.anchor}
 
     @property
     def is_anchored(self) -> bool:
@@ -85,11 +89,15 @@ class Membership(Record, frozen=True, dict=True):
 
     def anchor(self, node: NodeName) -> Anchor | None:
         """Return a member's trust anchor; None with a shared CA, and for a node that is not a member."""
-        return self.anchored_records[node].anchor if node in self.anchored_records else None
+        if node not in self.anchored_records:
+            return None
+        return self.anchored_records[node].anchor
 
     def consensus_key(self, node: NodeName) -> bytes:
         """Return the key that verifies a member's votes; empty if its certificates from the shared CA do."""
-        return self.anchored_records[node].consensus_key if node in self.anchored_records else b""
+        if node not in self.anchored_records:
+            return b""
+        return self.anchored_records[node].consensus_key
 
     @property
     def names(self) -> frozenset[NodeName]:
@@ -104,13 +112,14 @@ class Membership(Record, frozen=True, dict=True):
     def with_record(self, node: NodeName, record: MemberRecord) -> "Membership":
         """Return a copy in which a node has this record. A node that is not a member becomes a learner."""
         if node in self.voters:
-            return Membership({**self.voters, node: record}, self.learners, self.guarded)
-        return Membership(self.voters, {**self.learners, node: record}, self.guarded)
+            return Membership(voters={**self.voters, node: record}, learners=self.learners, guarded=self.guarded)
+        return Membership(voters=self.voters, learners={**self.learners, node: record}, guarded=self.guarded)
 
     def with_demoted(self, voter: NodeName) -> "Membership":
         """Return a copy in which this voter is a learner."""
         voters = {node: entry for node, entry in self.voters.items() if node != voter}
-        return Membership(voters, {**self.learners, voter: self.voters[voter]}, self.guarded)
+        learners = {**self.learners, voter: self.voters[voter]}
+        return Membership(voters=voters, learners=learners, guarded=self.guarded)
 
     def with_learner(self, node: NodeName, address: Address) -> "Membership":
         """Return a copy with one more learner.
@@ -119,12 +128,14 @@ class Membership(Record, frozen=True, dict=True):
         """
         if node in self.names:
             raise OperatorError(f"{node} is already a member of the cluster")
-        return check_size(Membership(self.voters, {**self.learners, node: address}, self.guarded))
+        learners = {**self.learners, node: address}
+        return check_size(Membership(voters=self.voters, learners=learners, guarded=self.guarded))
 
     def with_promoted(self, learner: NodeName) -> "Membership":
         """Return a copy in which this learner is a voter."""
         learners = {node: address for node, address in self.learners.items() if node != learner}
-        return Membership({**self.voters, learner: self.learners[learner]}, learners, self.guarded)
+        voters = {**self.voters, learner: self.learners[learner]}
+        return Membership(voters=voters, learners=learners, guarded=self.guarded)
 
     def without(self, node: NodeName) -> "Membership":
         """Return a copy without a node. Raises OperatorError if it is not a member, or is the last voter."""
@@ -132,33 +143,45 @@ class Membership(Record, frozen=True, dict=True):
             raise OperatorError(f"{node} is not a member of the cluster")
         if set(self.voters) == {node}:
             raise OperatorError(f"{node} is the last voter; a cluster needs at least one")
-        voters, learners = (
-            {name: address for name, address in nodes.items() if name != node} for nodes in (self.voters, self.learners)
-        )
-        return Membership(voters, learners, self.guarded)
+
+        voters = {name: entry for name, entry in self.voters.items() if name != node}
+        learners = {name: entry for name, entry in self.learners.items() if name != node}
+        return Membership(voters=voters, learners=learners, guarded=self.guarded)
 
     def with_bft(self) -> "Membership":
         """Return a copy in BFT mode. Raises OperatorError if that is already enabled."""
         if self.guarded:
             raise OperatorError("Byzantine fault tolerance is already enabled, as far as the cluster's size allows")
-        return Membership(self.voters, self.learners, True)
+        return Membership(voters=self.voters, learners=self.learners, guarded=True)
 
     def can_transition_to(self, other: "Membership") -> bool:
         """Return whether ``other`` is at most one change away (Raft thesis, 4.1), and keeps BFT mode and anchors.
 
         New records count as one change, however many: the voters are the same nodes, so the quorums still intersect.
         """
+        if self.guarded and not other.guarded:
+            return False
+        if self.is_anchored and not other.is_anchored:
+            return False
+
+        added_or_removed = self.voters.keys() ^ other.voters.keys()
+        changes = len(added_or_removed)
+        if other.guarded and not self.guarded:
+            changes += 1
+
         staying = self.voters.keys() & other.voters.keys()
         has_new_records = any(self.anchored_records.get(name) != other.anchored_records.get(name) for name in staying)
-        changes = len(self.voters.keys() ^ other.voters.keys()) + (self.guarded != other.guarded) + has_new_records
-        return changes <= 1 and other.guarded >= self.guarded and other.is_anchored >= self.is_anchored
+        if has_new_records:
+            changes += 1
+        return changes <= 1
 
     def can_migrate_to(self, other: "Membership") -> bool:
         """Return whether ``other`` gives these members their own anchors, and still lets the shared CA connect them."""
         records = other.anchored_records
         are_same_voters = self.voters.keys() == other.voters.keys() == records.keys() and not self.learners
         is_first_step = not self.is_anchored and all(record.accepts_shared_ca for record in records.values())
-        return are_same_voters and is_first_step and self.guarded and other.guarded
+        both_in_bft_mode = self.guarded and other.guarded
+        return are_same_voters and is_first_step and both_in_bft_mode
 
 
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
@@ -172,8 +195,15 @@ def bootstrap_alternatives(configured: Membership, node: NodeName, address: Addr
     first valid quorum certificate that it receives.
     """
     others = {name: peer_address for name, peer_address in configured.voters.items() if name != node}
-    voter_sets = [{**others, node: address}, others]
-    return [Membership(voters, {}, bft_mode) for voters in voter_sets if voters for bft_mode in (True, False)]
+    voter_sets = [{**others, node: address}]
+    if others:
+        voter_sets.append(others)
+
+    alternatives = []
+    for voters in voter_sets:
+        alternatives.append(Membership(voters=voters, learners={}, guarded=True))
+        alternatives.append(Membership(voters=voters, learners={}, guarded=False))
+    return alternatives
 
 
 def encode_membership(membership: Membership) -> bytes:
@@ -183,14 +213,16 @@ def encode_membership(membership: Membership) -> bytes:
 
 def check_size(membership: Membership) -> Membership:
     """Return the membership if it fits in an entry and every node can decode it. Raises OperatorError otherwise."""
-    size = len(encode_membership(membership))
+    data = encode_membership(membership)
+    size = len(data)
     if size > MAX_ENTRY_BYTES:
         raise OperatorError(
             f"the names and addresses of {len(membership.names)} members need {size} bytes, and the limit is "
             f"{MAX_ENTRY_BYTES}: the cluster is full"
         )
+
     try:
-        return decode_membership(Entry(1, 1, "members", encode_membership(membership)))
+        return decode_membership(Entry(index=1, term=1, kind="members", data=data))
     except RemoteError:
         raise OperatorError(
             "a member's name must be a lowercase DNS name of at most 63 characters, and its address at most 300"
@@ -209,6 +241,7 @@ def decode_membership(entry: Entry) -> Membership:
 def _decompress(data: bytes) -> bytes:
     if not data.startswith(_ZLIB_MAGIC):
         return data
+
     decompressor = zlib.decompressobj()
     content = decompressor.decompress(data, _MAX_DECOMPRESSED_BYTES)
     if not decompressor.eof or decompressor.unused_data:
@@ -217,9 +250,13 @@ def _decompress(data: bytes) -> bytes:
 
 
 def check_membership(membership: Membership) -> Membership:
-    """Return the membership if it has a voter and no node is both voter and learner. Raises RemoteError otherwise."""
-    if not membership.voters or membership.voters.keys() & membership.learners.keys():
+    """Return the membership if its voters, learners and trust anchors are consistent. Raises RemoteError otherwise."""
+    in_both_roles = membership.voters.keys() & membership.learners.keys()
+    if not membership.voters or in_both_roles:
         raise RemoteError("a membership without a voter, or with a node that is both voter and learner")
-    if membership.is_anchored and not (membership.guarded and membership.anchored_records.keys() == membership.names):
-        raise RemoteError("a membership with trust anchors for some members only, or without BFT mode")
+
+    if membership.is_anchored:
+        without_anchor = membership.names - membership.anchored_records.keys()
+        if without_anchor or not membership.guarded:
+            raise RemoteError("a membership with trust anchors for some members only, or without BFT mode")
     return membership

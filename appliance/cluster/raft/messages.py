@@ -241,8 +241,8 @@ class AppendEntriesReply(_RaftMessage, frozen=True, tag="appended"):
         term: the leader's term; 0 from a node that has not yet accepted the quorum certificate of its election.
         index: if accepted, the match index; if rejected, the index of the mismatching ``AppendEntries.previous``.
         certified_index: the index up to which the follower's log is both prepared and committed.
-        hint: if rejected, the follower's last entry that may still match. If accepted or in term 0, with trust anchors,
-            its index is that of the latest voter change that the follower knows.
+        hint: if rejected, the follower's last entry that may still match. If accepted or in term 0, only the hint's
+            index is used: with trust anchors, the index of the latest voter change that the follower knows; else 0.
         is_ahead: the follower has entered a later term. It still replicates the log, but can't sign.
     """
 

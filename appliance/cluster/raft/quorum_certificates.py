@@ -30,7 +30,7 @@ class VerifyingKeys(Protocol):
     """The public keys of all nodes."""
 
     def verify(self, node: NodeName, content: bytes, signature: Signature, key: bytes = b"") -> bool:
-        """Return whether a signature over the content is valid for that node. ``key``: its ``consensus_key``."""
+        """Return whether a node's signature over the content is valid. ``key`` is the node's ``consensus_key``."""
 
 
 class SigningKeys(VerifyingKeys, Protocol):
@@ -38,7 +38,7 @@ class SigningKeys(VerifyingKeys, Protocol):
 
     @property
     def generation(self) -> int:
-        """A number that changes with the shared CA or a member's certificate. New nodes may not know earlier ones."""
+        """A number that changes with the shared CA or a member's certificate. New nodes may lack the replaced keys."""
 
     def can_sign(self, key: bytes) -> bool:
         """Return whether this node has the private key."""
@@ -57,13 +57,24 @@ def verify_qc(qc: QuorumCertificate, voters: Membership, quorum: int, keys: Veri
     signatures = {name: signature for name, signature in qc.signatures.items() if name in voters.voters}
     if len(signatures) < quorum:
         return None
+
     content = encode_vote(qc.vote)
-    verified = {
-        name: signature
-        for name, signature in signatures.items()
-        if keys.verify(name, content, signature, voters.consensus_key(name))
-    }
-    return QuorumCertificate(vote=qc.vote, signatures=verified) if len(verified) >= quorum else None
+    verified = {}
+    for name, signature in signatures.items():
+        if keys.verify(name, content, signature, voters.consensus_key(name)):
+            verified[name] = signature
+
+    if len(verified) < quorum:
+        return None
+    return QuorumCertificate(vote=qc.vote, signatures=verified)
+
+
+def _chains_to(change: CertifiedConfigChange, point: LogPoint) -> bool:
+    """Return whether the hash chain leads from a voter change's entry, through its ``later_hashes``, to a point."""
+    entry_point = next_point(change.before, change.entry)
+    if point.index != entry_point.index + len(change.later_hashes):
+        return False
+    return point.chain == extend_chain(entry_point.chain, change.later_hashes)
 
 
 class Voters:
@@ -80,7 +91,12 @@ class Voters:
         self._keys = keys
         self._alternatives = tuple(alternatives)
         self.history = history
-        self._last_two = [history.first, *(decode_membership(change.entry) for change in history.changes)][-2:]
+        self._last_two = self._all_voter_sets()[-2:]
+
+    def _all_voter_sets(self) -> list[Membership]:
+        """Return the history's voter sets in order. The set at position n is the result of the first n changes."""
+        later = [decode_membership(change.entry) for change in self.history.changes]
+        return [self.history.first, *later]
 
     @property
     def latest(self) -> Membership:
@@ -98,26 +114,31 @@ class Voters:
 
     def changes_since(self, key: Hash) -> list[CertifiedConfigChange]:
         """Return the voter changes after the voter set with this key; none if the key is unknown."""
-        keys = [self.history.first.key, *(decode_membership(change.entry).key for change in self.history.changes)]
-        return list(self.history.changes[len(keys) - 1 - keys[::-1].index(key) :]) if key in keys else []
+        positions = [position for position, voters in enumerate(self._all_voter_sets()) if voters.key == key]
+        if not positions:
+            return []
+        latest_position = positions[-1]  # a voter set may recur
+        return list(self.history.changes[latest_position:])
 
     def find(self, key: Hash) -> Membership | None:
         """Return the voter set with this key if its signatures count; otherwise None.
 
         The last two committed sets count, because a node may sign before it knows that the newer one is committed.
         """
+        for membership in reversed(self._last_two):
+            if membership.key == key:
+                return membership
+
         # A node of release 0.1 may have been down during membership changes, and those have no QCs.
         is_legacy = not self.latest.guarded and not self.history.changes
-        return next(
-            (membership for membership in reversed(self._last_two) if membership.key == key),
-            self.latest if is_legacy else None,
-        )
+        return self.latest if is_legacy else None
 
     def is_mismatch(self, key: Hash) -> bool:
         """Return whether this node is new, and no voter set that its configuration allows has this key."""
-        return bool(self._alternatives) and all(
-            membership.key != key for membership in (self.latest, *self._alternatives)
-        )
+        if not self._alternatives:
+            return False
+        allowed = (self.latest, *self._alternatives)
+        return all(membership.key != key for membership in allowed)
 
     def verify(self, qc: QuorumCertificate, latest: Membership | None = None) -> QuorumCertificate | None:
         """Return a QC with only its valid signatures, or None if this node can't verify that a quorum has signed.
@@ -126,25 +147,27 @@ class Voters:
         """
         voters = self.find(qc.vote.voters_key)
         if voters is not None:
-            return verify_qc(qc, voters, voters.quorum_for(latest or voters), self._keys)
-        for voters in self._alternatives:
-            if voters.key == qc.vote.voters_key:
-                verified = verify_qc(qc, voters, voters.quorum, self._keys)
+            quorum = voters.quorum_for(latest or voters)
+            return verify_qc(qc, voters, quorum, self._keys)
+
+        for alternative in self._alternatives:
+            if alternative.key == qc.vote.voters_key:
+                verified = verify_qc(qc, alternative, alternative.quorum, self._keys)
                 if verified is not None:
-                    self.reset_to(voters)
+                    self.reset_to(alternative)
                 return verified
         return None
 
     def reset_to(self, first: Membership) -> None:
         """Restart the history from another initial voter set."""
-        self.history, self._last_two, self._alternatives = VoterHistory(first), [first], ()
+        self.history = VoterHistory(first=first)
+        self._last_two = [first]
+        self._alternatives = ()
 
     def add(self, change: CertifiedConfigChange) -> None:
         """Append a change that is known to be committed."""
-        self.history, self._alternatives = (
-            VoterHistory(first=self.history.first, changes=(*self.history.changes, change)),
-            (),
-        )
+        self.history = VoterHistory(first=self.history.first, changes=(*self.history.changes, change))
+        self._alternatives = ()
         self._last_two = [self.latest, decode_membership(change.entry)]
 
     def verify_and_add(self, change: CertifiedConfigChange) -> None:
@@ -152,23 +175,25 @@ class Voters:
         if change.entry.kind != "members":
             raise RemoteError("a membership change whose entry is of another kind")
         new = decode_membership(change.entry)
-        if change.entry.index <= self.latest_index or self.verify(change.commit_qc, new) is None:
+        if change.entry.index <= self.latest_index:
             return
+        if self.verify(change.commit_qc, new) is None:
+            return
+
         vote = change.commit_qc.vote
-        point = next_point(change.before, change.entry)
-        chain_matches = vote.point.index == point.index + len(change.later_hashes) and vote.point.chain == extend_chain(
-            point.chain, change.later_hashes
-        )
-        if vote.kind != COMMIT or not chain_matches:
+        if vote.kind != COMMIT or not _chains_to(change, vote.point):
             raise RemoteError("a membership change that does not match its certificate")
         if self.latest.guarded and vote.voters_key != self.latest.key:
             return  # this node lacks a change in between, or the signers were no longer the voters
+
         if self.latest.can_transition_to(new):
             self.add(change)
         elif vote.voters_key == self.latest.key:
             raise RemoteError("a membership change of more than one step")
-        elif not self.latest.is_anchored and all(membership.key != vote.voters_key for membership in self._last_two):
-            self.add(change)  # this node missed changes of release 0.1, which have no QCs (see ``find``)
+        elif not self.latest.is_anchored:
+            known_keys = {membership.key for membership in self._last_two}
+            if vote.voters_key not in known_keys:
+                self.add(change)  # this node missed changes of release 0.1, which have no QCs (see ``find``)
 
 
 class VoteCollector:
@@ -200,7 +225,8 @@ class VoteCollector:
     def advance_target(self) -> bool:
         """Move the target to the end of the log once the current one is prepared. Return whether it moved."""
         prepare_qc = self.qcs.get(PREPARE)
-        is_pending = self.target_index > (0 if prepare_qc is None else prepare_qc.vote.point.index)
+        prepared_index = 0 if prepare_qc is None else prepare_qc.vote.point.index
+        is_pending = self.target_index > prepared_index
         if is_pending or self.target_index == self._log.last_index:
             return False
         self.target_index = self._log.last_index
@@ -215,29 +241,37 @@ class VoteCollector:
         point = vote.point
         last_qc = self.qcs.get(vote.kind)
         certified_index = log.commit if last_qc is None else last_qc.vote.point.index
-        if point.term != self._term or point.index <= certified_index or not log.matches(point):
+        is_current = point.term == self._term and point.index > certified_index
+        if not is_current or not log.matches(point):
             return None
+
+        has_election_fields = vote.term != 0 or vote.node is not None
+        if vote.kind not in {PREPARE, COMMIT} or has_election_fields:
+            return None
+
         voters = self._voters.find(vote.voters_key)
-        is_well_formed = vote.kind in {PREPARE, COMMIT} and vote.term == 0 and vote.node is None
-        if voters is None or name not in voters.voters or vote.voters_key != voters.key or not is_well_formed:
+        if voters is None or vote.voters_key != voters.key:
             return None
-        if name != self._node and not self._keys.verify(name, encode_vote(vote), signature, voters.consensus_key(name)):
-            raise RemoteError("a signature that is not the sender's")
+        if name not in voters.voters:
+            return None
+        if name != self._node:
+            key = voters.consensus_key(name)
+            if not self._keys.verify(name, encode_vote(vote), signature, key):
+                raise RemoteError("a signature that is not the sender's")
+
         signatures = self._signatures.setdefault(vote, {})
         signatures[name] = signature
-        return (
-            QuorumCertificate(vote=vote, signatures=dict(signatures))
-            if len(signatures) >= voters.quorum_for(log.membership_at(point.index))
-            else None
-        )
+        quorum = voters.quorum_for(log.membership_at(point.index))
+        if len(signatures) < quorum:
+            return None
+        return QuorumCertificate(vote=vote, signatures=dict(signatures))
 
     def record_qc(self, qc: QuorumCertificate) -> None:
         """Record a QC, and discard the votes that it supersedes."""
         kind = qc.vote.kind
         certified_index = qc.vote.point.index
         self.qcs[kind] = qc
-        self._signatures = {
-            vote: signatures
-            for vote, signatures in self._signatures.items()
-            if vote.kind != kind or vote.point.index > certified_index
-        }
+
+        for vote in list(self._signatures):
+            if vote.kind == kind and vote.point.index <= certified_index:
+                del self._signatures[vote]

@@ -28,8 +28,10 @@ class CertifiedEntries(Record, frozen=True):
         """Return the entries after an index, without those of release 0.1, which are unsigned; None if none remain."""
         before = self.before
         for offset, entry in enumerate(self.entries):
-            if entry.index > index and (entry.kind == TERM_START or not is_unchained(before)):
-                return CertifiedEntries(before=before, entries=self.entries[offset:], commit_qc=self.commit_qc)
+            if entry.index > index:
+                is_legacy = entry.kind != TERM_START and is_unchained(before)
+                if not is_legacy:
+                    return CertifiedEntries(before=before, entries=self.entries[offset:], commit_qc=self.commit_qc)
             before = next_point(before, entry)
         return None
 
@@ -124,14 +126,19 @@ class Outbox:
     def drain(
         self, log: Log, members: tuple[Membership, Membership], state: HardState, certified: CertifiedEntries | None
     ) -> Ready:
-        """Return a ``Ready`` with the queued output and the changes to the log, membership and hard state."""
+        """Return a ``Ready`` with the queued output and the changes to the log, membership and hard state.
+
+        ``members`` holds the latest membership and the latest committed membership.
+        """
         compaction, truncate_from, entries = log.drain_unstable()
         snapshot, committed = log.drain_committed()
-        saved = self._saved
-        must_sync = _must_sync_fields(state) != _must_sync_fields(saved)
+
+        must_sync = _must_sync_fields(state) != _must_sync_fields(self._saved)
         # The commit index alone needs no fsync: a leader recovers it (Raft paper, 5.4.2). The next write saves it.
         log_changed = bool(entries) or truncate_from is not None or compaction is not None
-        must_write = must_sync or (log_changed and state != self._saved)
+        joins_log_write = log_changed and state != self._saved
+        must_write = must_sync or joins_log_write
+
         ready = Ready(
             hard_state=state if must_write else None,
             compaction=compaction,
@@ -145,11 +152,16 @@ class Outbox:
             fetch_from=self.fetch_from,
             certified=certified,
         )
-        self._saved = state if must_write else self._saved
+
+        if must_write:
+            self._saved = state
         self._reported_members = members
-        self._messages, self._role_changes, self.fetch_from = [], [], ()
+        self._messages = []
+        self._role_changes = []
+        self.fetch_from = ()
         return ready
 
 
 def _must_sync_fields(state: HardState) -> tuple[object, ...]:
+    """Return the fields whose change must be written at once, even if the log is unchanged."""
     return state.term, state.voted_for, state.prepared_qc, state.voter_history

@@ -22,7 +22,7 @@ class LeaderTurns:
 
     Attributes:
         counts: the number of terms that each node has led. The first entry of each term names its leader.
-        last_leader: the leader of the latest such term.
+        last_leader: the leader of the latest term with a committed entry; None before the first.
     """
 
     def __init__(self, counts: Mapping[NodeName, int] | None = None, last_leader: NodeName | None = None) -> None:
@@ -39,6 +39,10 @@ class LeaderTurns:
         """Return how often a node has led."""
         return self.counts.get(node, 0)
 
+    def rotation_key(self, node: NodeName) -> tuple[int, NodeName]:
+        """Return a sort key that puts the node that has led least often first. Ties are broken by name."""
+        return self.terms_led(node), node
+
 
 MAX_STATE_BYTES = 32 * 2**20
 """The maximum size of the application's state in a snapshot."""
@@ -51,7 +55,7 @@ class Snapshot(Record, frozen=True):
         term: the term of the entry at ``index``.
         membership: the membership at ``index``.
         turns: the number of terms that each node has led.
-        last_leader: the leader of the latest of those terms.
+        last_leader: the leader of the latest term that the snapshot covers.
         done: unused; kept for compatibility with the format of release 0.1.
         state: the application's serialized state.
         chain: the chain hash at ``index``; empty in a snapshot of release 0.1.
@@ -69,11 +73,9 @@ class Snapshot(Record, frozen=True):
     @property
     def point(self) -> LogPoint:
         """The point of the last included entry."""
-        return (
-            LogPoint(term=self.term, index=self.index, chain=self.chain)
-            if self.chain
-            else unchained_point((self.term, self.index))
-        )
+        if not self.chain:
+            return unchained_point((self.term, self.index))
+        return LogPoint(term=self.term, index=self.index, chain=self.chain)
 
     def leader_turns(self) -> LeaderTurns:
         """Return a new ``LeaderTurns`` that continues from this snapshot."""
@@ -95,7 +97,7 @@ class Compaction:
 
 @dataclass(frozen=True, slots=True)
 class PersistedLog:
-    """A log as stored on disk: the entries after ``start``, and a snapshot that covers at least those up to it."""
+    """A log as stored on disk: the entries after ``start``, and a snapshot that reaches at least to ``start``."""
 
     entries: Sequence[Entry] = ()
     start: LogPoint = GENESIS
@@ -110,8 +112,10 @@ class PersistedLog:
         snapshot = self.snapshot
         if snapshot is None or snapshot.point == self.start:
             return self
+
         offset = snapshot.index - self.start.index - 1
-        if 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term:
+        contains_snapshot_end = 0 <= offset < len(self.entries) and self.entries[offset].term == snapshot.term
+        if contains_snapshot_end:
             return self
         return PersistedLog(entries=(), start=snapshot.point, snapshot=snapshot)
 

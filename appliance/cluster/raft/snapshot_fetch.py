@@ -21,15 +21,20 @@ class FetchedSnapshots:
         """Return the nodes to fetch from: the leader and f random other voters, so that at least one is correct."""
         voters = self._voters.latest
         others = sorted(voters.voters.keys() - {leader, self._node})
-        return leader, *self._random.sample(others, min(voters.max_faulty, len(others)))
+        count = min(voters.max_faulty, len(others))
+        chosen = self._random.sample(others, count)
+        return (leader, *chosen)
 
     def confirm(self, sender: NodeName, snapshot: Snapshot) -> bool:
         """Record a voter's snapshot, and return whether f + 1 voters have sent the same one."""
         voters = self._voters.latest
         if sender not in voters.voters:
             return False
-        digest = self._digests[sender] = hash_snapshot(snapshot)
-        if sum(self._digests.get(voter) == digest for voter in voters.voters) <= voters.max_faulty:
+
+        digest = hash_snapshot(snapshot)
+        self._digests[sender] = digest
+        agreeing = [voter for voter in voters.voters if self._digests.get(voter) == digest]
+        if len(agreeing) <= voters.max_faulty:
             return False
         self._digests.clear()
         return True

@@ -41,18 +41,22 @@ class ElectionTimeout:
         factor = 1 + self._random.random()
         if self._log.turns.last_leader == self._node:
             factor += LAST_LEADER_DELAY_TIMEOUTS
+
         is_sole_voter = self._log.membership.voters.keys() == {self._node}  # a sole voter must not abstain
-        self.due = Monotonic((now if is_sole_voter else max(now, self._abstain_until)) + factor * self._timeout_s)
+        start = now if is_sole_voter else max(now, self._abstain_until)
+        self.due = Monotonic(start + factor * self._timeout_s)
 
     def shorten(self, now: Monotonic) -> None:
         """Shorten the timer because the leader has probably crashed. Nodes that have led less often campaign first."""
-        turns, voters = self._log.turns, self._log.membership.voters
-        order = sorted(voters.keys() - {turns.last_leader}, key=lambda name: (turns.terms_led(name), name))
+        turns = self._log.turns
+        candidates = self._log.membership.voters.keys() - {turns.last_leader}
+        order = sorted(candidates, key=turns.rotation_key)
         rank = order.index(self._node) if self._node in order else len(order)
-        early_due = (
-            now + (DISCONNECT_GRACE_TIMEOUTS + STAGGER_TIMEOUTS * (rank + self._random.random() / 2)) * self._timeout_s
-        )
-        self.due = Monotonic(min(self.due, max(early_due, self._abstain_until)))
+
+        jitter = self._random.random() / 2
+        delay_timeouts = DISCONNECT_GRACE_TIMEOUTS + STAGGER_TIMEOUTS * (rank + jitter)
+        early_due = max(now + delay_timeouts * self._timeout_s, self._abstain_until)
+        self.due = Monotonic(min(self.due, early_due))
 
     def abstain(self, now: Monotonic) -> None:
         """Suspend campaigning for a while, because this node resigned."""
@@ -79,6 +83,7 @@ class Lease:
         self.term: Term = 0
         self.election_point = GENESIS
         self.grace_s = 0.0
+
         self._settings = settings
         self._renewed_at = now
         self._released_until = now
@@ -91,27 +96,37 @@ class Lease:
 
     def holds(self, now: Monotonic) -> bool:
         """Return whether the leader was heard from recently, and its lease is not released, revoked or too old."""
-        is_fresh = now < self._renewed_at + self._settings.election_timeout_s + self.grace_s
-        return self.leader is not None and now >= self._released_until and is_fresh and not self._is_exhausted(now)
+        if self.leader is None or now < self._released_until:
+            return False
+        expires_at = self._renewed_at + self._settings.election_timeout_s + self.grace_s
+        return now < expires_at and not self._is_exhausted(now)
 
     def _is_exhausted(self, now: Monotonic) -> bool:
-        return self._is_revoked or now >= self._followed_since + MAX_LEASE_PERIODS * self._settings.period_s
+        """Return whether the lease can't be renewed, because it is revoked or past its maximum duration."""
+        max_duration_s = MAX_LEASE_PERIODS * self._settings.period_s
+        return self._is_revoked or now >= self._followed_since + max_duration_s
 
     def is_held_by(self, term: Term, node: NodeName) -> bool:
         """Return whether this node follows the given node as the leader of the given term."""
-        return (term, node) == (self.term, self.leader)
+        return term == self.term and node == self.leader
 
     def may_follow(self, term: Term, node: NodeName, now: Monotonic) -> bool:
         """Return whether this node may start to follow the given leader."""
         if self.is_held_by(term, node) or self.is_banned(term, node):
             return False
-        return term > self.term or (term == self.term and not self.holds(now))
+        if term == self.term:
+            return not self.holds(now)
+        return term > self.term
 
     def follow(self, leader: NodeName, vote: Vote, now: Monotonic) -> None:
         """Start to follow a leader. ``vote`` is from its election QC."""
-        self.leader, self.term, self.election_point = leader, vote.term, vote.point
-        if (vote.term, leader) != self._followed:
-            self._followed = (vote.term, leader)
+        self.leader = leader
+        self.term = vote.term
+        self.election_point = vote.point
+
+        leadership = (vote.term, leader)
+        if leadership != self._followed:
+            self._followed = leadership
             self._followed_since = now
             self._is_revoked = False
         self._renewed_at = now

@@ -31,7 +31,14 @@ class Proposal:
     def after(cls, log: Log, index: Index, entries: Sequence[Entry], term: Term, leader: NodeName) -> "Proposal":
         """Return the proposal of entries that follow an index of the log."""
         unapplied = log.entries(log.applied + 1, index)
-        return cls(term, leader, log.membership_at(index), log.is_bootstrap_at(index), unapplied, entries)
+        return cls(
+            term=term,
+            leader=leader,
+            membership=log.membership_at(index),
+            is_bootstrap=log.is_bootstrap_at(index),
+            unapplied=unapplied,
+            entries=entries,
+        )
 
 
 @dataclass(frozen=True, slots=True)
