@@ -8,7 +8,8 @@ from appliance.protocol.settings import Cluster, Member
 
 def initial_membership(cluster: Cluster) -> Membership:
     """Return a new cluster's initial membership: all configured members are voters, and BFT mode is enabled."""
-    return Membership({name: member.address for name, member in sorted(cluster.members.items())}, {}, True)
+    members = sorted(cluster.members.items())
+    return Membership(voters={name: member.address for name, member in members}, learners={}, guarded=True)
 
 
 def resolve_members(membership: Membership, cluster: Cluster) -> dict[NodeName, Member]:
@@ -16,12 +17,14 @@ def resolve_members(membership: Membership, cluster: Cluster) -> dict[NodeName, 
 
     Raises RemoteError if a leader wrote an invalid address to the log.
     """
-
-    def resolve(name: NodeName) -> Member:
-        configured = None if isinstance(membership.entries[name], MemberRecord) else cluster.members.get(name)
-        return configured or parse_address(membership.address(name))
-
-    return {name: resolve(name) for name in sorted(membership.names)}
+    members = {}
+    for name in sorted(membership.names):
+        has_record = isinstance(membership.entries[name], MemberRecord)
+        if name in cluster.members and not has_record:
+            members[name] = cluster.members[name]
+        else:
+            members[name] = parse_address(membership.address(name))
+    return members
 
 
 def check_addresses(membership: Membership) -> None:

@@ -1,5 +1,6 @@
 """Peer tracking: a ping-based failure detector, and the addresses of current and recently removed members. Sans-I/O."""
 
+import math
 from collections.abc import Collection, Mapping
 
 from appliance.common.ids import Monotonic, NodeName
@@ -28,11 +29,12 @@ class Liveness:
     def set_peers(self, peers: Collection[NodeName], now: Monotonic) -> None:
         """Set the peers to track, and scale the ping interval to their number."""
         min_interval_s, max_interval_s = PING_INTERVAL_RANGE_S
-        self._ping_interval_s = max(min_interval_s, min(len(peers) / MAX_PINGS_PER_S, max_interval_s))
+        target_interval_s = len(peers) / MAX_PINGS_PER_S
+        self._ping_interval_s = max(min_interval_s, min(target_interval_s, max_interval_s))
+
         self._last_received = {peer: received_at for peer, received_at in self._last_received.items() if peer in peers}
-        self._last_sent = {
-            peer: self._last_sent.get(peer, Monotonic(now - self._ping_interval_s)) for peer in sorted(peers)
-        }
+        one_interval_ago = Monotonic(now - self._ping_interval_s)  # so that a new peer is pinged at once
+        self._last_sent = {peer: self._last_sent.get(peer, one_interval_ago) for peer in sorted(peers)}
 
     def on_received(self, peer: NodeName, now: Monotonic) -> None:
         if peer in self._last_sent:
@@ -40,7 +42,8 @@ class Liveness:
 
     def suspect(self, peer: NodeName, silent_s: float, now: Monotonic) -> None:
         """Count a peer as down until its next message, if it has been silent for at least ``silent_s`` seconds."""
-        if now - self._last_received.get(peer, now) >= silent_s:
+        received_at = self._last_received.get(peer, now)
+        if now - received_at >= silent_s:
             self._last_received.pop(peer, None)
 
     def on_sent(self, peer: NodeName, now: Monotonic) -> None:
@@ -59,7 +62,8 @@ class Liveness:
     @property
     def next_ping(self) -> Monotonic:
         """The time of the next ping; infinity without peers."""
-        return Monotonic(min(self._last_sent.values(), default=Monotonic(float("inf"))) + self._ping_interval_s)
+        oldest_sent_at = min(self._last_sent.values(), default=math.inf)
+        return Monotonic(oldest_sent_at + self._ping_interval_s)
 
 
 REMOVAL_GRACE_S = 60.0
@@ -75,20 +79,26 @@ class PeerAddresses:
     def __init__(self) -> None:
         self._members: dict[NodeName, Member] = {}
         self._removed: dict[NodeName, tuple[Member, Monotonic]] = {}
+        """Each removed member's address, and the end of its grace period."""
 
     def set_members(self, members: Mapping[NodeName, Member], now: Monotonic) -> None:
-        """Set the current members, and start the grace period of those that are gone."""
+        """Set the current members, and start the grace period of each member that was removed."""
         until = Monotonic(now + REMOVAL_GRACE_S)
-        removed = {**self._removed, **{name: (member, until) for name, member in self._members.items()}}
-        self._removed = {name: entry for name, entry in removed.items() if name not in members}
+        for name, member in self._members.items():
+            if name not in members:
+                self._removed[name] = (member, until)
+        for name in members:
+            self._removed.pop(name, None)
         self._members = dict(members)
 
     def expire(self, now: Monotonic) -> bool:
         """Drop removed members whose grace period is over, and return whether there were any."""
         remaining = {name: (member, until) for name, (member, until) in self._removed.items() if now < until}
-        expired, self._removed = len(remaining) < len(self._removed), remaining
+        expired = len(remaining) < len(self._removed)
+        self._removed = remaining
         return expired
 
     @property
     def addresses(self) -> dict[NodeName, Member]:
-        return {**{name: member for name, (member, _) in self._removed.items()}, **self._members}
+        removed = {name: member for name, (member, _) in self._removed.items()}
+        return removed | self._members

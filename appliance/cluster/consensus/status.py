@@ -45,20 +45,23 @@ class LogFaultMonitor:
     """Tracks amnesia faults and equivocations for ``status``, and logs each when it appears and when it clears.
 
     Attributes:
-        faults: one for each affected node, by area.
+        faults: the current fault of each affected node, keyed by ``Fault.area``.
     """
 
     def __init__(self) -> None:
         self.faults: dict[str, Fault] = {}
 
     def update(self, raft: Raft) -> None:
-        """Refresh ``faults`` from the Raft core, and log those that have appeared or cleared."""
-        found = [
-            Fault(LOST_ENTRIES, node=lost.node, previous=lost.previous_index, current=lost.current_index)
-            for lost in raft.amnesia_faults
-        ]
-        found += [Fault(CONFLICTING_VOTES, node=node) for each in raft.equivocations for node in each.nodes]
-        faults = {fault.area: fault for fault in found}
+        """Refresh ``faults`` from the Raft core, and log the faults that have appeared or cleared."""
+        faults = {}
+        for lost in raft.amnesia_faults:
+            fault = Fault(LOST_ENTRIES, node=lost.node, previous=lost.previous_index, current=lost.current_index)
+            faults[fault.area] = fault
+        for equivocation in raft.equivocations:
+            for node in equivocation.nodes:
+                fault = Fault(CONFLICTING_VOTES, node=node)
+                faults[fault.area] = fault
+
         for subject in faults.keys() - self.faults.keys():
             _log.warning("%s: %s", subject, faults[subject].text, extra={"is_news": True})
         for subject in self.faults.keys() - faults.keys():

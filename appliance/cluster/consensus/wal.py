@@ -66,9 +66,11 @@ def decode_frame(content: bytes, position: int) -> tuple[bytes | None, int]:
     start = position + _HEADER.size
     if start > len(content):
         return None, position
+
     magic, length, checksum = _HEADER.unpack_from(content, position)
     payload = content[start : start + length]
-    if magic != _MAGIC or len(payload) < length or _checksum(payload) != checksum:
+    is_complete = magic == _MAGIC and len(payload) == length
+    if not is_complete or _checksum(payload) != checksum:
         return None, position
     return payload, start + length
 
@@ -76,10 +78,17 @@ def decode_frame(content: bytes, position: int) -> tuple[bytes | None, int]:
 def read_frames(stream: BinaryIO, size: int) -> Iterator[tuple[bytes, int]]:
     """Yield the payload and end offset of each frame in the first ``size`` bytes, until one is not intact."""
     end = 0
-    while end < size and len(header := stream.read(_HEADER.size)) == _HEADER.size:
+    while end < size:
+        header = stream.read(_HEADER.size)
+        if len(header) != _HEADER.size:
+            return
         _, length, _ = _HEADER.unpack(header)
         end += _HEADER.size + length
-        if end > size or (payload := decode_frame(header + stream.read(length), 0)[0]) is None:
+        if end > size:
+            return
+
+        payload, _ = decode_frame(header + stream.read(length), position=0)
+        if payload is None:
             return
         yield payload, end
 
@@ -87,7 +96,10 @@ def read_frames(stream: BinaryIO, size: int) -> Iterator[tuple[bytes, int]]:
 def has_other_version(content: bytes, position: int) -> bool:
     """Return whether the frame at ``position`` has a different format version than this code can read."""
     magic = content[position : position + len(_MAGIC)]
-    return magic != _MAGIC and magic.startswith(_MAGIC_PREFIX) and magic[len(_MAGIC_PREFIX) :].isdigit()
+    if magic == _MAGIC or not magic.startswith(_MAGIC_PREFIX):
+        return False
+    version = magic.removeprefix(_MAGIC_PREFIX)
+    return version.isdigit()
 
 
 def is_torn(content: bytes, position: int) -> bool:
@@ -97,14 +109,17 @@ def is_torn(content: bytes, position: int) -> bool:
     """
     following = content.find(_MAGIC, position + 1)
     while following >= 0:
-        if decode_frame(content, following)[0] is not None:
+        payload, _ = decode_frame(content, following)
+        if payload is not None:
             return False
         following = content.find(_MAGIC, following + 1)
     return True
 
 
 def _checksum(payload: bytes) -> int:
-    return zlib.crc32(payload, zlib.crc32(struct.pack("<I", len(payload))))
+    """Return the CRC-32 of a payload's length, followed by the payload."""
+    length = struct.pack("<I", len(payload))
+    return zlib.crc32(payload, zlib.crc32(length))
 
 
 class _BaseRecord(Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
@@ -126,11 +141,16 @@ class _StartRecord(_BaseRecord, frozen=True, tag="begins"):
 
     @property
     def start(self) -> LogPoint:
-        return (
-            LogPoint(term=self.term, index=self.after, chain=self.chain)
-            if self.chain
-            else unchained_point((self.term, self.after))
-        )
+        if not self.chain:
+            return unchained_point((self.term, self.after))
+        return LogPoint(term=self.term, index=self.after, chain=self.chain)
+
+    @property
+    def is_consistent(self) -> bool:
+        """Whether the index and the term are both 0, as before the first entry, or both positive."""
+        if self.after == 0:
+            return self.term == 0
+        return self.term > 0
 
 
 class _EntryRecord(_BaseRecord, frozen=True, tag="entry"):
@@ -153,11 +173,19 @@ class _PreparedRecord(_BaseRecord, frozen=True, tag="proven"):
 
     @property
     def is_consistent(self) -> bool:
-        """Whether the entries are contiguous and end at the prepared point. There are none if it is committed."""
+        """Whether the entries are contiguous and end at the prepared point. A committed point has no entries."""
+        if not self.entries:
+            return True
+
         point = self.prepared_qc.vote.point
         first = point.index - len(self.entries) + 1
-        is_contiguous = [entry.index for entry in self.entries] == list(range(first, point.index + 1))
-        return is_contiguous and (not self.entries or self.entries[-1].term == point.term)
+        expected_indexes = list(range(first, point.index + 1))
+        indexes = [entry.index for entry in self.entries]
+        return indexes == expected_indexes and self.entries[-1].term == point.term
+
+    def leaves_gap_after(self, last_index: Index) -> bool:
+        """Return whether entries are missing between the end of a log and this record's first entry."""
+        return bool(self.entries) and self.entries[0].index > last_index + 1
 
 
 class _PeerPositionsRecord(_BaseRecord, frozen=True, tag="signed"):
@@ -214,32 +242,14 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
             snapshot = self._read_snapshot()
             replay = _Replay(directory / "log", has_snapshot=snapshot is not None)
             self.recovered = self._reconcile(snapshot, replay)
-            last_term = self.recovered.entries[-1].term if self.recovered.entries else self.recovered.start.term
-            if last_term > self._vote.term:
-                raise StateError(f"{directory / 'vote'} is older than {directory / 'log'}; {_REMEDY}")
-            commit = max(replay.commit, 0 if self.recovered.snapshot is None else self.recovered.snapshot.index)
-            qc, entries = (
-                (None, ()) if replay.prepared is None else (replay.prepared.prepared_qc, replay.prepared.entries)
-            )
-            history = self._read_voter_history()
-            if qc is not None and history is None:
-                raise StateError(f"{directory / 'voters'} is missing or empty, but the log has signatures; {_REMEDY}")
-            self._saved = self.hard_state = HardState(
-                term=self._vote.term,
-                voted_for=self._vote.voted_for,
-                term_qc=self._vote.term_qc,
-                commit=commit,
-                prepared_qc=qc,
-                entries=entries,
-                voter_history=history,
-                high_water_marks=replay.peer_positions.high_water_marks,
-            )
+            self._validate_term()
+            self.hard_state = self._recover_hard_state(replay)
+            self._saved = self.hard_state
+
             if self.recovered.start != replay.start:
                 assert self.recovered.snapshot is not None  # noqa: S101 - only a snapshot replaces a log
-                self._rewrite(
-                    Compaction(snapshot=self.recovered.snapshot, start=self.recovered.start, entries=()),
-                    self.hard_state,
-                )
+                compaction = Compaction(snapshot=self.recovered.snapshot, start=self.recovered.start, entries=())
+                self._rewrite(compaction, self.hard_state)
             else:
                 self._copy_to_new_file(replay)
         except BaseException:
@@ -260,25 +270,28 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
         """
         if self._error is not None:
             raise self._error
+
+        state = hard_state or self._saved
         try:
             if hard_state is not None:
-                self._save_vote(
-                    _VoteRecord(term=hard_state.term, voted_for=hard_state.voted_for, term_qc=hard_state.term_qc)
-                )
-                if hard_state.voter_history != self._saved.voter_history:
-                    write_atomically(
-                        self._directory / "voters", encode_frame(_encoder.encode(hard_state.voter_history))
-                    )
+                self._save_vote(_VoteRecord(term=state.term, voted_for=state.voted_for, term_qc=state.term_qc))
+                if state.voter_history != self._saved.voter_history:
+                    frame = encode_frame(_encoder.encode(state.voter_history))
+                    write_atomically(self._directory / "voters", frame)
+
             if compaction is not None:
-                write_atomically(self._directory / "snapshot", encode_frame(encode_snapshot(compaction.snapshot)))
-                self._rewrite(compaction, hard_state or self._saved)
+                self._save_snapshot(compaction.snapshot)
+                self._rewrite(compaction, state)
             else:
-                records: list[_Record] = [] if truncate_from is None else [_TruncateRecord(truncate_from)]
-                records += [_EntryRecord(entry) for entry in entries]
-                records += _diff_records(self._saved, hard_state or self._saved)
+                records: list[_Record] = []
+                if truncate_from is not None:
+                    records.append(_TruncateRecord(first=truncate_from))
+                records += [_EntryRecord(entry=entry) for entry in entries]
+                records += _diff_records(self._saved, state)
                 if records:
-                    self._append(_encode_records(tuple(records)))
-            self._saved = hard_state or self._saved
+                    self._append(_encode_records(records))
+
+            self._saved = state
         except StateError as error:
             self._error = error
             raise
@@ -301,8 +314,10 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
             if read_if_exists(self._directory / "log"):
                 raise StateError(f"{path} is missing or empty, but a log exists; {_REMEDY}")
             return _VoteRecord(term=0, voted_for=None)
-        match _decode_records(path, content, 0):
-            case (_VoteRecord() as vote,), end if end == len(content):
+
+        records, end = _decode_records(path, content, position=0)
+        match records:
+            case [_VoteRecord() as vote] if end == len(content):
                 return vote
         raise _corruption_error(path, content)
 
@@ -311,13 +326,14 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
         payload = _read_frame(path)
         if payload is None:
             return None
+
         try:
             history = _history_decoder.decode(payload)
             for change in history.changes:
                 decode_membership(change.entry)
             check_membership(history.first)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, RemoteError):
-            raise _unsupported_error(path, 0) from None
+            raise _unsupported_error(path, position=0) from None
         return history
 
     def _read_snapshot(self) -> Snapshot | None:
@@ -328,23 +344,67 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
         try:
             return decode_snapshot(payload)
         except RemoteError:
-            raise _unsupported_error(path, 0) from None
+            raise _unsupported_error(path, position=0) from None
 
     def _reconcile(self, snapshot: Snapshot | None, replay: "_Replay") -> PersistedLog:
         """Reconcile the snapshot and the log, which a crash may have left out of step."""
-        if replay.start.index > (0 if snapshot is None else snapshot.index):
+        snapshot_path = self._directory / "snapshot"
+        snapshot_index = 0 if snapshot is None else snapshot.index
+        if replay.start.index > snapshot_index:
             raise StateError(
-                f"{self._directory / 'snapshot'} is missing or older than the log, which begins after entry "
+                f"{snapshot_path} is missing or older than the log, which begins after entry "
                 f"{replay.start.index}; {_REMEDY}"
             )
+
         replayed = PersistedLog(entries=replay.entries, start=replay.start, snapshot=snapshot)
         reconciled = replayed.reconciled()
-        if snapshot is not None and reconciled is not replayed and not replay.is_replaceable_by(snapshot):
+        keeps_log = reconciled is replayed
+        if snapshot is None or keeps_log:
+            return reconciled
+
+        if not replay.is_replaceable_by(snapshot):
+            log_path = self._directory / "log"
             raise StateError(
-                f"{self._directory / 'snapshot'}, which ends with entry {snapshot.index} of term {snapshot.term}, "
-                f"conflicts with {self._directory / 'log'}, in which entry {replay.committed} is committed; {_REMEDY}"
+                f"{snapshot_path}, which ends with entry {snapshot.index} of term {snapshot.term}, "
+                f"conflicts with {log_path}, in which entry {replay.committed} is committed; {_REMEDY}"
             )
         return reconciled
+
+    def _validate_term(self) -> None:
+        """Raise StateError if the recovered log reaches a later term than the stored vote."""
+        log = self.recovered
+        last_term = log.entries[-1].term if log.entries else log.start.term
+        if last_term > self._vote.term:
+            vote_path = self._directory / "vote"
+            log_path = self._directory / "log"
+            raise StateError(f"{vote_path} is older than {log_path}; {_REMEDY}")
+
+    def _recover_hard_state(self, replay: "_Replay") -> HardState:
+        """Combine the four files into the hard state. Raises StateError if the voter history is lost or corrupt."""
+        commit = replay.commit
+        if self.recovered.snapshot is not None:
+            commit = max(commit, self.recovered.snapshot.index)
+
+        prepared = replay.prepared
+        history = self._read_voter_history()
+        if prepared is not None and history is None:
+            voters_path = self._directory / "voters"
+            raise StateError(f"{voters_path} is missing or empty, but the log has signatures; {_REMEDY}")
+
+        return HardState(
+            term=self._vote.term,
+            voted_for=self._vote.voted_for,
+            term_qc=self._vote.term_qc,
+            commit=commit,
+            prepared_qc=None if prepared is None else prepared.prepared_qc,
+            entries=() if prepared is None else prepared.entries,
+            voter_history=history,
+            high_water_marks=replay.peer_positions.high_water_marks,
+        )
+
+    def _save_snapshot(self, snapshot: Snapshot) -> None:
+        frame = encode_frame(encode_snapshot(snapshot))
+        write_atomically(self._directory / "snapshot", frame)
 
     def _save_vote(self, vote: _VoteRecord) -> None:
         if vote != self._vote:
@@ -355,8 +415,9 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
         """Replace the log with a new file that starts after ``compaction.start``. Later saves append to it."""
         start = compaction.start
         records: list[_Record] = [_StartRecord(after=start.index, term=start.term, chain=start.chain)]
-        records += [_EntryRecord(entry) for entry in compaction.entries]
-        self._replace(_encode_records((*records, *_diff_records(HardState(), hard_state))))
+        records += [_EntryRecord(entry=entry) for entry in compaction.entries]
+        records += _diff_records(saved=HardState(), state=hard_state)
+        self._replace(_encode_records(records))
 
     def _copy_to_new_file(self, replay: "_Replay") -> None:
         """Copy the log's intact frames to a new file, and quarantine a torn tail. Later saves append to the copy."""
@@ -403,8 +464,9 @@ class _Replay:
         self.entries: list[Entry] = []
         self.commit: Index = 0
         self.prepared: _PreparedRecord | None = None
-        self.peer_positions = _PeerPositionsRecord({})
+        self.peer_positions = _PeerPositionsRecord(high_water_marks={})
         self._length = 0
+
         if has_snapshot and not path.exists():
             raise StateError(f"{path} is missing, but a snapshot exists; {_REMEDY}")
         content = read_if_exists(path) or b""
@@ -413,13 +475,17 @@ class _Replay:
             may_be_torn = self._length > 0 or not has_snapshot
             if records is None and may_be_torn and is_torn(content, self._length):
                 break
+
             try:
-                if records is None or not all(map(self._apply, records)):
-                    raise StateError(f"{path} is corrupt at byte {self._length}; {_REMEDY}")
+                is_consistent = records is not None and self._apply_all(records)
             except RemoteError:
                 raise _unsupported_error(path, self._length) from None
+            if not is_consistent:
+                raise StateError(f"{path} is corrupt at byte {self._length}; {_REMEDY}")
             self._length = end
-        self.intact, self.torn = content[: self._length], content[self._length :]
+
+        self.intact = content[: self._length]
+        self.torn = content[self._length :]
 
     @property
     def committed(self) -> Index:
@@ -431,8 +497,13 @@ class _Replay:
         return snapshot.index > self.committed and snapshot.term >= self._term_at(self.committed)
 
     def _term_at(self, index: Index) -> Term:
-        start = self.start.index
-        return self.start.term if index == start else self.entries[index - start - 1].term
+        if index == self.start.index:
+            return self.start.term
+        return self.entries[index - self.start.index - 1].term
+
+    def _apply_all(self, records: _Records) -> bool:
+        """Apply a frame's records in order. Stop at the first inconsistent record, and then return False."""
+        return all(map(self._apply, records))
 
     def _apply(self, record: _Record) -> bool:
         """Apply the next record. Return False if it is inconsistent with the earlier records.
@@ -440,20 +511,20 @@ class _Replay:
         Raises RemoteError if an entry's payload is invalid for its kind.
         """
         last = self.start.index + len(self.entries)
+        is_file_start = self._length == 0 and not self.entries
         match record:
-            case _StartRecord() if self._length == 0 and not self.entries and (record.after == 0) == (record.term == 0):
+            case _StartRecord() if is_file_start and record.is_consistent:
                 self.start = record.start
             case _EntryRecord() if record.entry.index == last + 1 and record.entry.term >= self._term_at(last):
                 if record.entry.kind == "members":
                     decode_membership(record.entry)
                 self.entries.append(record.entry)
             case _TruncateRecord() if self.committed < record.first <= last:
-                del self.entries[record.first - self.start.index - 1 :]
+                kept = record.first - self.start.index - 1
+                del self.entries[kept:]
             case _CommitRecord() if self.commit <= record.index <= last:
                 self.commit = record.index
-            case _PreparedRecord() if record.is_consistent and (
-                not record.entries or record.entries[0].index <= last + 1
-            ):
+            case _PreparedRecord() if record.is_consistent and not record.leaves_gap_after(last):
                 self.prepared = record
             case _PeerPositionsRecord():
                 self.peer_positions = record
@@ -466,15 +537,17 @@ class _Replay:
 
 def _diff_records(saved: HardState, state: HardState) -> list[_Record]:
     """Return the records, other than log entries, that turn the saved hard state into the new one."""
-    records: list[_Record] = [_CommitRecord(state.commit)] if state.commit != saved.commit else []
+    records: list[_Record] = []
+    if state.commit != saved.commit:
+        records.append(_CommitRecord(index=state.commit))
     if state.prepared_qc is not None and state.prepared_qc != saved.prepared_qc:
         records.append(_PreparedRecord(prepared_qc=state.prepared_qc, entries=state.entries))
     if state.high_water_marks != saved.high_water_marks:
-        records.append(_PeerPositionsRecord(state.high_water_marks))
+        records.append(_PeerPositionsRecord(high_water_marks=state.high_water_marks))
     return records
 
 
-def _encode_records(records: _Records) -> bytes:
+def _encode_records(records: Sequence[_Record]) -> bytes:
     return encode_frame(_encoder.encode(records))
 
 
@@ -488,6 +561,7 @@ def _decode_records(path: Path, content: bytes, position: int) -> tuple[_Records
         if has_other_version(content, position):
             raise _unsupported_error(path, position)
         return None, position
+
     try:
         return _decoder.decode(payload), end
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
@@ -502,15 +576,16 @@ def _read_frame(path: Path) -> bytes | None:
     content = read_if_exists(path)
     if not content:
         return None
-    payload, end = decode_frame(content, 0)
+
+    payload, end = decode_frame(content, position=0)
     if payload is None or end != len(content):
         raise _corruption_error(path, content)
     return payload
 
 
 def _corruption_error(path: Path, content: bytes) -> StateError:
-    if has_other_version(content, 0):
-        return _unsupported_error(path, 0)
+    if has_other_version(content, position=0):
+        return _unsupported_error(path, position=0)
     return StateError(f"{path} is corrupt; {_REMEDY}")
 
 
