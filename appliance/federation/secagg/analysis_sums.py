@@ -13,11 +13,14 @@ from appliance.federation.secagg.shards import VectorShape
 from appliance.protocol.transcript import Contribution, Question, Transcript
 
 _COUNT_WORDS = 2
+"""The width of the constant 1, whose sum counts the inputs."""
 
 
 def vector_shape(question: Question) -> VectorShape:
-    ring = WideRing(np.concatenate([[_COUNT_WORDS], word_widths(question)]))
-    return VectorShape(WORD_BYTES * ring.size, ring)
+    """Return the shape of the inputs that answer a question. The header spans the whole vector."""
+    widths = np.concatenate([[_COUNT_WORDS], word_widths(question)])
+    ring = WideRing(widths)
+    return VectorShape(size=WORD_BYTES * ring.size, header=ring)
 
 
 def input_vector(update: bytes | memoryview, question: Question) -> Words:
@@ -25,14 +28,20 @@ def input_vector(update: bytes | memoryview, question: Question) -> Words:
     contribution = Contribution.decode(update)
     if contribution.question != question:
         raise ApplianceError("the finished update answers another question")
-    return to_words((1).to_bytes(_COUNT_WORDS * WORD_BYTES, "little") + contribution.numbers)
+
+    input_count = (1).to_bytes(_COUNT_WORDS * WORD_BYTES, "little")
+    return to_words(input_count + contribution.numbers)
 
 
 def next_transcript(base: bytes | memoryview, question: Question, total: Words, sites: int) -> bytes:
-    """Return the next version, which is bit-identical on every node. Raises InvalidSumError."""
-    if to_integer(total[:_COUNT_WORDS]) != sites:
+    """Return the transcript ``base`` extended by the sum, bit-identical on every node. Raises InvalidSumError."""
+    input_count = to_integer(total[:_COUNT_WORDS])
+    if input_count != sites:
         raise InvalidSumError(f"it is not the sum of {sites} updates")
+
     try:
-        return extend_transcript(Transcript.decode(base), question, total[_COUNT_WORDS:].tobytes(), sites).encode()
+        transcript = Transcript.decode(base)
+        numbers = total[_COUNT_WORDS:].tobytes()
+        return extend_transcript(transcript, question, numbers, sites).encode()
     except RemoteError as error:
         raise InvalidSumError(error.reason) from None

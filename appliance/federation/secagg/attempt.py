@@ -23,7 +23,7 @@ class Attempt:
 
     Attributes:
         deadline: the time at which the attempt fails even though it is making progress.
-        responded_at: the time of the announcement, or of the latest first response to it.
+        responded_at: when the cohort was announced, or a node last responded. Repeated responses do not count.
         absent: the reasons why sites were absent when the cohort was chosen. They may have recovered since.
         needs_ranges: whether range agreement precedes masking.
         sent_ranges: members whose inputs to range agreement have arrived.
@@ -31,7 +31,7 @@ class Attempt:
         confirmed: holders outside the cohort's members that have confirmed their shares.
         missing: for each holder, the members whose shares it reports as missing.
         shards: the latest report of each owner whose shard takes time.
-        silent_at: when the first owner gave up on a member, or the leader on an owner.
+        silent_at: when an owner first gave up on a member, or the leader on an owner; infinity until then.
         lost_owners: the owners whose shard the leader could not get.
         is_extended: whether an outage has postponed the deadline.
         is_summed: whether the leader has stored the sum of all shards.
@@ -53,7 +53,7 @@ class Attempt:
     is_summed: bool = False
 
     def record(self, responses: set[NodeName], node: NodeName, now: Monotonic) -> None:
-        """Add a node to one of the sets of responses. It has all its shares by then."""
+        """Add a node to one of the sets of responses. A node that responds is no longer missing any share."""
         if node not in responses:
             responses.add(node)
             self.missing.pop(node, None)
@@ -62,7 +62,11 @@ class Attempt:
     @property
     def is_complete(self) -> bool:
         """Whether all masked updates are summed or have arrived, and all holders have their shares."""
-        return not self._unresponsive and (self.is_summed or not self.cohort.owners)
+        if self._unresponsive:
+            return False
+        if self.cohort.owners:
+            return self.is_summed
+        return True
 
     @property
     def is_transferring(self) -> bool:
@@ -71,58 +75,100 @@ class Attempt:
 
     @property
     def _responded(self) -> set[NodeName]:
+        """The members that have completed the current step, which is range agreement or masking."""
         # No member can mask its update until all have sent their ranges.
         lacks_ranges = self.needs_ranges and not self.sent_ranges.issuperset(self.cohort.members)
         return self.sent_ranges if lacks_ranges else self.masked
 
     @property
     def _unresponsive(self) -> frozenset[NodeName]:
+        """The holders that have neither completed the current step nor confirmed their shares."""
         return frozenset(self.cohort.holders) - self._responded - self.confirmed
 
     def has_failed(self, live: Collection[NodeName], activity: TransferActivity, now: Monotonic) -> bool:
         """Return whether a holder is down, a node has been silent for too long, or the deadline has passed."""
-        if now >= min(self.deadline, self.silent_at + REPORT_GRACE_S) or not set(self.cohort.holders) <= set(live):
+        if now >= self.deadline or now >= self.silent_at + REPORT_GRACE_S:
             return True
-        return bool(self._unresponsive) and self._is_silent(self._unresponsive, activity, now)
+
+        down_holders = set(self.cohort.holders) - set(live)
+        if down_holders:
+            return True
+
+        unresponsive = self._unresponsive
+        if not unresponsive:
+            return False
+        return self._is_silent(unresponsive, activity, now)
 
     def nodes_to_exclude(
         self, live: Collection[NodeName], max_faulty: int, activity: TransferActivity, now: Monotonic
     ) -> frozenset[NodeName]:
         """Return the nodes to exclude from the next cohort.
 
-        Holders that are down are excluded. A report of a missing share implicates both nodes, since either could be
-        Byzantine, so the most implicated nodes are excluded until no report remains. If that excludes nobody, silent
-        holders are, unless no member has responded at all, which suggests that the fault is this aggregator's. If all
-        have responded, the member that the owners wait for is.
+        The first of these groups that is not empty is excluded:
+
+        1. The holders that are down, and the nodes that reports of missing shares implicate most.
+        2. The silent holders. If no member has responded at all, the fault is probably this aggregator's, and nobody
+           is excluded.
+        3. The members that the shard owners wait for.
         """
-        down = frozenset(self.cohort.holders) - frozenset(live)
-        pairs = {frozenset((holder, other)) for holder, others in self.missing.items() for other in others - {holder}}
-        excluded = set(down)
-        while pairs := {pair for pair in pairs if not pair & excluded}:
-            blamed = Counter(node for pair in pairs for node in pair)
-            max_count = max(blamed.values())
-            excluded |= {node for node, count in blamed.items() if count == max_count}
+        if excluded := self._down_or_implicated(live):
+            return excluded
+
         silent = self._unresponsive
         if now < self.deadline:
             silent = frozenset(node for node in silent if self._is_silent([node], activity, now))
-        if excluded or silent:
-            return frozenset(excluded) or (silent if self._responded else frozenset())
+        if silent:
+            return silent if self._responded else frozenset()
+
         return find_culprits(self._waits, self.cohort.leader, max_faulty)
 
+    def _down_or_implicated(self, live: Collection[NodeName]) -> frozenset[NodeName]:
+        """Return the holders that are down, and enough other nodes to settle every report of a missing share.
+
+        A report implicates both the holder and the member, since either could be Byzantine. The most implicated nodes
+        are added until each report names a node of the result.
+        """
+        disputes: set[frozenset[NodeName]] = set()
+        for holder, members in self.missing.items():
+            for member in members - {holder}:
+                disputes.add(frozenset((holder, member)))
+
+        excluded = set(self.cohort.holders) - set(live)
+        while True:
+            dispute_counts: Counter[NodeName] = Counter()
+            for pair in disputes:
+                if pair.isdisjoint(excluded):
+                    dispute_counts.update(pair)
+            if not dispute_counts:
+                return frozenset(excluded)
+
+            max_count = max(dispute_counts.values())
+            excluded |= {node for node, count in dispute_counts.items() if count == max_count}
+
     def _is_silent(self, nodes: Collection[NodeName], activity: TransferActivity, now: Monotonic) -> bool:
-        return now >= max(self.responded_at, activity.last_active_at(nodes)) + ATTEMPT_TIMEOUT_S
+        """Return whether ``ATTEMPT_TIMEOUT_S`` has passed without a response, or a transfer with any of the nodes."""
+        last_progress_at = max(self.responded_at, activity.last_active_at(nodes))
+        return now >= last_progress_at + ATTEMPT_TIMEOUT_S
 
     def owners_to_replace(self) -> frozenset[NodeName]:
-        """Return the owners to do without, if the attempt has failed and no member can be blamed.
+        """Return the nodes that get no shard in the next attempt, if this attempt has failed and nobody can be blamed.
 
-        After a missed deadline these are all: as the only owner, the leader sees for itself who is slow.
+        After a missed deadline, these are all members: as the only owner, the leader sees for itself who is slow.
         """
         if not self._responded:
             return frozenset()
-        is_silent = self.silent_at < math.inf
-        return frozenset(self.lost_owners.union(self._waits) if is_silent else self.cohort.members)
+        if self._has_abandoned_transfer:
+            return frozenset(self.lost_owners.union(self._waits))
+        return frozenset(self.cohort.members)
+
+    @property
+    def _has_abandoned_transfer(self) -> bool:
+        """Whether an owner has given up on a member, or the leader on an owner."""
+        return self.silent_at < math.inf
 
     @property
     def _waits(self) -> dict[NodeName, NodeName]:
-        is_silent = self.silent_at < math.inf
-        return {owner: status.waits_for for owner, status in self.shards.items() if status.is_silent or not is_silent}
+        """The member that each owner waits for. Once a transfer is abandoned, only reports of silence count."""
+        if self._has_abandoned_transfer:
+            return {owner: status.waits_for for owner, status in self.shards.items() if status.is_silent}
+        return {owner: status.waits_for for owner, status in self.shards.items()}

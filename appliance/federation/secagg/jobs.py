@@ -22,7 +22,7 @@ from appliance.federation.secagg import analysis_sums
 from appliance.federation.secagg.decoding import DecodedSum, InvalidSumError, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
 from appliance.federation.secagg.masked_vector import MaskedInput, MaskedVector, RandomVector
-from appliance.federation.secagg.masking import MaskAgreement, Masks
+from appliance.federation.secagg.masking import KEY_BYTES, MaskAgreement, Masks
 from appliance.federation.secagg.ranges import range_ring
 from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.secagg.share_store import CohortSecrets
@@ -79,40 +79,53 @@ class SecAggJobs:
     def report(self, plan: RoundPlan) -> SiteReport | Absent:
         """Return this site's report on the pending update."""
         update = self._pending_update(plan)
-        return update if isinstance(update, Absent) else self._encoder(update, plan).report()
+        if isinstance(update, Absent):
+            return update
+        return self._encoder(update, plan).report()
 
     def mask_ranges(self, agreement: MaskAgreement, plan: RoundPlan) -> bytes | Absent:
         """Return this site's masked input to range agreement."""
         update = self._pending_update(plan)
         if isinstance(update, Absent):
             return update
+
         encoder = self._encoder(update, plan)
-        vector = encoder.range_vector(agreement.node, agreement.cohort.reports or {}, self._random)
+        reports = agreement.cohort.reports or {}
+        vector = encoder.range_vector(agreement.node, reports, self._random)
+
         ring = range_ring(len(encoder.layout.tensors), encoder.layout.grid)
-        return agreement.create_range_masks().apply(vector, ring).tobytes()
+        masks = agreement.create_range_masks()
+        return masks.apply(vector, ring).tobytes()
 
     def mask(self, agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None) -> MaskedInput | Absent:
-        """Return the pending update with its masks. ``ranges``: as the cohort agreed."""
+        """Return the pending update with its masks. ``ranges`` is the result of range agreement, if there was any."""
         update = self._pending_update(plan)
         if isinstance(update, Absent):
             return update
-        vector, shape = self.input_vector(update, plan, agreement, ranges), self.vector_shape(plan, agreement.cohort)
-        return MaskedVector(vector, shape.header, agreement.create_masks(ranges))
+
+        vector = self.input_vector(update, plan, agreement, ranges)
+        shape = self.vector_shape(plan, agreement.cohort)
+        masks = agreement.create_masks(ranges)
+        return MaskedVector(vector, shape.header, masks)
 
     def input_vector(
         self, update: OpenedUpdate, plan: RoundPlan, agreement: MaskAgreement, ranges: Ranges | None
     ) -> LazyArray:
         """Return the words of an update's unmasked input."""
-        cohort, site = agreement.cohort, agreement.node
+        cohort = agreement.cohort
+        site = agreement.node
         if cohort.question is not None:
             return analysis_sums.input_vector(update.weights.view(), cohort.question)
-        encoder, reports = self._encoder(update, plan), cohort.reports or {}
+
+        encoder = self._encoder(update, plan)
+        reports = cohort.reports or {}
         if ranges is not None and not encoder.fits(site, reports, ranges):
             # Invalidate the sum. A refusal would tell a Byzantine leader the size of this update, and zeros would leave
             # it a sum of the other members alone.
-            return RandomVector(encoder.layout.words, self._random(32))
+            return RandomVector(size=encoder.layout.words, key=self._random(KEY_BYTES))
+
         # The difference from the first sum on this base model would be the exact statistics of the sites that left.
-        is_first_cohort = plan.first_cohort in (None, cohort.members)
+        is_first_cohort = plan.first_cohort is None or plan.first_cohort == cohort.members
         sites = len(plan.study.training_sites(cohort.members))
         return encoder.vector(site, reports, ranges, sites, random=self._random, with_evaluation=is_first_cohort)
 
@@ -120,18 +133,20 @@ class SecAggJobs:
         opened = self._updates.open()
         if isinstance(opened, Absent):
             return opened
+
         record, weights = opened
-        if (record.study, record.round, record.base) != (plan.study.name, plan.round, plan.base):
+        is_same_round = record.study == plan.study.name and record.round == plan.round
+        if not is_same_round or record.base != plan.base:
             raise ApplianceError("the finished update belongs to another round")
-        return OpenedUpdate(record, weights)
+        return OpenedUpdate(record=record, weights=weights)
 
     def _layout(self, plan: RoundPlan) -> VectorLayout:
         return VectorLayout(plan, self._models.require_file(plan.base, "the base model"))
 
     def _encoder(self, update: OpenedUpdate, plan: RoundPlan) -> InputEncoder:
         record = update.record
-        result = LocalResult(update.weights, record.samples, record.counts)
-        encoder = InputEncoder(self._layout(plan), result, self._measured.get(record.update_id))
+        result = LocalResult(weights=update.weights, samples=record.samples, statistics=record.counts)
+        encoder = InputEncoder(self._layout(plan), result, size=self._measured.get(record.update_id))
         self._measured = {record.update_id: encoder.size}
         return encoder
 
@@ -139,16 +154,22 @@ class SecAggJobs:
         self, secrets: CohortSecrets, secret: bytes, announcement: LeaderKeyAnnouncement
     ) -> EnvelopeMessage:
         """Seal this node's seed and shares to the aggregator, which encrypts its reply under ``secret``."""
-        content = encode(UnmaskShares(secrets.roster, secrets.lock, secrets.shares, secret))
-        return seal_to_leader(pad(padded_length(len(content)), content), announcement, secrets.round, self._suite)
+        message = UnmaskShares(roster=secrets.roster, lock=secrets.lock, shares=secrets.shares, reply_secret=secret)
+        content = encode(message)
+        length = padded_length(len(content))
+        padded = pad(length, content)
+        return seal_to_leader(padded, announcement, secrets.round, self._suite)
 
     def vector_shape(self, plan: RoundPlan, cohort: Cohort | MaskedSum) -> VectorShape:
         """Return the shape of a round's masked vectors. Raises ApplianceError if the base model is missing."""
         if cohort.question is not None:
             return analysis_sums.vector_shape(cohort.question)
+
         base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
         layout = VectorLayout(plan, base)
-        return VectorShape(WORD_BYTES * layout.words, layout.header, len(layout.tensors), layout.grid)
+        return VectorShape(
+            size=WORD_BYTES * layout.words, header=layout.header, tensors=len(layout.tensors), grid=layout.grid
+        )
 
     def unmask(self, masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
         """Remove the self-masks from a committed sum, and compute and durably store the resulting model.
@@ -159,26 +180,48 @@ class SecAggJobs:
             InvalidSumError: a member masked something other than a valid update.
             ApplianceError: the sum or the base model is missing.
         """
-        content, layout = self._models.require_file(masked_sum.digest, "the masked sum"), self._layout(plan)
+        content = self._models.require_file(masked_sum.digest, "the masked sum")
+        layout = self._layout(plan)
         shape = self.vector_shape(plan, masked_sum)
         if len(content) != shape.size:
             raise InvalidSumError("the sum has another length than its round's updates")
-        result = self._decode(masked_sum, plan, layout, UnmaskingReader(content, Masks(subtracted=seeds)))
-        digest = self._models.put(result.model) if isinstance(result.model, bytes) else result.model or plan.base
-        return UnmaskedSum(digest, result.metrics, result.samples, result.counts, result.has_invalid_statistics)
+
+        reader = UnmaskingReader(content, Masks(subtracted=seeds))
+        result = self._decode(masked_sum, plan, layout, reader)
+
+        if result.model is None:
+            digest = plan.base
+        elif isinstance(result.model, bytes):
+            digest = self._models.put(result.model)
+        else:
+            digest = result.model
+        return UnmaskedSum(
+            digest=digest,
+            metrics=result.metrics,
+            samples=result.samples,
+            counts=result.counts,
+            has_invalid_statistics=result.has_invalid_statistics,
+        )
 
     def _decode(
         self, masked_sum: MaskedSum, plan: RoundPlan, layout: VectorLayout, reader: "UnmaskingReader"
     ) -> DecodedSum[Digest] | DecodedSum[bytes]:
-        sites, question = len(masked_sum.members), masked_sum.question
+        """Decode the sum. A resulting model is given by its digest if it is already stored, and otherwise as bytes."""
+        sites = len(masked_sum.members)
+        question = masked_sum.question
         if question is not None:
             shape = analysis_sums.vector_shape(question)
             total = reader.read(shape.size // WORD_BYTES, shape.header)
-            return DecodedSum(analysis_sums.next_transcript(layout.base[:], question, total, sites), 0)
+            transcript = analysis_sums.next_transcript(layout.base[:], question, total, sites)
+            return DecodedSum(model=transcript, samples=0)
+
         store = functools.partial(self._models.put_chunks, size=len(layout.base))
         header = reader.read(layout.header.size, layout.header)
-        reports, validating = masked_sum.reports or {}, sites - len(plan.study.training_sites(masked_sum.members))
-        return decode_sum(layout, header, reader.read, sites, reports, store=store, validating=validating)
+        reports = masked_sum.reports or {}
+        trainers = len(plan.study.training_sites(masked_sum.members))
+        return decode_sum(
+            layout, header, reader.read, sites=sites, reports=reports, store=store, validating=sites - trainers
+        )
 
 
 class UnmaskingReader:
@@ -190,7 +233,8 @@ class UnmaskingReader:
         self._offset = 0
 
     def read(self, count: int, ring: WideRing | None = None) -> Words:
-        """Return the next ``count`` elements, unmasked."""
-        chunk = to_words(self._vector[self._offset : self._offset + WORD_BYTES * count])
-        self._offset += WORD_BYTES * count
+        """Return the next ``count`` words, unmasked. ``ring`` is their layout if they hold wide integers."""
+        stop = self._offset + WORD_BYTES * count
+        chunk = to_words(self._vector[self._offset : stop])
+        self._offset = stop
         return self._masks.apply(chunk, ring)

@@ -18,21 +18,36 @@ class MaskedVector:
 
     def __init__(self, vector: LazyArray, header: WideRing | None, masks: Masks) -> None:
         self._size = WORD_BYTES * len(vector)
-        self._header = np.zeros(0, np.uint32) if header is None else masks.apply(vector[0 : header.size], header)
+        self._header: Words
+        if header is None:
+            self._header = np.zeros(0, np.uint32)
+        else:
+            self._header = masks.apply(vector[0 : header.size], header)
         self._source: tuple[LazyArray, Masks] | None = vector, masks
 
     def __len__(self) -> int:
         return self._size
 
     def __getitem__(self, part: slice, /) -> memoryview:
-        if (source := self._source) is None:
+        source = self._source
+        if source is None:
             raise ConnectionAbortedError("the data was discarded")  # a peer was still pulling it
+        vector, masks = source
+
+        # Widen the byte range to whole words.
         start, stop, _ = part.indices(self._size)
-        first, last = start // WORD_BYTES, -(-max(start, stop) // WORD_BYTES)
-        (vector, masks), header = source, self._header[first:last]
-        words = masks.from_word(first + header.size).apply(vector[first + header.size : last])
-        words = np.concatenate([header, words]) if header.size else words
-        return words.data.cast("B")[start - WORD_BYTES * first : stop - WORD_BYTES * first]
+        start_word = start // WORD_BYTES
+        stop_word = (max(start, stop) + WORD_BYTES - 1) // WORD_BYTES
+
+        header = self._header[start_word:stop_word]
+        body_start = start_word + header.size
+        body_masks = masks.from_word(body_start)
+        words = body_masks.apply(vector[body_start:stop_word])
+        if header.size:
+            words = np.concatenate([header, words])
+
+        offset = WORD_BYTES * start_word
+        return words.data.cast("B")[start - offset : stop - offset]
 
     def discard(self) -> None:
         """Release the keys and the files at once. A cancelled task's traceback can keep this object for long."""
@@ -40,7 +55,7 @@ class MaskedVector:
 
 
 MaskedInput = MaskedVector | FileBuffer
-"""A member's masked update. Only that of protocol 1, which is pushed as one message, is a file."""
+"""A member's masked update. It is a file only in protocol 1, which pushes it as one message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,4 +69,6 @@ class RandomVector:
         return self.size
 
     def __getitem__(self, part: slice, /) -> Words:
-        return Masks([self.key], start=part.start).apply(np.zeros(part.stop - part.start, np.uint32))
+        masks = Masks(added=[self.key], start=part.start)
+        zeros = np.zeros(part.stop - part.start, np.uint32)
+        return masks.apply(zeros)

@@ -68,16 +68,25 @@ class SecAggSubmitter:
     def submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
         """Report that the update is ready. Masking starts when the aggregator announces the cohort."""
         announcement = round_.announcement
-        if self._acknowledgement == MaskedUpdateAccepted(announcement.round, announcement.key_id):
+        expected_acknowledgement = MaskedUpdateAccepted(round=announcement.round, key_id=announcement.key_id)
+        if self._acknowledgement == expected_acknowledgement:
             return SubmissionResult(ParticipantPhase.AWAITING_SUM)
-        if not self._ready_retry.try_attempt((pending, announcement.key_id), now):
+
+        retry_target = (pending, announcement.key_id)
+        if not self._ready_retry.try_attempt(retry_target, now):
             return SubmissionResult(ParticipantPhase.FINISHED)
         if self._needs_report and pending.report is None:
-            return SubmissionResult(ParticipantPhase.FINISHED, [PrepareReport(pending)])
+            return SubmissionResult(phase=ParticipantPhase.FINISHED, actions=[PrepareReport(pending)])
+
         ready = UpdateReady(
-            announcement.term, announcement.round, pending.epsilon, pending.report or UNSET, pending.question or UNSET
+            term=announcement.term,
+            round=announcement.round,
+            epsilon=pending.epsilon,
+            report=pending.report or UNSET,
+            question=pending.question or UNSET,
         )
-        return SubmissionResult(ParticipantPhase.FINISHED, [SendToLeader(announcement.leader, ready)])
+        send = SendToLeader(to=announcement.leader, message=ready)
+        return SubmissionResult(phase=ParticipantPhase.FINISHED, actions=[send])
 
     def handle_event(self, event: SubmitterEvent, _: FinishedUpdate | None) -> list[ParticipantAction]:
         """Record the acknowledgement of the masked update."""
@@ -90,5 +99,6 @@ class SecAggSubmitter:
         announcement = round_.announcement
         if phase is ParticipantPhase.AWAITING_SUM:
             return f"{phase.value}: {announcement.accepted} of {announcement.expected} received", round_.deadline
+
         text = format_training_progress(announcement.expected, announcement.training, announcement.round_kind)
         return f"{round_.name}: {text}", round_.deadline

@@ -21,6 +21,7 @@ from appliance.aggregation.wide_ring import WORD_BYTES, Words, to_words
 
 BLOCK_SIZE = 2**16
 """The number of values for each checksum. A tensor's last block may be shorter."""
+_WORD_BITS = 8 * WORD_BYTES
 _TAIL = 8.0
 """The rounding error exceeds ``noise_bound`` with a probability below exp(-_TAIL^2 / 2)."""
 
@@ -33,40 +34,67 @@ class Quantizer:
 
     def scale(self, sites: int) -> int:
         """Return the integer for a mean change equal to the bound. It leaves room for all sites to round up."""
-        return int(2 ** (self.bits - 1)) - 1 - sites
+        max_integer = int(2 ** (self.bits - 1)) - 1
+        return max_integer - sites
 
     def words(self, count: int) -> int:
-        """Return the length of a block of ``count`` values."""
-        return -(-count * self.bits // 32) + 1
+        """Return the length in words of a block of ``count`` values, including one word for its checksum."""
+        value_words = (count * self.bits + _WORD_BITS - 1) // _WORD_BITS
+        return value_words + 1
 
     def pack(self, values: NDArray[np.float64], rounding: np.random.Generator) -> Words:
         """Round a block, whose values are within the scale, and return its words. Overwrites ``values``."""
-        values += rounding.random(values.size)
         words = np.zeros(self.words(values.size), np.uint32)
-        integers = words[:-1].view(f"<i{self.bits // 8}")
+        value_words = words[:-1]
+        integers = value_words.view(self._dtype)
+
+        values += rounding.random(values.size)
         np.floor(values, out=integers[: values.size], casting="unsafe")
         words[-1] = _checksum(integers)
-        words[:-1] ^= self._sign_bits
-        words[:-1] -= self._sign_bits
+
+        # Flipping its sign bit adds 2^(bits - 1) to an integer, which makes it unsigned. Subtracting these offsets
+        # from the whole word leaves the sum of q_j * 2^(j * bits).
+        value_words ^= self._sign_bits
+        value_words -= self._sign_bits
         return words
 
     def unpack(self, words: Words, count: int) -> NDArray[np.signedinteger[Any]] | None:
         """Return the ``count`` totals in a sum of blocks; None if they do not match the checksum."""
-        integers = ((words[:-1] + self._sign_bits) ^ self._sign_bits).view(f"<i{self.bits // 8}")
-        return integers[:count] if _checksum(integers) == words[-1] else None
+        # Undo the last two steps of ``pack``.
+        value_words = words[:-1] + self._sign_bits
+        value_words ^= self._sign_bits
+
+        integers = value_words.view(self._dtype)
+        if _checksum(integers) != words[-1]:
+            return None
+        return integers[:count]
+
+    @property
+    def _dtype(self) -> str:
+        """NumPy's name for little-endian signed integers of this width."""
+        width_bytes = self.bits // 8
+        return f"<i{width_bytes}"
 
     @property
     def _sign_bits(self) -> np.uint32:
-        return np.uint32(0x80808080 if self.bits == 8 else 0x80008000)
+        """The word in which only the sign bit of each integer is set."""
+        if self.bits == 8:
+            return np.uint32(0x80808080)
+        return np.uint32(0x80008000)
 
 
 def _checksum(integers: NDArray[np.signedinteger[Any]]) -> np.uint32:
-    return np.uint32((integers.astype(np.uint32) * _coefficients()[: integers.size]).sum(dtype=np.uint32))
+    """Return the dot product of the integers with fixed coefficients, modulo 2^32."""
+    coefficients = _coefficients()[: integers.size]
+    products = integers.astype(np.uint32) * coefficients
+    return np.uint32(products.sum(dtype=np.uint32))
 
 
 @functools.cache
 def _coefficients() -> Words:
-    return to_words(hashlib.shake_128(b"p2pfl-node/checksum/1").digest(WORD_BYTES * BLOCK_SIZE)) | np.uint32(1)
+    """Return a fixed, pseudorandom, odd coefficient for each value of a block."""
+    stream = hashlib.shake_128(b"p2pfl-node/checksum/1").digest(WORD_BYTES * BLOCK_SIZE)
+    return to_words(stream) | np.uint32(1)
 
 
 def noise_bound(tensors: Iterable[tuple[int, float]], sites: int, max_norm: float) -> float:
@@ -80,6 +108,12 @@ def noise_bound(tensors: Iterable[tuple[int, float]], sites: int, max_norm: floa
         max_norm: a bound on the sum of the norms of the sites' weighted deltas.
     """
     tensors = list(tensors)
-    steps = math.sqrt(math.fsum(count * step * step for count, step in tensors))
-    expected = min(steps * math.sqrt(sites) / 2, math.sqrt(max_norm * steps))
-    return expected + _TAIL * math.sqrt(sites) * max((step for _, step in tensors), default=0.0)
+    squared_steps = math.fsum(count * step * step for count, step in tensors)
+    step_norm = math.sqrt(squared_steps)
+    bound_from_steps = step_norm * math.sqrt(sites) / 2
+    bound_from_deltas = math.sqrt(max_norm * step_norm)
+    expected_norm = min(bound_from_steps, bound_from_deltas)
+
+    max_step = max((step for _, step in tensors), default=0.0)
+    deviation = _TAIL * math.sqrt(sites) * max_step
+    return expected_norm + deviation

@@ -1,8 +1,8 @@
 """Range agreement: before masking, a cohort learns its total weight and a bound on the changes in each tensor.
 
 Both come from a small sum under pairwise masks. For each tensor, a member sends a random word for every level up to
-that of its largest change, and zeros above. The highest nonzero word of the sum is the highest level of any member, and
-the words below it are random, so the sum reveals neither whose level it is nor any other member's.
+the level of its largest change, and zeros above. The highest nonzero word of the sum is the highest level of any
+member. The words below it are random, so the sum reveals neither whose level it is nor any other member's level.
 """
 
 import bisect
@@ -19,13 +19,16 @@ Grid = tuple[int, ...]
 """The exponent of each level's bound. The last bound, 2 ** 132, exceeds the difference of any two float32 values."""
 EXACT_GRID: Grid = tuple(range(-152, 133, 4))
 FINE_GRID: Grid = tuple(sorted({*EXACT_GRID, *range(-28, 5)}))
-"""For compression, which has no bits to spare. Each level costs a word, so only the usual changes have finer steps."""
+"""The grid for compression, which has no bits to spare. A level costs a word, so only usual changes get finer steps."""
 WEIGHT_WORDS = 2
 
 
 def level_of(magnitude: float, grid: Grid = EXACT_GRID) -> int:
     """Return the lowest level whose bound exceeds ``magnitude``; 0 for an unchanged tensor."""
-    return bisect.bisect_left(grid, math.frexp(magnitude)[1], 1, len(grid) - 1) if magnitude else 0
+    if magnitude == 0:
+        return 0
+    _, exponent = math.frexp(magnitude)
+    return bisect.bisect_left(grid, exponent, lo=1, hi=len(grid) - 1)
 
 
 def bound_of(level: int, grid: Grid = EXACT_GRID) -> float:
@@ -35,7 +38,10 @@ def bound_of(level: int, grid: Grid = EXACT_GRID) -> float:
 
 def range_ring(tensors: int, grid: Grid = EXACT_GRID) -> WideRing:
     """Return the layout of a range vector: the weight, then for each tensor a word for each level above 0."""
-    return WideRing(np.concatenate([[WEIGHT_WORDS], np.ones(tensors * (len(grid) - 1), np.int64)]))
+    max_level = len(grid) - 1
+    level_widths = np.ones(tensors * max_level, np.int64)
+    widths = np.concatenate([[WEIGHT_WORDS], level_widths])
+    return WideRing(widths)
 
 
 def encode_weight(weight: int) -> Words:
@@ -45,14 +51,22 @@ def encode_weight(weight: int) -> Words:
 def range_vector(weight: int, levels: Sequence[int], random: RandomBytes, grid: Grid = EXACT_GRID) -> Words:
     """Return a member's input to range agreement."""
     max_level = len(grid) - 1
-    noise = to_words(random(WORD_BYTES * max_level * len(levels))).reshape(-1, max_level)
-    is_reached = np.arange(max_level) < np.array(levels, np.int64)[:, None]
-    return np.concatenate([encode_weight(weight), (noise * is_reached).reshape(-1)])
+    random_bytes = random(WORD_BYTES * max_level * len(levels))
+    noise = to_words(random_bytes).reshape(-1, max_level)  # a row for each tensor, a column for each level above 0
+
+    tensor_levels = np.array(levels, np.int64).reshape(-1, 1)
+    is_reached = np.arange(1, max_level + 1) <= tensor_levels
+    level_words = np.where(is_reached, noise, np.uint32(0))
+    return np.concatenate([encode_weight(weight), level_words.reshape(-1)])
 
 
 def agree_on_ranges(cohort_id: CohortId, vectors: Iterable[Words], tensors: int, grid: Grid = EXACT_GRID) -> Ranges:
-    """Sum the range vectors of all members, masked or not."""
+    """Return the total weight and each tensor's highest level, given all members' range vectors, masked or not."""
     total = range_ring(tensors, grid).add(vectors)
-    is_reached = total[WEIGHT_WORDS:].reshape(tensors, len(grid) - 1) != 0
-    levels = (is_reached * np.arange(1, len(grid))).max(1).astype(np.uint8)
-    return Ranges(cohort_id, min(to_integer(total[:WEIGHT_WORDS]), MAX_TOTAL_WEIGHT), levels.tobytes())
+    weight = to_integer(total[:WEIGHT_WORDS])
+
+    max_level = len(grid) - 1
+    level_words = total[WEIGHT_WORDS:].reshape(tensors, max_level)
+    reached_levels = np.where(level_words != 0, np.arange(1, max_level + 1), 0)
+    levels = reached_levels.max(axis=1).astype(np.uint8)
+    return Ranges(roster=cohort_id, weight=min(weight, MAX_TOTAL_WEIGHT), levels=levels.tobytes())

@@ -48,11 +48,11 @@ class SecAggExchange:
         """Execute an action if it belongs to secure aggregation, and return whether it does."""
         if isinstance(action, PrepareReport):
             self.participant.prepare_report(action.update)
-        elif isinstance(action, Aggregate) and self.aggregator.handles_round(action.round):
+            return True
+        if isinstance(action, Aggregate) and self.aggregator.handles_round(action.round):
             self.aggregator.sum_updates(action)
-        else:
-            return False
-        return True
+            return True
+        return False
 
     def advance(self) -> None:
         """Let each role take its next step."""

@@ -18,11 +18,13 @@ class ShardSigner:
         self._verifier = verifier
 
     def sign(self, cohort_id: bytes, digest: Digest) -> ShardDigest:
+        """Return this node's signed statement that its shard of the cohort's sum has this digest."""
         identity = self._identity()
-        return ShardDigest(digest, identity.certificate_der, identity.sign_raw(_signed_content(cohort_id, digest)))
+        signature = identity.sign_raw(_signed_content(cohort_id, digest))
+        return ShardDigest(digest=digest, certificate=identity.certificate_der, signature=signature)
 
     def verify(self, cohort_id: bytes, statement: ShardDigest) -> NodeName:
-        """Return the signer. Raises RemoteError if the statement is not a member's for this cohort."""
+        """Return the signer. Raises RemoteError unless a member has signed the statement for this cohort."""
         content = _signed_content(cohort_id, statement.digest)
         return self._verifier.verify_signature(statement.certificate, statement.signature, content)
 

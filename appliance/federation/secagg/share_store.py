@@ -63,31 +63,43 @@ class ShareStore:
         self._state = read_or_default(_StoredState(), self._path, self._MAGIC, _decoder.decode)
 
     def save(self, secrets: CohortSecrets) -> None:
-        """Durably store a cohort's secrets, and discard those of other rounds."""
+        """Durably store a cohort's secrets, and discard the secrets of other rounds."""
         with self._mutex:
-            others = (
-                entry for entry in self._state.held if entry.round == secrets.round and entry.roster != secrets.roster
-            )
-            self._write(msgspec.structs.replace(self._state, held=(*others, secrets)[-MAX_STORED_COHORTS:]))
+            same_round = [entry for entry in self._state.held if entry.round == secrets.round]
+            held = [entry for entry in same_round if entry.roster != secrets.roster]
+            held.append(secrets)
+            newest = tuple(held[-MAX_STORED_COHORTS:])
+            self._write(msgspec.structs.replace(self._state, held=newest))
 
     def release_for_unmasking(self, round_: Round, cohort_id: CohortId, base: Digest) -> CohortSecrets | None:
         """Durably record that this node helps to unmask a committed sum, then return its secrets for that cohort.
 
-        Return None if it has no secrets, or has already released those of another sum in this round or of a later
-        round. The same round with a different ``base`` is allowed: after a study is deleted, the next one reuses the
-        round number.
+        Return None if this node has no secrets for the cohort, or has already released secrets for another sum in this
+        round or for a later round. The same round with a different ``base`` is allowed: after a study is deleted, the
+        next study reuses the round number.
         """
         with self._mutex:
-            secrets = next(
-                (entry for entry in self._state.held if (entry.round, entry.roster) == (round_, cohort_id)), None
-            )
-            unmasked = self._state.opened
-            if secrets is None or unmasked == (round_, cohort_id):
-                return secrets
-            if unmasked is not None and (unmasked[0] > round_ or (unmasked[0] == round_ and base == self._state.base)):
+            secrets = self._find(round_, cohort_id)
+            if secrets is None:
                 return None
+
+            if self._state.opened is not None:
+                released_round, released_cohort_id = self._state.opened
+                if released_round == round_ and released_cohort_id == cohort_id:
+                    return secrets  # this release is already recorded
+                if released_round == round_ and base == self._state.base:
+                    return None
+                if released_round > round_:
+                    return None
+
             self._write(msgspec.structs.replace(self._state, opened=(round_, cohort_id), base=base))
             return secrets
+
+    def _find(self, round_: Round, cohort_id: CohortId) -> CohortSecrets | None:
+        for secrets in self._state.held:
+            if secrets.round == round_ and secrets.roster == cohort_id:
+                return secrets
+        return None
 
     def _write(self, state: _StoredState) -> None:
         write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(state))

@@ -38,7 +38,13 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _CommittedSum:
-    """A committed masked sum, the plan of its round, and its self-mask seeds once they have arrived."""
+    """A committed masked sum.
+
+    Attributes:
+        plan: the plan of the sum's round.
+        since: when this node began to track the sum.
+        seeds: the self-mask seeds; empty until they arrive, and again once unmasking has begun.
+    """
 
     sum: MaskedSum
     plan: RoundPlan
@@ -47,6 +53,7 @@ class _CommittedSum:
 
     @property
     def pins(self) -> tuple[Digest, Digest]:
+        """The files that unmasking needs: the masked sum and its base model."""
         return self.sum.digest, self.sum.base
 
 
@@ -68,10 +75,12 @@ class Unmasker(Handler):
         self._jobs = jobs
         self._share_store = share_store
         self._random = random
+
         self._unmask_backoff = Backoff(initial_s=1.0, max_s=10.0)
         self._reply_secrets: OrderedDict[bytes, bytes] = OrderedDict()
         self._committed: _CommittedSum | None = None
         self._unmasking_id: bytes = b""
+        """The cohort id of the sum that is being unmasked; empty while no sum is."""
         self._unverified_id: bytes = b""
         """The cohort id of a sum whose seeds this node could not verify: it is a share holder, but lacks the shares."""
         self.last_result: tuple[MaskedSum, UnmaskedSum | InvalidSumError] | None = None
@@ -80,58 +89,92 @@ class Unmasker(Handler):
     def advance(self, now: Monotonic) -> None:
         """Take the next step, or send this node's shares again if that is due."""
         self._advance_unmasking(now)
-        if (masked_sum := self._core.studies.masked_sum or self._sum_without_seeds) is not None:
+
+        masked_sum = self._core.studies.masked_sum or self._sum_without_seeds
+        if masked_sum is not None:
             self._send_unmask_shares(masked_sum, now)
 
     @property
     def _sum_without_seeds(self) -> MaskedSum | None:
-        """A quorum may end the round, and the leader rotate its key, before a slow node's request has arrived."""
+        """The tracked sum, if only its seeds are missing for unmasking; otherwise None.
+
+        A quorum may end the round, and the leader rotate its key, before a slow node's request for them has arrived.
+        """
         committed = self._committed
-        if committed is None or committed.seeds or self._unmasking_id or self._has_unmasked(committed.sum):
+        if committed is None or committed.seeds:
             return None
-        return committed.sum if self._core.stored.issuperset(committed.pins) else None
+        if self._unmasking_id or self._has_unmasked(committed.sum):
+            return None
+        if not self._core.stored.issuperset(committed.pins):
+            return None
+        return committed.sum
 
     def _advance_unmasking(self, now: Monotonic) -> None:
         """Track the committed sum, and unmask it once its seeds and files are here.
 
-        A quorum may commit the round's model before that. This node still computes it, rather than download it.
+        A quorum may commit the round's model before that. This node still computes the model, rather than download it.
         """
-        core, committed, masked_sum = self._core, self._committed, self._core.studies.masked_sum
-        if committed is not None and self._unmasking_id != committed.sum.roster and self._is_obsolete(committed):
-            core.unpin_models(committed.pins)
-            self._dispatch(core.on_sum_obsolete(committed.sum.digest))
-            committed = self._committed = None
-        is_new = masked_sum is not None and (committed is None or committed.sum != masked_sum)
-        if masked_sum is not None and is_new and (plan := core.plan_for(masked_sum.study)) is not None:
-            core.unpin_models(() if committed is None else committed.pins)
-            committed = self._committed = _CommittedSum(masked_sum, plan, now)
-            for digest in committed.pins:
-                core.pin_model(digest)
-        if committed is not None and committed.seeds and core.stored.issuperset(committed.pins):
+        core = self._core
+        committed = self._committed
+        masked_sum = core.studies.masked_sum
+
+        if committed is not None:
+            is_unmasking = self._unmasking_id == committed.sum.roster
+            if not is_unmasking and self._is_obsolete(committed):
+                core.unpin_models(committed.pins)
+                self._dispatch(core.on_sum_obsolete(committed.sum.digest))
+                committed = None
+                self._committed = None
+
+        tracked_sum = None if committed is None else committed.sum
+        if masked_sum is not None and masked_sum != tracked_sum:
+            plan = core.plan_for(masked_sum.study)
+            if plan is not None:
+                if committed is not None:
+                    core.unpin_models(committed.pins)
+                committed = _CommittedSum(sum=masked_sum, plan=plan, since=now)
+                self._committed = committed
+                for digest in committed.pins:
+                    core.pin_model(digest)
+
+        if committed is None:
+            return
+        if committed.seeds and core.stored.issuperset(committed.pins):
             self._unmask(committed)
 
     def _is_obsolete(self, committed: _CommittedSum) -> bool:
-        studies, masked_sum = self._core.studies, committed.sum
+        """Return whether the sum's round is over, and this node no longer needs to compute the round's model."""
+        studies = self._core.studies
+        masked_sum = committed.sum
         if studies.masked_sum == masked_sum:
             return False
         if not studies.has_committed_sum(masked_sum.study, masked_sum.roster) or self._has_unmasked(masked_sum):
             return True
+
         entry = studies.by_name[masked_sum.study].lineage.last_entry
         return entry is None or entry.digest in self._core.stored
 
     def may_produce(self, digest: Digest) -> bool:
-        """Return whether this node is about to compute a model that may be this one."""
+        """Return whether this node is about to compute a model that may have this digest."""
         committed = self._committed
-        if committed is None or digest in committed.pins or not self._core.stored.issuperset(committed.pins):
+        if committed is None or digest in committed.pins:
             return False
-        awaits_seeds = self._clock() < committed.since + REPLY_TIMEOUT_S and not self._has_unmasked(committed.sum)
+        if not self._core.stored.issuperset(committed.pins):
+            return False
+
+        is_recent = self._clock() < committed.since + REPLY_TIMEOUT_S
+        awaits_seeds = is_recent and not self._has_unmasked(committed.sum)
         return awaits_seeds or bool(self._unmasking_id)
 
     def _send_unmask_shares(self, masked_sum: MaskedSum, now: Monotonic) -> None:
         """Send this node's shares to the leader, even after unmasking locally: a new leader may need them again."""
         announcement = self._core.participant.key_announcement
-        if announcement is None or not self._unmask_backoff.try_attempt((masked_sum.roster, announcement.key_id), now):
+        if announcement is None:
             return
+        retry_target = (masked_sum.roster, announcement.key_id)
+        if not self._unmask_backoff.try_attempt(retry_target, now):
+            return
+
         secret = self._random(SECRET_BYTES)
         self._reply_secrets[round_key_id(secret)] = secret
         if len(self._reply_secrets) > MAX_REPLY_SECRETS:
@@ -139,8 +182,9 @@ class Unmasker(Handler):
 
         def seal() -> EnvelopeMessage:
             secrets = self._share_store.release_for_unmasking(masked_sum.round, masked_sum.roster, masked_sum.base)
-            # A node without shares still needs the seeds, because it signs only a model that it has computed.
-            secrets = secrets or CohortSecrets(masked_sum.roster, masked_sum.round, b"", ())
+            if secrets is None:
+                # A node without shares still needs the seeds, because it signs only a model that it has computed.
+                secrets = CohortSecrets(roster=masked_sum.roster, round=masked_sum.round, lock=b"", shares=())
             return self._jobs.seal_unmask_shares(secrets, secret, announcement)
 
         def on_sealed(envelope: EnvelopeMessage) -> None:
@@ -151,18 +195,25 @@ class Unmasker(Handler):
 
     def on_seeds(self, peer: NodeName, message: SelfMaskSeeds) -> None:
         """Handle the self-mask seeds that the leader reconstructed for the committed sum."""
-        if peer != self._core.leader or self._committed is None or message.roster != self._committed.sum.roster:
+        if peer != self._core.leader or self._committed is None:
             return
+
         masked_sum = self._committed.sum
-        secret = self._reply_secrets.get(parse_header(message.sealed).key_id)
+        if message.roster != masked_sum.roster:
+            return
+
+        header = parse_header(message.sealed)
+        secret = self._reply_secrets.get(header.key_id)
         if secret is None:
             return
+
         content = open_under_key(message.sealed, secret)
         if len(content) != SECRET_BYTES * len(masked_sum.members):
             raise RemoteError("sum: the number of self-mask seeds does not match the cohort size")
-        self.unmask(
-            masked_sum, [content[offset : offset + SECRET_BYTES] for offset in range(0, len(content), SECRET_BYTES)]
-        )
+
+        offsets = range(0, len(content), SECRET_BYTES)
+        seeds = [content[offset : offset + SECRET_BYTES] for offset in offsets]
+        self.unmask(masked_sum, seeds)
 
     def unmask(self, masked_sum: MaskedSum, seeds: Sequence[bytes]) -> None:
         """Unmask the committed sum with these seeds, as soon as the sum and its base model are on this node."""
@@ -172,28 +223,35 @@ class Unmasker(Handler):
 
     def _unmask(self, committed: _CommittedSum) -> None:
         """Verify the seeds, unmask the sum, and compute the round's result."""
-        masked_sum, plan, seeds = committed.sum, committed.plan, committed.seeds
+        masked_sum = committed.sum
+        plan = committed.plan
+        seeds = committed.seeds
         committed.seeds = ()  # after a failure, wait until they are sent again
+
         if self._unmasking_id == masked_sum.roster or self._has_unmasked(masked_sum):
             return
         self._unmasking_id = masked_sum.roster
 
         def verify_and_unmask() -> UnmaskedSum:
             secrets = self._share_store.release_for_unmasking(masked_sum.round, masked_sum.roster, masked_sum.base)
-            if secrets is None and self._core.node in masked_sum.holders:
+            if secrets is not None:
+                for seed, share in zip(seeds, secrets.shares, strict=False):
+                    if seed_commitment(seed) != share[:COMMITMENT_BYTES]:
+                        raise RemoteError("sum: a self-mask seed does not match the share that its owner sent")
+            elif self._core.node in masked_sum.holders:
                 self._unverified_id = masked_sum.roster
-            for seed, share in zip(seeds, () if secrets is None else secrets.shares, strict=False):
-                if seed_commitment(seed) != share[:COMMITMENT_BYTES]:
-                    raise RemoteError("sum: a self-mask seed does not match the share that its owner sent")
+
             return self._jobs.unmask(masked_sum, list(seeds), plan)
 
         def on_done(result: UnmaskedSum) -> None:
             self._unmasking_id = b""
             self.last_result = masked_sum, result
+
             if result.has_invalid_statistics:
                 self._executor.report_fault("metrics", OperatorError(_INVALID_STATISTICS_TEXT))
             else:
                 self._executor.clear_fault("metrics")
+
             if masked_sum.round == self._core.studies.next_round:
                 self._dispatch(self._core.on_sum_unmasked(result.digest, self._clock()))
             self._dispatch(self._core.on_model_stored(result.digest, self._clock()))
@@ -215,12 +273,20 @@ class Unmasker(Handler):
     @property
     def unmasked(self) -> UnmaskResult | None:
         """This node's own result of unmasking the latest sum; None if it has none, or could not verify the seeds."""
-        if self.last_result is None or self.last_result[0].roster == self._unverified_id:
+        if self.last_result is None:
             return None
         masked_sum, result = self.last_result
+        if masked_sum.roster == self._unverified_id:
+            return None
+
         if isinstance(result, InvalidSumError):
-            return UnmaskResult(masked_sum.roster, None)
-        return UnmaskResult(masked_sum.roster, result.digest, result.samples, result.metrics)
+            return UnmaskResult(cohort=masked_sum.roster, digest=None)
+        return UnmaskResult(
+            cohort=masked_sum.roster, digest=result.digest, samples=result.samples, metrics=result.metrics
+        )
 
     def _has_unmasked(self, masked_sum: MaskedSum) -> bool:
-        return self.last_result is not None and self.last_result[0].roster == masked_sum.roster
+        if self.last_result is None:
+            return False
+        last_sum, _ = self.last_result
+        return last_sum.roster == masked_sum.roster

@@ -1,7 +1,7 @@
 """Reconstructs the self-mask seeds of a committed masked sum from Shamir shares."""
 
 import itertools
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Sequence
 
 from appliance.common.ids import NodeName
@@ -12,6 +12,9 @@ from appliance.protocol.secagg_messages import UnmaskShares
 
 _MAX_SUBSETS = 200
 """The number of subsets of shares to try per seed before waiting for more holders. Some shares may be invalid."""
+
+_Shares = dict[int, bytes]
+"""Shamir shares of one seed by x, which is the holder's position among the sum's holders, counted from 1."""
 
 
 class SeedRecovery:
@@ -30,44 +33,73 @@ class SeedRecovery:
 
     def add_shares(self, holder: NodeName, message: UnmaskShares) -> None:
         """Add a holder's shares. Only its first message is used."""
-        if holder in self.masked_sum.holders and holder not in self._messages:
-            self._messages[holder] = message
-            for index, member in enumerate(self.masked_sum.members):
-                if member not in self._seeds:
-                    self._recover(index, member)
+        if holder not in self.masked_sum.holders or holder in self._messages:
+            return
+
+        self._messages[holder] = message
+        for index, member in enumerate(self.masked_sum.members):
+            if member not in self._seeds:
+                self._recover(index, member)
 
     def seeds(self) -> Sequence[bytes] | None:
         """Return all seeds in the order of the members, or None while any is missing."""
-        seeds = [self._seeds.get(member) for member in self.masked_sum.members]
-        return None if None in seeds else [seed for seed in seeds if seed is not None]
+        seeds = []
+        for member in self.masked_sum.members:
+            if member not in self._seeds:
+                return None
+            seeds.append(self._seeds[member])
+        return seeds
 
     def _recover(self, index: int, member: NodeName) -> None:
         """Try to recover a member's seed, from the member's own message or from enough shares."""
-        received = {
-            self.masked_sum.holders.index(holder) + 1: message.shares[index]
-            for holder, message in self._messages.items()
-            if len(message.shares) == len(self.masked_sum.members)
-        }
         member_message = self._messages.get(member)
-        commitments = Counter(share[:COMMITMENT_BYTES] for share in received.values())
         # Require two holders to agree on the commitment: a member could send a seed other than the one it masked with.
-        for commitment in (
-            candidate for candidate, count in commitments.items() if count >= min(2, len(self.masked_sum.holders))
-        ):
+        min_agreeing_holders = min(2, len(self.masked_sum.holders))
+
+        for commitment, shares in self._shares_by_commitment(index).items():
+            if len(shares) < min_agreeing_holders:
+                continue
             if member_message is not None and seed_commitment(member_message.lock) == commitment:
                 self._seeds[member] = member_message.lock
                 return
-            shares = {
-                x: share[COMMITMENT_BYTES:] for x, share in received.items() if share[:COMMITMENT_BYTES] == commitment
-            }
-            # Try all shares first: a sum stored by an earlier version may have a lower threshold.
-            subsets = itertools.chain([tuple(shares)], itertools.combinations(sorted(shares), self._threshold))
-            for attempt, subset in enumerate(itertools.islice(subsets, _MAX_SUBSETS)):
-                chosen = {x: shares[x] for x in subset}
-                seed = combine_shares(chosen)
-                if seed is not None and seed_commitment(seed) == commitment:
-                    self._seeds[member] = seed
-                    if attempt:
-                        valid = {x for x in shares if interpolate(x, chosen) == int.from_bytes(shares[x], "big")}
-                        self.faulty_holders |= {self.masked_sum.holders[x - 1] for x in shares.keys() - valid}
-                    return
+
+            self._recover_from_shares(member, commitment, shares)
+            if member in self._seeds:
+                return
+
+    def _shares_by_commitment(self, index: int) -> dict[bytes, _Shares]:
+        """Return the shares of the seed of the member at ``index``, grouped by the commitment that came with them."""
+        groups: dict[bytes, _Shares] = defaultdict(dict)
+        for holder, message in self._messages.items():
+            if len(message.shares) != len(self.masked_sum.members):
+                continue
+
+            x = self.masked_sum.holders.index(holder) + 1
+            content = message.shares[index]
+            commitment = content[:COMMITMENT_BYTES]
+            groups[commitment][x] = content[COMMITMENT_BYTES:]
+        return groups
+
+    def _recover_from_shares(self, member: NodeName, commitment: bytes, shares: _Shares) -> None:
+        """Record a member's seed if some subset of the shares yields a seed that matches the commitment."""
+        # Try all shares first: a sum stored by an earlier version may have a lower threshold.
+        full_set = tuple(shares)
+        threshold_subsets = itertools.combinations(sorted(shares), self._threshold)
+        subsets = itertools.chain([full_set], threshold_subsets)
+
+        for subset in itertools.islice(subsets, _MAX_SUBSETS):
+            chosen = {x: shares[x] for x in subset}
+            seed = combine_shares(chosen)
+            if seed is not None and seed_commitment(seed) == commitment:
+                self._seeds[member] = seed
+                if len(chosen) < len(shares):
+                    self.faulty_holders |= self._find_faulty_holders(shares, valid_shares=chosen)
+                return
+
+    def _find_faulty_holders(self, shares: _Shares, valid_shares: _Shares) -> set[NodeName]:
+        """Return the holders whose shares are not on the polynomial through ``valid_shares``."""
+        faulty = set()
+        for x, share in shares.items():
+            if int.from_bytes(share, "big") != interpolate(x, valid_shares):
+                faulty.add(self.masked_sum.holders[x - 1])
+        return faulty
