@@ -104,7 +104,7 @@ class UpdateDecrypted(CollectorEvent):
 
     def fallback_actions(self) -> list[AggregatorAction]:
         """Reject the update with a receipt, because no round is open."""
-        return [SendReceipt(self.handle, accepted=False, reason="no round is open")]
+        return [SendReceipt(handle=self.handle, accepted=False, reason="no round is open")]
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from appliance.federation.sealed.actions import (
 )
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import SealingParameters
-from appliance.protocol.model_metadata import SampleTotal
+from appliance.protocol.model_metadata import Encoding, SampleTotal
 from appliance.protocol.secagg_messages import Cohort
 
 
@@ -39,10 +39,12 @@ class SealedCollector:
     def __init__(self, plan: RoundPlan, context: LeaderContext) -> None:
         self._plan = plan
         self._context = context
+
         self._token_key = b""
         self._window_s = plan.study.delivery.window_s
         self._delivery_allowed = self._window_s == 0
         self._should_announce = False
+
         self.accepted: dict[bytes, int] = {}
         self._update_ids: dict[bytes, bytes] = {}
         self.rejected: dict[bytes, str] = {}
@@ -55,8 +57,10 @@ class SealedCollector:
     @property
     def sealing_parameters(self) -> SealingParameters | None:
         """The announcement's fields for this exchange: the token key, whether updates may be sent, their encoding."""
-        encoding = "float32" if self._plan.kind != "train" else self._plan.study.delivery.compression
-        return SealingParameters(self._token_key, self._delivery_allowed, encoding)
+        encoding: Encoding = "float32"
+        if self._plan.kind == "train":
+            encoding = self._plan.study.delivery.compression
+        return SealingParameters(token_key=self._token_key, deliver=self._delivery_allowed, encoding=encoding)
 
     @property
     def accepted_count(self) -> int:
@@ -75,39 +79,50 @@ class SealedCollector:
 
     def start(self) -> list[AggregatorAction]:
         """Request the round's keys."""
-        return [StartCollecting(self._context.term, self._plan)]
+        return [StartCollecting(term=self._context.term, plan=self._plan)]
 
     def handle_event(self, event: CollectorEvent, now: Monotonic, *, is_open: bool) -> list[AggregatorAction]:  # noqa: ARG002 - required by the interface
         """Handle a new token key, a token request or a decrypted update."""
         match event:
             case TokenKeyCreated(token_key) if is_open:
-                self._token_key, self._should_announce = token_key, True
-            case TokenRequested(member, blinded) if is_open and self._token_key and self._plan.study.includes(member):
-                return [SignToken(member, blinded)]
+                self._token_key = token_key
+                self._should_announce = True
+            case TokenRequested(member, blinded) if is_open:
+                if self._token_key and self._plan.study.includes(member):
+                    return [SignToken(member=member, blinded=blinded)]
             case UpdateDecrypted():
                 return self._handle_update(event, is_open=is_open)
         return []
 
     def _handle_update(self, update: UpdateDecrypted, *, is_open: bool) -> list[AggregatorAction]:
         """Accept or reject an update, and send a receipt. Each token, and so each member, counts at most once."""
-        rejection, actions = self._rejection_reason(update, is_open=is_open), list[AggregatorAction]()
-        if is_open and update.round == self._plan.round:
-            if not rejection and update.token not in self.accepted:
-                self.accepted[update.token] = update.samples
-                self._update_ids[update.token] = update.update_id
-                self.rejected.pop(update.token, None)
-                actions.append(AddUpdate(update.handle))
-            elif rejection and update.token and update.token not in self.accepted:
-                self.rejected[update.token] = rejection  # only an update with a token represents a member
-        return [*actions, SendReceipt(update.handle, accepted=not rejection, reason=rejection)]
+        rejection = self._rejection_reason(update, is_open=is_open)
+        receipt = SendReceipt(handle=update.handle, accepted=not rejection, reason=rejection)
+
+        is_for_open_round = is_open and update.round == self._plan.round
+        if not is_for_open_round or update.token in self.accepted:
+            return [receipt]
+        if rejection:
+            if update.token:  # only an update with a token represents a member
+                self.rejected[update.token] = rejection
+            return [receipt]
+
+        self.accepted[update.token] = update.samples
+        self._update_ids[update.token] = update.update_id
+        self.rejected.pop(update.token, None)
+        return [AddUpdate(update.handle), receipt]
 
     def _rejection_reason(self, update: UpdateDecrypted, *, is_open: bool) -> str:
         """Return the reason to reject an update, or an empty string to accept it."""
         if update.round != self._plan.round:
             return f"it is for another round, but {self._plan.name} is open"
+
         accepted_id = self._update_ids.get(update.token)
+        if accepted_id == update.update_id:
+            return ""  # an accepted update was sent again
         if accepted_id is not None:
-            return "" if accepted_id == update.update_id else "its token was used for another update"
+            return "its token was used for another update"
+
         if not is_open:
             return f"late: {self._plan.name} has closed"
         if update.base != self._plan.base:
@@ -117,21 +132,27 @@ class SealedCollector:
     def poll(self, round_: RoundParticipation, now: Monotonic) -> CollectionResult:
         """Let sites send their updates once all have trained or the deadline is near; check if the round can close."""
         membership = self._context.membership
-        if not self._delivery_allowed and (
-            now >= round_.training_cutoff(self._window_s) or not membership.still_training(round_)
-        ):
-            self._delivery_allowed = self._should_announce = True
-        should_announce, self._should_announce = self._should_announce, False
-        outcome = CollectionOutcome.WAITING
+        if not self._delivery_allowed:
+            is_past_cutoff = now >= round_.training_cutoff(self._window_s)
+            if is_past_cutoff or not membership.still_training(round_):
+                self._delivery_allowed = True
+                self._should_announce = True
+        should_announce = self._should_announce
+        self._should_announce = False
+
         all_responded = self.received_count >= membership.expected_updates(round_, self.received_count)
         # Delivery may begin just before the deadline, so the updates that are arriving then are waited for.
-        transfer = self._context.transfer
-        is_overdue = now >= transfer.extend(round_.deadline, REPLY_TIMEOUT_S, [self._context.node])
-        if self.accepted_count >= membership.updates_needed and (all_responded or is_overdue):
+        deadline = self._context.transfer.extend(round_.deadline, REPLY_TIMEOUT_S, [self._context.node])
+        is_overdue = now >= deadline
+        may_close = all_responded or is_overdue
+
+        if self.accepted_count >= membership.updates_needed and may_close:
             outcome = CollectionOutcome.ENOUGH
         elif is_overdue:
             outcome = CollectionOutcome.TOO_FEW
-        return CollectionResult(outcome, should_announce)
+        else:
+            outcome = CollectionOutcome.WAITING
+        return CollectionResult(outcome=outcome, should_announce=should_announce)
 
     def missing_members(self, round_: RoundParticipation) -> dict[NodeName, Absence]:
         """Return the members whose updates are missing, with a reason for each.
@@ -142,16 +163,14 @@ class SealedCollector:
         membership = self._context.membership
         sites = membership.recorded_sites(self._plan)
         missing_count = len(sites) - self.received_count
+
         unfinished = sites - round_.finished
         unreachable = {site: reason for site, reason in membership.offline_members().items() if site in sites}
+        unreachable_unfinished = {site: reason for site, reason in unreachable.items() if site in unfinished}
+        late: dict[NodeName, Absence] = dict.fromkeys(unfinished, "late")
+
         absent: dict[NodeName, Absence] = {}
-        groups: tuple[dict[NodeName, Absence], ...] = (
-            dict(round_.absent),
-            {member: reason for member, reason in unreachable.items() if member in unfinished},
-            unreachable,
-            dict.fromkeys(unfinished, "late"),
-        )
-        for group in groups:
+        for group in (round_.absent, unreachable_unfinished, unreachable, late):
             candidates = {member: reason for member, reason in group.items() if member not in absent}
             if len(absent) + len(candidates) > missing_count:
                 break
@@ -163,9 +182,8 @@ class SealedCollector:
         membership = self._context.membership
         expected = membership.expected_updates(round_, self.received_count)
         if not self._delivery_allowed:
-            return (
-                f"{self._plan.name}: "
-                f"{format_training_progress(expected, membership.still_training(round_), self._plan.kind)}"
-            )
+            progress = format_training_progress(expected, membership.still_training(round_), self._plan.kind)
+            return f"{self._plan.name}: {progress}"
+
         count = f"{self.accepted_count} of {expected} (quorum {membership.updates_needed})"
         return f"waiting for updates of {self._plan.name}: {count}"

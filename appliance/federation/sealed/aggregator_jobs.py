@@ -79,10 +79,12 @@ class SealedAggregatorJobs:
         prepare_directory(directory)
         self._suite = suite
         self._handles = itertools.count(1)
+
         self.term: Term = 0
         self.round: Round = 0
         self._round_key = random(ROUND_KEY_BYTES)
         self._token_issuer: TokenIssuer | None = None
+
         self._strategy: Strategy | None = None
         self._aggregation: RoundAggregation | None = None
         self._decrypted: dict[int, _DecryptedUpdate] = {}
@@ -96,6 +98,7 @@ class SealedAggregatorJobs:
             _close_update(decrypted)
         self._decrypted.clear()
         self._drop_updates()
+
         self.round = 0
         self._token_issuer = None
         self._aggregation = None
@@ -125,12 +128,14 @@ class SealedAggregatorJobs:
         self._round_key = self._random(ROUND_KEY_BYTES)
         self._drop_updates()
         self._base = base
+
         aggregation = RoundAggregation(study, initial_model, kind, protocol)
         self._strategy = aggregation.start(
             open_base=functools.partial(self._models.open_unverified, base),
             read_base=functools.partial(self._read_model, base),
         )
         self._aggregation = aggregation
+
         token_key = self._keys.acquire_token_key()
         self._token_issuer = TokenIssuer(token_key, self._random)
         return public_der(token_key)
@@ -143,7 +148,9 @@ class SealedAggregatorJobs:
         """
         if self._token_issuer is None:
             raise RemoteError("token: no round is open")
-        return TokenReply(self.term, self.round, self._token_issuer.sign(member, blinded))
+
+        signature = self._token_issuer.sign(member, blinded)
+        return TokenReply(term=self.term, round=self.round, signature=signature)
 
     def receive_update(
         self, update: Update, payload: bytes, envelope: BytesLike, content_key: bytes
@@ -151,12 +158,13 @@ class SealedAggregatorJobs:
         """Validate an update that was decrypted to ``payload``, and store its envelope until the round closes.
 
         Raises:
-            RemoteError: its reply key is invalid.
-            StateError: it cannot be stored.
+            RemoteError: the update's reply key is invalid.
+            StateError: the envelope cannot be stored.
         """
         reply_to = load_recipient(update.reply_key, self._suite, update.reply_secret)
         handle = next(self._handles)
         aggregation = self._aggregation
+
         statistics: Counts | ColumnSums = Counts.none(0)
         stored = None
         rejection = ""
@@ -164,15 +172,27 @@ class SealedAggregatorJobs:
         try:
             if self._token_issuer is None or aggregation is None:
                 raise RemoteError("token: no round is open")
-            token = self._token_issuer.verify(Token(update.nonce, update.token))
+            token = self._token_issuer.verify(Token(nonce=update.nonce, signature=update.token))
             statistics = aggregation.empty_statistics.parsed(update.counts)
             encoded = aggregation.parse_update(update.weights, update.samples, update.encoding)
             sealed = SealedUpdate(self._directory, envelope, content_key, parse_header(envelope))
-            stored = sealed, sealed.weights(encoded, payload, aggregation.base_weights)
+            weights = sealed.weights(encoded, payload, aggregation.base_weights)
+            stored = (sealed, weights)
         except RemoteError as error:
             rejection = error.reason
-        self._decrypted[handle] = _DecryptedUpdate(update.update_id, update.samples, reply_to, stored, statistics)
-        return UpdateDecrypted(handle, update.update_id, token, update.round, update.base, update.samples, rejection)
+
+        self._decrypted[handle] = _DecryptedUpdate(
+            update_id=update.update_id, samples=update.samples, reply_to=reply_to, stored=stored, statistics=statistics
+        )
+        return UpdateDecrypted(
+            handle=handle,
+            update_id=update.update_id,
+            token=token,
+            round=update.round,
+            base=update.base,
+            samples=update.samples,
+            rejection=rejection,
+        )
 
     def _drop_updates(self) -> None:
         self._strategy = None
@@ -187,12 +207,14 @@ class SealedAggregatorJobs:
         Raises:
             ApplianceError: the update was decrypted in a term that has ended, or the round has already failed.
         """
-        strategy, self._strategy = self._strategy, None
+        strategy = self._strategy
+        self._strategy = None  # it is put back only once the update has been added
         decrypted = self._decrypted.get(handle)
         if decrypted is None or decrypted.stored is None:
             raise ApplianceError("an accepted update is no longer available")
         if strategy is None:
             raise ApplianceError("the round could not start, or an earlier update could not be added")
+
         sealed, weights = decrypted.stored
         self._decrypted[handle] = replace(decrypted, stored=None)
         self._added_updates.append(sealed)
@@ -201,12 +223,13 @@ class SealedAggregatorJobs:
         self._strategy = strategy
 
     def seal_receipt(self, handle: int, *, accepted: bool, reason: str) -> EnvelopeMessage | None:
-        """Return the encrypted receipt for a decrypted update, and release its handle."""
+        """Return the encrypted receipt for an update, and release its handle. Return None for an unknown handle."""
         decrypted = self._decrypted.pop(handle, None)
         if decrypted is None:
             return None
+
         _close_update(decrypted)
-        receipt = Receipt(decrypted.update_id, accepted, reason, self._round_key)
+        receipt = Receipt(update_id=decrypted.update_id, accepted=accepted, reason=reason, round_key=self._round_key)
         return seal_reply(receipt, decrypted.reply_to, self.term, self.round)
 
     def aggregate(self) -> AggregationResult:
@@ -216,15 +239,18 @@ class SealedAggregatorJobs:
             ApplianceError: the round could not start, or an accepted update could not be added.
             StateError: a disk error.
         """
-        strategy, self._strategy = self._strategy, None
+        strategy = self._strategy
+        self._strategy = None
         if strategy is None or self._aggregation is None:
             raise ApplianceError("the round could not start, or an accepted update could not be added")
+
         try:
             read_base = functools.partial(self._read_model, self._base)
             model, metrics = self._aggregation.finish(strategy, self._site_statistics, read_base)
             if model is None:
-                return AggregationResult(self._base, metrics)
-            return AggregationResult(self._models.put(model), metrics)
+                return AggregationResult(digest=self._base, metrics=metrics)
+            digest = self._models.put(model)
+            return AggregationResult(digest=digest, metrics=metrics)
         finally:
             self._drop_updates()
 
@@ -238,7 +264,8 @@ class SealedAggregatorJobs:
 
 def _close_update(decrypted: _DecryptedUpdate) -> None:
     if decrypted.stored is not None:
-        decrypted.stored[0].close()
+        sealed, _ = decrypted.stored
+        sealed.close()
 
 
 def seal_reply(message: ToParticipant, recipient: RecipientKey, term: Term, round_: Round) -> EnvelopeMessage:

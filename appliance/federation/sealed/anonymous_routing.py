@@ -74,9 +74,13 @@ class CrowdsRouter:
             self._visits.popitem(last=False)
         if self._visits[envelope_id] > MAX_VISITS:
             return None
-        return self._choose_hop(relays) if self._rng.random() < FORWARD_PROBABILITY else DeliverToLeader()
+
+        if self._rng.random() < FORWARD_PROBABILITY:
+            return self._choose_hop(relays)
+        return DeliverToLeader()
 
     def _choose_hop(self, relays: Collection[NodeName]) -> NextHop:
+        """Choose a relay uniformly. If the choice is this node, it continues or ends the path as any relay would."""
         choices = sorted({*relays, self._node})
         while True:
             chosen = self._rng.choice(choices)

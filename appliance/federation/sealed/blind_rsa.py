@@ -40,10 +40,13 @@ def blind(message: bytes, salt: bytes, factor: bytes, key: RSAPublicKey) -> byte
         RemoteError: the modulus is not coprime with the encoded message, so the key is not a valid RSA key.
     """
     public = key.public_numbers()
-    encoded = int.from_bytes(emsa_pss_encode(message, salt, key.key_size - 1), "big")
-    if math.gcd(encoded, public.n) != 1:
+    encoded_message = emsa_pss_encode(message, salt, bits=key.key_size - 1)
+    number = int.from_bytes(encoded_message, "big")
+    if math.gcd(number, public.n) != 1:
         raise RemoteError("token: the aggregator's token key is not an RSA key")
-    blinded = encoded * pow(_blinding_factor(factor, public.n), public.e, public.n) % public.n
+
+    blinding_factor = _blinding_factor(factor, public.n)
+    blinded = number * pow(blinding_factor, public.e, public.n) % public.n
     return blinded.to_bytes(_modulus_bytes(key), "big")
 
 
@@ -51,16 +54,18 @@ def finalize(message: bytes, blind_signature: bytes, factor: bytes, key: RSAPubl
     """Unblind and verify a blind signature (``Finalize``, section 4.4).
 
     Raises:
-        RemoteError: it is not a valid signature of the message that was blinded with this factor.
+        RemoteError: the result is not a valid signature of the message that was blinded with this factor.
     """
     n = key.public_numbers().n
     try:
         inverse = pow(_blinding_factor(factor, n), -1, n)
     except ValueError:
         raise RemoteError("token: the aggregator's token key is not an RSA key") from None
-    unblinded = (int.from_bytes(blind_signature, "big") * inverse % n).to_bytes(_modulus_bytes(key), "big")
-    verify(message, unblinded, key)
-    return unblinded
+
+    unblinded = int.from_bytes(blind_signature, "big") * inverse % n
+    signature = unblinded.to_bytes(_modulus_bytes(key), "big")
+    verify(message, signature, key)
+    return signature
 
 
 def blind_sign(blinded: bytes, key: RSAPrivateKey, random: RandomBytes) -> bytes:
@@ -69,16 +74,27 @@ def blind_sign(blinded: bytes, key: RSAPrivateKey, random: RandomBytes) -> bytes
     Raises:
         RemoteError: the input is not a valid blinded message.
     """
-    n, e = key.public_key().public_numbers().n, key.public_key().public_numbers().e
+    public = key.public_key().public_numbers()
+    n = public.n
+    e = public.e
+    modulus_bytes = _modulus_bytes(key)
+
     number = int.from_bytes(blinded, "big")
-    if len(blinded) != _modulus_bytes(key) or not 1 < number < n - 1 or math.gcd(number, n) != 1:
+    is_in_range = len(blinded) == modulus_bytes and 1 < number < n - 1
+    if not is_in_range or math.gcd(number, n) != 1:
         raise RemoteError("token: the request is not a blinded message")
-    factor = _blinding_factor(random(_modulus_bytes(key) + FACTOR_MARGIN_BYTES), n)
-    signature = _rsasp1(number * pow(factor, e, n) % n, key) * pow(factor, -1, n) % n
+
+    # Blind the input once more, so that the timing of the private operation does not leak the key.
+    random_bytes = random(modulus_bytes + FACTOR_MARGIN_BYTES)
+    factor = _blinding_factor(random_bytes, n)
+    reblinded = number * pow(factor, e, n) % n
+    reblinded_signature = _rsasp1(reblinded, key)
+    signature = reblinded_signature * pow(factor, -1, n) % n
+
     # A faulty signature would leak the private key (RFC 9474, section 4.3, step 4).
     if pow(signature, e, n) != number:
         raise ArithmeticError("a blind signature does not verify: this machine may have a hardware fault")
-    return signature.to_bytes(_modulus_bytes(key), "big")
+    return signature.to_bytes(modulus_bytes, "big")
 
 
 def verify(message: bytes, signature: bytes, key: RSAPublicKey) -> None:
@@ -91,18 +107,28 @@ def verify(message: bytes, signature: bytes, key: RSAPublicKey) -> None:
 
 def emsa_pss_encode(message: bytes, salt: bytes, bits: int) -> bytes:
     """Return EMSA-PSS-ENCODE (RFC 8017, section 9.1.1) of a message, for a modulus of ``bits`` + 1 bits."""
-    size = -(-bits // 8)
-    digest = hashlib.sha384(bytes(8) + hashlib.sha384(message).digest() + salt).digest()
-    block = bytes(size - SALT_BYTES - _HASH_BYTES - 2) + b"\x01" + salt
-    masked = bytes(a ^ b for a, b in zip(block, _mgf1(digest, len(block)), strict=True))
-    unused = 8 * size - bits
-    return bytes([masked[0] & 0xFF >> unused]) + masked[1:] + digest + b"\xbc"
+    size = math.ceil(bits / 8)
+    message_hash = hashlib.sha384(message).digest()
+    salted_hash = hashlib.sha384(bytes(8) + message_hash + salt).digest()
+
+    padding = bytes(size - SALT_BYTES - _HASH_BYTES - 2)  # the two other bytes are 0x01 and 0xbc
+    block = padding + b"\x01" + salt
+    mask = _mgf1(salted_hash, len(block))
+    masked_block = bytearray(byte ^ mask_byte for byte, mask_byte in zip(block, mask, strict=True))
+
+    unused_bits = 8 * size - bits
+    masked_block[0] &= 0xFF >> unused_bits
+    return bytes(masked_block) + salted_hash + b"\xbc"
 
 
 def _mgf1(seed: bytes, length: int) -> bytes:
     """Return MGF1 (RFC 8017, appendix B.2.1)."""
-    blocks = -(-length // _HASH_BYTES)
-    return b"".join(hashlib.sha384(seed + counter.to_bytes(4, "big")).digest() for counter in range(blocks))[:length]
+    block_count = math.ceil(length / _HASH_BYTES)
+    mask = b""
+    for counter in range(block_count):
+        counter_bytes = counter.to_bytes(4, "big")
+        mask += hashlib.sha384(seed + counter_bytes).digest()
+    return mask[:length]
 
 
 def _blinding_factor(factor: bytes, n: int) -> int:
@@ -111,12 +137,19 @@ def _blinding_factor(factor: bytes, n: int) -> int:
 
 
 def _modulus_bytes(key: RSAPublicKey | RSAPrivateKey) -> int:
-    return -(-key.key_size // 8)
+    return math.ceil(key.key_size / 8)
 
 
 def _rsasp1(number: int, key: RSAPrivateKey) -> int:
     """Compute RSASP1 with the Chinese remainder theorem (RFC 8017, section 5.2.1)."""
     numbers = key.private_numbers()
-    p, q, dp, dq, q_inv = numbers.p, numbers.q, numbers.dmp1, numbers.dmq1, numbers.iqmp
+    p = numbers.p
+    q = numbers.q
+    dp = numbers.dmp1
+    dq = numbers.dmq1
+    q_inv = numbers.iqmp
+
     s2 = pow(number % q, dq, q)
-    return s2 + q * ((pow(number % p, dp, p) - s2) * q_inv % p)
+    s1 = pow(number % p, dp, p)
+    h = (s1 - s2) * q_inv % p
+    return s2 + q * h

@@ -51,6 +51,7 @@ class TokenIssuer:
         self._public_key = key.public_key()
         self._random = random
         self._signed: dict[NodeName, tuple[bytes, bytes]] = {}
+        """Each member's blinded message, and the signature of that message."""
 
     def sign(self, member: NodeName, blinded: bytes) -> bytes:
         """Blindly sign a member's token. A repeated request gets the same signature, in case the reply was lost.
@@ -58,12 +59,14 @@ class TokenIssuer:
         Raises:
             RemoteError: the member requests a second token.
         """
-        previous, signature = self._signed.get(member, (None, b""))
-        if previous is None:
-            signature = blind_rsa.blind_sign(blinded, self._key, self._random)
-            self._signed[member] = blinded, signature
-        elif previous != blinded:
-            raise RemoteError(f"token: {member} already has a token for this round, and requested another")
+        if member in self._signed:
+            previous_blinded, previous_signature = self._signed[member]
+            if previous_blinded != blinded:
+                raise RemoteError(f"token: {member} already has a token for this round, and requested another")
+            return previous_signature
+
+        signature = blind_rsa.blind_sign(blinded, self._key, self._random)
+        self._signed[member] = blinded, signature
         return signature
 
     def verify(self, token: Token) -> bytes:
@@ -107,15 +110,20 @@ class TokenClient:
         """Unblind the aggregator's signature and return the token.
 
         Raises:
-            RemoteError: it is not a valid signature of the message from ``blind``.
+            RemoteError: ``signature`` is not a valid signature of the message from ``blind``.
         """
         secrets = self._derive_secrets(key, key_id)
         unblinded = blind_rsa.finalize(prepared_message(secrets.nonce), signature, secrets.factor, key)
-        return Token(secrets.nonce, unblinded)
+        return Token(nonce=secrets.nonce, signature=unblinded)
 
     def _derive_secrets(self, key: RSAPublicKey, key_id: bytes) -> _Secrets:
         factor_bytes = key.key_size // 8 + blind_rsa.FACTOR_MARGIN_BYTES
         length = NONCE_BYTES + blind_rsa.SALT_BYTES + factor_bytes
-        derived = HKDF(algorithm=SHA256(), length=length, salt=None, info=_SECRETS_LABEL + key_id).derive(self._seed)
-        salt_offset, factor_offset = NONCE_BYTES, NONCE_BYTES + blind_rsa.SALT_BYTES
-        return _Secrets(derived[:salt_offset], derived[salt_offset:factor_offset], derived[factor_offset:])
+        hkdf = HKDF(algorithm=SHA256(), length=length, salt=None, info=_SECRETS_LABEL + key_id)
+        derived = hkdf.derive(self._seed)
+
+        salt_offset = NONCE_BYTES
+        factor_offset = NONCE_BYTES + blind_rsa.SALT_BYTES
+        return _Secrets(
+            nonce=derived[:salt_offset], salt=derived[salt_offset:factor_offset], factor=derived[factor_offset:]
+        )

@@ -54,8 +54,8 @@ class _Format:
 
 
 _FORMATS: dict[Encoding, _Format] = {
-    "float16": _Format("F16", np.dtype(np.float16), 2.0**15),
-    "int8": _Format("I8", np.dtype(np.int8), 127.0),
+    "float16": _Format(dtype_name="F16", dtype=np.dtype(np.float16), max_value=2.0**15),
+    "int8": _Format(dtype_name="I8", dtype=np.dtype(np.int8), max_value=127.0),
 }
 
 
@@ -63,9 +63,10 @@ def encoded_layout(layout: ModelLayout, encoding: Encoding) -> ModelLayout:
     """Return the layout of an encoded update. Layout and length do not depend on the update's values."""
     if encoding == "float32":
         return layout
+
     dtype_name = _FORMATS[encoding].dtype_name
-    values = [TensorLayout(tensor.name, dtype_name, tensor.shape) for tensor in layout]
-    scales = TensorLayout(SCALES_TENSOR, "F32", (len(layout),))
+    values = [TensorLayout(name=tensor.name, dtype=dtype_name, shape=tensor.shape) for tensor in layout]
+    scales = TensorLayout(name=SCALES_TENSOR, dtype="F32", shape=(len(layout),))
     return tuple(sorted([scales, *values], key=lambda tensor: tensor.name))
 
 
@@ -94,16 +95,22 @@ def encode(
     """
     if encoding == "float32":
         return serialize(arrays, layout), None
+
     check_layout(layout)
     number_format = _FORMATS[encoding]
     scales = np.empty(len(layout), np.float32)
     encoded: dict[str, NDArray[Any]] = {SCALES_TENSOR: scales}
     new_residual: Arrays = {}
+
     for index, tensor in enumerate(layout):
-        name, shape = tensor.name, tensor.shape
-        delta = _CorrectedDelta(arrays[name], base[name], None if residual is None else residual[name])
-        values, scales[index], error = _quantize(delta, number_format, keeps_sign=tensor.role == "statistic")
-        encoded[name], new_residual[name] = values.reshape(shape), error.reshape(shape)
+        name = tensor.name
+        tensor_residual = None if residual is None else residual[name]
+        delta = _CorrectedDelta(trained=arrays[name], base=base[name], residual=tensor_residual)
+        values, scale, error = _quantize(delta, number_format, keeps_sign=tensor.role == "statistic")
+        scales[index] = scale
+        encoded[name] = values.reshape(tensor.shape)
+        new_residual[name] = error.reshape(tensor.shape)
+
     return serialize(encoded, encoded_layout(layout, encoding)), new_residual
 
 
@@ -121,7 +128,8 @@ class EncodedUpdate:
 
     def map_arrays(self, transform: Callable[[NDArray[Any]], LazyArray]) -> "EncodedUpdate":
         """Return a copy with ``transform`` applied to each array, for example to read it from a file instead."""
-        return EncodedUpdate({name: transform(np.asarray(values)) for name, values in self.values.items()}, self.scales)
+        transformed = {name: transform(np.asarray(values)) for name, values in self.values.items()}
+        return EncodedUpdate(values=transformed, scales=self.scales)
 
     def decode(self, base: Weights) -> dict[str, LazyFloatArray]:
         """Return the update's weights, which are decoded lazily, chunk by chunk.
@@ -131,10 +139,12 @@ class EncodedUpdate:
         """
         if not self.scales:
             return dict(self.values)
-        return {
-            name: CombinedArray(base[name], self.values[name], functools.partial(_dequantize, scale))
-            for name, scale in self.scales.items()
-        }
+
+        weights: dict[str, LazyFloatArray] = {}
+        for name, scale in self.scales.items():
+            dequantize = functools.partial(_dequantize, scale)
+            weights[name] = CombinedArray(base=base[name], update=self.values[name], combine=dequantize)
+        return weights
 
 
 def parse_encoded(content: bytes | memoryview, layout: ModelLayout, encoding: Encoding) -> EncodedUpdate:
@@ -149,18 +159,22 @@ def parse_encoded(content: bytes | memoryview, layout: ModelLayout, encoding: En
         RemoteError: the tensors do not match ``encoded_layout`` exactly, or a scale or a value is out of range.
     """
     if encoding == "float32":
-        return EncodedUpdate(flatten_arrays(parse_update(content, layout)), {})
+        arrays = parse_update(content, layout)
+        return EncodedUpdate(values=flatten_arrays(arrays), scales={})
+
     number_format = _FORMATS[encoding]
     encoded: Mapping[str, NDArray[Any]] = parse(content, encoded_layout(layout, encoding))
     scales = encoded[SCALES_TENSOR]
-    if not bool((np.isfinite(scales) & (scales >= 0)).all()):
+    is_valid_scale = np.isfinite(scales) & (scales >= 0)
+    if not is_valid_scale.all():
         raise RemoteError("a scale of the update is negative or not finite")
     for tensor in layout:
         if not _is_in_range(encoded[tensor.name], number_format.max_value):
             raise RemoteError(f"the tensor {tensor.name} holds a value beyond {number_format.max_value:g}")
+
     return EncodedUpdate(
-        {tensor.name: encoded[tensor.name].reshape(-1) for tensor in layout},
-        {tensor.name: float(scale) for tensor, scale in zip(layout, scales, strict=True)},
+        values={tensor.name: encoded[tensor.name].reshape(-1) for tensor in layout},
+        scales={tensor.name: float(scale) for tensor, scale in zip(layout, scales, strict=True)},
     )
 
 
@@ -168,9 +182,12 @@ class _CorrectedDelta:
     """One tensor's delta plus its residual. Computed in float64, so it is finite for all finite float32 inputs."""
 
     def __init__(self, trained: Array, base: Array, residual: Array | None) -> None:
-        if not trained.shape == base.shape == (trained.shape if residual is None else residual.shape):
+        residual_differs = residual is not None and residual.shape != base.shape
+        if trained.shape != base.shape or residual_differs:
             raise ValueError("the weights, the base and the residual differ in shape")
-        self.trained, self.base = trained.reshape(-1), base.reshape(-1)
+
+        self.trained = trained.reshape(-1)
+        self.base = base.reshape(-1)
         self._residual = None if residual is None else residual.reshape(-1)
         self.size = self.trained.size
 
@@ -184,29 +201,54 @@ class _CorrectedDelta:
 
     def max_abs(self) -> float:
         """Return the largest absolute value, or 0 for an empty tensor."""
-        return max((float(np.abs(self.read(chunk)).max()) for chunk in chunk_slices(self.size)), default=0.0)
+        chunk_maxima = []
+        for chunk in chunk_slices(self.size):
+            maximum = np.abs(self.read(chunk)).max()
+            chunk_maxima.append(float(maximum))
+        return max(chunk_maxima, default=0.0)
 
 
 def _quantize(
     delta: _CorrectedDelta, number_format: _Format, *, keeps_sign: bool
 ) -> tuple[NDArray[Any], np.float32, Array]:
-    """Return the quantized values, their scale, and the residual. ``keeps_sign``: no variance may become negative."""
+    """Return the quantized values, their scale, and the residual.
+
+    Args:
+        keeps_sign: whether the tensor may hold variances, which rounding must not make negative.
+    """
     scale = np.float32(delta.max_abs() / number_format.max_value)
     if scale < _FLOAT32.tiny:
         scale = np.float32(0.0)  # not every CPU can divide by a subnormal, so the whole delta becomes residual
-    values, residual = np.zeros(delta.size, number_format.dtype), np.empty(delta.size, np.float32)
+
+    values = np.zeros(delta.size, number_format.dtype)
+    residual = np.empty(delta.size, np.float32)
     for chunk in chunk_slices(delta.size):
-        exact, base = delta.read(chunk), delta.base[chunk]
+        exact = delta.read(chunk)
+        base = delta.base[chunk]
         if scale:
             scaled = exact / float(scale)
-            values[chunk] = np.rint(scaled) if number_format.dtype.kind == "i" else scaled
-            # Integers are truncated towards zero. The margin exceeds float16's rounding error, except near 0.
-            for margin in (0.998, 0.0) if keeps_sign else ():
-                flips = (delta.trained[chunk] >= 0) & (base >= 0) & (_dequantize(float(scale), base, values[chunk]) < 0)
-                values[chunk][flips] = base[flips].astype(np.float64) * (-margin / float(scale))
-        decoded = _dequantize(float(scale), base, values[chunk]).astype(np.float64) - base
+            is_integer_format = number_format.dtype.kind == "i"
+            values[chunk] = np.rint(scaled) if is_integer_format else scaled
+            if keeps_sign:
+                _prevent_sign_flips(values[chunk], trained=delta.trained[chunk], base=base, scale=float(scale))
+
+        decoded = _dequantize(float(scale), base, values[chunk]).astype(np.float64)
+        decoded -= base
         residual[chunk] = exact - decoded
     return values, scale, residual
+
+
+def _prevent_sign_flips(values: NDArray[Any], *, trained: Array, base: Array, scale: float) -> None:
+    """Shrink, in place, each quantized delta that decodes to a negative weight only because of rounding or a residual.
+
+    The new delta subtracts a fraction of the base: nearly all of it or, if the result is still negative, nothing.
+    """
+    is_nonnegative = (trained >= 0) & (base >= 0)
+    # Integers are truncated towards zero. The margin of 0.002 exceeds float16's rounding error, except near 0.
+    for fraction in (0.998, 0.0):
+        decodes_negative = _dequantize(scale, base, values) < 0
+        is_flipped = is_nonnegative & decodes_negative
+        values[is_flipped] = base[is_flipped].astype(np.float64) * (-fraction / scale)
 
 
 def _dequantize(scale: float, base: NDArray[np.float32], values: NDArray[Any]) -> NDArray[np.float32]:
@@ -218,9 +260,12 @@ def _dequantize(scale: float, base: NDArray[np.float32], values: NDArray[Any]) -
     exact = values.astype(np.float64)
     exact *= scale
     exact += base
-    return np.clip(exact, _FLOAT32.min, _FLOAT32.max, out=exact).astype(np.float32)
+    np.clip(exact, _FLOAT32.min, _FLOAT32.max, out=exact)
+    return exact.astype(np.float32)
 
 
 def _is_in_range(values: NDArray[Any], limit: float) -> bool:
     """Return whether all values are within +-``limit``. NaN fails, because every comparison with it is false."""
-    return values.size == 0 or bool(-limit <= values.min() and values.max() <= limit)
+    if values.size == 0:
+        return True
+    return bool(-limit <= values.min() and values.max() <= limit)

@@ -16,7 +16,7 @@ from appliance.protocol.messages import EnvelopeMessage, RelayedEnvelope
 
 
 class EnvelopeSender:
-    """Sends this node's envelopes and forwards those of its peers. Runs on the event loop.
+    """Sends this node's envelopes and forwards its peers' envelopes. Runs on the event loop.
 
     Args:
         random: chooses routes and delays; must be unpredictable to other nodes.
@@ -46,21 +46,23 @@ class EnvelopeSender:
 
     @property
     def leader_key_id(self) -> bytes:
-        """The id of the leader's key, or empty without one. Only envelopes for this key are forwarded."""
+        """The id of the leader's key; empty if no key is announced. Only envelopes for this key are forwarded."""
         announcement = self._core.participant.key_announcement
         return b"" if announcement is None else announcement.key_id
 
     def send_update(self, max_delay_s: float, sealed: EnvelopeMessage | None) -> None:
         """Send an update after a random delay of up to ``max_delay_s``, so that timing says little about its author."""
         if sealed is not None:
-            self._executor.spawn(self._send_update(sealed, self._random.uniform(0.0, max_delay_s)))
+            delay_s = self._random.uniform(0.0, max_delay_s)
+            self._executor.spawn(self._send_update(sealed, delay_s))
 
     async def _send_update(self, sealed: EnvelopeMessage, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         if self._core.leader == self._core.node:
             self._mesh.send(self._core.node, sealed)
         elif self._is_for_leader(parse_header(sealed.envelope)):
-            self._route(sealed, self._router.first_hop(self._relays()))
+            hop = self._router.first_hop(self._relays())
+            self._route(sealed, hop)
 
     def forward(self, message: RelayedEnvelope) -> None:
         """Forward an envelope that a peer relayed to this node.
@@ -68,14 +70,16 @@ class EnvelopeSender:
         An envelope for a previous leader is dropped; its author notices and encrypts the update again.
 
         Raises:
-            RemoteError: it is not an update for a leader, or it has passed through this node too often.
+            RemoteError: the envelope is not an update for a leader, or has passed through this node too often.
         """
         header = parse_header(message.envelope)
         if header.kind is not EnvelopeKind.TO_LEADER:
             raise RemoteError("forwarded an envelope that is not addressed to the leader")
-        if len(message.envelope) < padded_length(1):
+        min_update_bytes = padded_length(weights_bytes=1)
+        if len(message.envelope) < min_update_bytes:
             # A model request must come directly from its author, because the leader limits these requests per peer.
             raise RemoteError("forwarded an envelope that is not an update")
+
         sealed = EnvelopeMessage(message.envelope)
         if self._core.leader == self._core.node:
             self._mesh.send(self._core.node, sealed)  # this node became the leader after the peer chose it
@@ -105,6 +109,7 @@ class EnvelopeSender:
             self._mesh.send(self._core.node, sealed)
 
     def _route(self, sealed: EnvelopeMessage, hop: NextHop, tried: frozenset[NodeName] = frozenset()) -> None:
+        """Send an envelope to its next hop. ``tried`` holds the peers that were unreachable for this envelope."""
         if isinstance(hop, ForwardToPeer):
             reroute = functools.partial(self._reroute, sealed, tried | {hop.peer})
             self._mesh.send(hop.peer, RelayedEnvelope(sealed.envelope), reroute)
@@ -117,7 +122,8 @@ class EnvelopeSender:
         Otherwise the author would wait in vain for a receipt, and then for its next retry.
         """
         if self._is_for_leader(parse_header(sealed.envelope)):
-            self._route(sealed, self._router.first_hop(self._relays() - tried), tried)
+            hop = self._router.first_hop(self._relays() - tried)
+            self._route(sealed, hop, tried)
 
     def _deliver(self, sealed: EnvelopeMessage) -> None:
         if not self._is_direct:
@@ -127,8 +133,12 @@ class EnvelopeSender:
 
     def _relays(self) -> frozenset[NodeName]:
         """Return the candidate hops: all live members except the leader."""
-        live = self._consensus.live_peers() & frozenset(self._mesh.peers)
-        return (live | {self._core.node}) - {self._core.leader or ""}
+        live_peers = self._consensus.live_peers() & frozenset(self._mesh.peers)
+        relays = live_peers | {self._core.node}
+        leader = self._core.leader
+        if leader is not None:
+            relays -= {leader}
+        return relays
 
     def _is_for_leader(self, header: Header) -> bool:
         return header.key_id == self.leader_key_id

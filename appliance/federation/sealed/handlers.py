@@ -38,7 +38,8 @@ class SealedAggregatorHandler(Handler):
     def on_token_request(self, member: NodeName, request: TokenRequest) -> None:
         """Handle a member's request for a blind token."""
         if member in self._core.aggregator.membership.members:
-            event, term_and_round = actions.TokenRequested(member, request.blinded), (request.term, request.round)
+            event = actions.TokenRequested(member=member, blinded=request.blinded)
+            term_and_round = (request.term, request.round)
             self._dispatch(self._core.aggregator.on_collector_event(event, self._clock(), for_round=term_and_round))
 
     def execute(
@@ -62,19 +63,17 @@ class SealedAggregatorHandler(Handler):
         round_ = plan.round
 
         def on_started(token_key: bytes) -> None:
-            self._dispatch(
-                self._core.aggregator.on_collector_event(
-                    actions.TokenKeyCreated(token_key), self._clock(), for_round=(term, round_)
-                )
-            )
+            event = actions.TokenKeyCreated(token_key)
+            self._dispatch(self._core.aggregator.on_collector_event(event, self._clock(), for_round=(term, round_)))
 
         def on_error(error: Exception) -> None:
             self._executor.report_fault("aggregation", error)
             check_model_lost(plan.base, self._core, self._models)
             self._dispatch(self._core.aggregator.on_aggregation_failed(term, round_, str(error), self._clock()))
 
-        args = (round_, plan.base, plan.study, plan.initial)
-        start = functools.partial(self._jobs.start_round, *args, kind=plan.kind, protocol=plan.protocol)
+        start = functools.partial(
+            self._jobs.start_round, round_, plan.base, plan.study, plan.initial, kind=plan.kind, protocol=plan.protocol
+        )
         self._executor.run_on_aggregator(start, on_started, on_error)
 
     def _sign_token(self, member: NodeName, blinded: bytes) -> None:
@@ -85,7 +84,8 @@ class SealedAggregatorHandler(Handler):
                 self._executor.report_fault("aggregation", error)
 
         sign = functools.partial(self._jobs.sign_token, member, blinded)
-        self._executor.run_on_aggregator(sign, functools.partial(self._mesh.send, member), on_error)
+        send_reply = functools.partial(self._mesh.send, member)
+        self._executor.run_on_aggregator(sign, send_reply, on_error)
 
 
 class SealedParticipantHandler(Handler):
@@ -100,30 +100,29 @@ class SealedParticipantHandler(Handler):
     def execute(self, action: RequestToken | SendUpdate) -> None:
         match action:
             case RequestToken():
-                self._token_request = action
-                request_token = functools.partial(
-                    self._jobs.build_token_request, action.term, action.round, action.token_key
-                )
-                self._executor.run_in_pool(
-                    request_token, functools.partial(self._mesh.send, action.leader), self._on_token_failed
-                )
+                self._request_token(action)
             case SendUpdate():
                 self._deliver(action)
             case _:
                 assert_never(action)
 
+    def _request_token(self, action: RequestToken) -> None:
+        self._token_request = action
+        build_request = functools.partial(self._jobs.build_token_request, action.term, action.round, action.token_key)
+        send_request = functools.partial(self._mesh.send, action.leader)
+        self._executor.run_in_pool(build_request, send_request, self._on_token_failed)
+
     def on_token_reply(self, peer: NodeName, message: TokenReply) -> None:
         """Handle the leader's blind signature on this node's token."""
         request = self._token_request
-        if (
-            peer != self._core.leader
-            or request is None
-            or (request.term, request.round) != (message.term, message.round)
-        ):
+        if peer != self._core.leader or request is None:
+            return
+        if request.term != message.term or request.round != message.round:
             return
 
         def on_done(_: None) -> None:
-            self._dispatch(self._core.participant.on_submitter_event(TokenReceived(request.token_key), self._clock()))
+            event = TokenReceived(request.token_key)
+            self._dispatch(self._core.participant.on_submitter_event(event, self._clock()))
 
         unblind = functools.partial(self._jobs.finalize_token, request.token_key, message.signature)
         self._executor.run_in_pool(unblind, on_done, self._on_token_failed)
@@ -137,16 +136,19 @@ class SealedParticipantHandler(Handler):
     def _deliver(self, action: SendUpdate) -> None:
         """Encrypt and send the update. Without a leader key, do nothing: the core retries once one is announced."""
         announcement = self._core.participant.key_announcement
-        if announcement is not None:
-            args = (action.update_id, announcement, action.token_key, action.encoding)
-            seal = functools.partial(self._jobs.seal_update, *args)
-            self._executor.run_in_pool(seal, functools.partial(self._on_update_sealed, action), self._on_seal_failed)
+        if announcement is None:
+            return
+
+        seal = functools.partial(
+            self._jobs.seal_update, action.update_id, announcement, action.token_key, action.encoding
+        )
+        on_sealed = functools.partial(self._on_update_sealed, action)
+        self._executor.run_in_pool(seal, on_sealed, self._on_seal_failed)
 
     def _on_update_sealed(self, action: SendUpdate, sealed: EnvelopeMessage | Absent | None) -> None:
         self._executor.clear_fault("envelopes")
         if isinstance(sealed, Absent):
-            lost = self._core.participant.on_update_lost(action.update_id, sealed.reason, self._clock())
-            self._dispatch(lost)
+            self._dispatch(self._core.participant.on_update_lost(action.update_id, sealed.reason, self._clock()))
         else:
             self._sender.send_update(action.max_delay_s, sealed)
 

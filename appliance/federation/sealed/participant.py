@@ -39,8 +39,8 @@ class SealedSubmitter:
 
     def set_study(self, study: Study) -> None:
         """Adopt the study's delivery window, within which the update is sent at a random time."""
-        self._window_s = window_s = study.delivery.window_s
-        self._delivery_retry.set_bounds(window_s + REPLY_TIMEOUT_S, window_s + 30.0)
+        self._window_s = study.delivery.window_s
+        self._delivery_retry.set_bounds(self._window_s + REPLY_TIMEOUT_S, self._window_s + 30.0)
 
     def reset(self) -> None:
         """Discard the receipt."""
@@ -49,40 +49,61 @@ class SealedSubmitter:
     def prepare(self, announcement: RoundAnnouncement, now: Monotonic) -> list[ParticipantAction]:
         """Request the round's blind token at once, so that the request's timing reveals nothing about training."""
         key = _sealing_parameters(announcement).token_key
-        if self._token_key == key or not self._token_retry.try_attempt(key, now):
+        if self._token_key == key:
+            return []  # this node already has the round's token
+        if not self._token_retry.try_attempt(key, now):
             return []
-        return [RequestToken(announcement.leader, announcement.term, announcement.round, key)]
+
+        return [
+            RequestToken(leader=announcement.leader, term=announcement.term, round=announcement.round, token_key=key)
+        ]
 
     def needs_base(self, announcement: RoundAnnouncement) -> bool:
         """Return whether the update still has to be sent, encoded as a delta from the base model."""
-        return self._current_receipt(announcement) is None and _sealing_parameters(announcement).encoding != "float32"
+        if self._current_receipt(announcement) is not None:
+            return False
+        return _sealing_parameters(announcement).encoding != "float32"
 
     def submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
         """Report that training has finished, and send or resend the update once delivery is allowed."""
-        announcement, sealing = round_.announcement, _sealing_parameters(round_.announcement)
-        if (receipt := self._current_receipt(announcement)) is not None:
-            return SubmissionResult(ParticipantPhase.DELIVERED if receipt.accepted else ParticipantPhase.REJECTED)
+        announcement = round_.announcement
+        sealing = _sealing_parameters(announcement)
+        receipt = self._current_receipt(announcement)
+        if receipt is not None:
+            phase = ParticipantPhase.DELIVERED if receipt.accepted else ParticipantPhase.REJECTED
+            return SubmissionResult(phase)
         if self._token_key != sealing.token_key:
             return SubmissionResult(ParticipantPhase.AWAITING_TOKEN)
-        target, actions = (pending.update_id, announcement.key_id), list[ParticipantAction]()
+
+        retry_target = (pending.update_id, announcement.key_id)
+        actions: list[ParticipantAction] = []
         # Report "training finished" while the aggregator is holding updates back. Also do so if there is no random
         # delay, because the update's arrival time then reveals the same.
-        if (not sealing.deliver or self._window_s == 0) and self._ready_retry.try_attempt(target, now):
-            actions.append(
-                SendToLeader(announcement.leader, UpdateReady(announcement.term, announcement.round, pending.epsilon))
-            )
+        should_report = not sealing.deliver or self._window_s == 0
+        if should_report and self._ready_retry.try_attempt(retry_target, now):
+            ready = UpdateReady(term=announcement.term, round=announcement.round, epsilon=pending.epsilon)
+            actions.append(SendToLeader(to=announcement.leader, message=ready))
         if not sealing.deliver:
-            return SubmissionResult(ParticipantPhase.FINISHED, actions)
-        if self._delivery_retry.try_attempt(target, now):
+            return SubmissionResult(phase=ParticipantPhase.FINISHED, actions=actions)
+
+        if self._delivery_retry.try_attempt(retry_target, now):
             # Limit the random delay to half the remaining time, and leave the rest for the transfer.
-            max_delay_s = min(self._window_s, max(0.0, round_.deadline - now) / 2)
-            actions.append(SendUpdate(pending.update_id, sealing.token_key, sealing.encoding, max_delay_s))
-        return SubmissionResult(ParticipantPhase.DELIVERING, actions)
+            remaining_s = max(0.0, round_.deadline - now)
+            send = SendUpdate(
+                update_id=pending.update_id,
+                token_key=sealing.token_key,
+                encoding=sealing.encoding,
+                max_delay_s=min(self._window_s, remaining_s / 2),
+            )
+            actions.append(send)
+        return SubmissionResult(phase=ParticipantPhase.DELIVERING, actions=actions)
 
     def _current_receipt(self, announcement: RoundAnnouncement) -> ReceiptReceived | None:
         """Return the receipt for the currently announced key, if it has arrived."""
         receipt = self._receipt
-        return receipt if receipt is not None and receipt.key_id == announcement.key_id else None
+        if receipt is not None and receipt.key_id == announcement.key_id:
+            return receipt
+        return None
 
     def handle_event(self, event: SubmitterEvent, pending: FinishedUpdate | None) -> list[ParticipantAction]:
         """Record a token or a receipt, and log a new rejection."""
@@ -95,7 +116,7 @@ class SealedSubmitter:
                 if not event.accepted and not is_duplicate:
                     text = f"the leader rejected our update: {_printable(event.reason)}"
                     remedy = "if this persists, compare this node's settings with the leader's"
-                    return [LogMessage("warning", f"{text}; {remedy}")]
+                    return [LogMessage(level="warning", text=f"{text}; {remedy}")]
         return []
 
     def wait_reason(self, phase: ParticipantPhase, round_: OpenRound) -> tuple[str, Monotonic | None]:
@@ -108,11 +129,13 @@ class SealedSubmitter:
                 text = format_training_progress(announcement.expected, announcement.training, announcement.kind)
                 return f"{round_.name}: {text}", round_.deadline
             case ParticipantPhase.DELIVERING:
-                times = "once" if self._delivery_retry.attempts == 1 else f"{self._delivery_retry.attempts} times"
+                attempts = self._delivery_retry.attempts
+                times = "once" if attempts == 1 else f"{attempts} times"
                 return f"waiting for the leader's receipt (sent {times})", self._delivery_retry.next_at
             case ParticipantPhase.REJECTED if self._receipt is not None:
                 reason = _printable(self._receipt.reason)
                 return f"update rejected ({reason}), waiting for the next round", round_.deadline
+
         count = f"{announcement.accepted} of {announcement.expected} updates (quorum {announcement.quorum})"
         return f"waiting for {round_.name} to close: {count}", round_.deadline
 

@@ -23,7 +23,9 @@ class SealedUpdate:
         self._directory = directory
         spool = SpoolFile(directory, len(envelope))
         spool.write(envelope)
-        self._file = file = spool.buffer()
+
+        file = spool.buffer()
+        self._file = file
         self._reader = PayloadReader(lambda start, stop: file[start:stop], len(file), content_key, header)
 
     def weights(self, encoded: EncodedUpdate, payload: bytes, base: Weights) -> Weights:
@@ -38,9 +40,10 @@ class SealedUpdate:
 
         def to_sealed_array(values: NDArray[Any]) -> StoredArray:
             start = _address(values) - payload_address
-            if not 0 <= start <= len(payload) - values.nbytes:
+            stop = start + values.nbytes
+            if start < 0 or stop > len(payload):
                 raise AssertionError("the update is not a view into its envelope's payload")
-            return StoredArray(self.read, start, values.size, values.dtype)
+            return StoredArray(read=self.read, start=start, count=values.size, dtype=values.dtype)
 
         return encoded.map_arrays(to_sealed_array).decode(base)
 
@@ -58,4 +61,5 @@ class SealedUpdate:
 
 
 def _address(array: NDArray[Any]) -> int:
+    """Return the memory address of the array's first byte."""
     return int(array.ctypes.data)

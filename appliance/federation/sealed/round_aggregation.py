@@ -22,10 +22,10 @@ _NO_STATISTICS_METADATA = {"column_statistics": "none"}
 
 
 class RoundAggregation:
-    """The rules of one round. It holds no updates, so it can still validate those that arrive late.
+    """The rules of one round. It holds no updates, so it can still validate updates that arrive late.
 
     Attributes:
-        layout: that of an update; empty unless the round trains.
+        layout: the tensors of an update; empty unless the round trains.
         base_weights: the weights from which compressed updates differ; empty without compression.
     """
 
@@ -37,7 +37,12 @@ class RoundAggregation:
         self.encoding: Encoding = study.delivery.compression if kind == "train" else "float32"
         self.layout: ModelLayout = ()
         self.base_weights: Weights = {}
-        self.empty_statistics = ColumnSums.zeros(initial.columns) if kind == "describe" else Counts.empty_for(initial)
+
+        self.empty_statistics: ColumnSums | Counts
+        if kind == "describe":
+            self.empty_statistics = ColumnSums.zeros(initial.columns)
+        else:
+            self.empty_statistics = Counts.empty_for(initial)
 
     def start(self, open_base: Callable[[], Buffer], read_base: Callable[[], bytes]) -> Strategy:
         """Return the strategy to which the updates are added. ``read_base`` is called only if weights are needed."""
@@ -54,11 +59,12 @@ class RoundAggregation:
 
         read_once = functools.cache(read_base)
         if self.encoding != "float32":
-            self.base_weights = flatten_arrays(parse_model(read_once(), self.layout))
+            base = parse_model(read_once(), self.layout)
+            self.base_weights = flatten_arrays(base)
         return create_study_strategy(self._study, self.layout, read_once)
 
     def parse_update(self, weights: bytes | memoryview, samples: int, encoding: Encoding) -> EncodedUpdate:
-        """Raises RemoteError with the reason for rejecting the update."""
+        """Parse and validate an update's weights. Raises RemoteError with the reason for rejecting the update."""
         check_samples(samples, self._study.aggregation.most_samples)
         if encoding != self.encoding:
             raise RemoteError(f"it is encoded as {encoding}, but this round uses {self.encoding}")
@@ -70,18 +76,25 @@ class RoundAggregation:
         """Return the new model, which is None if the round only evaluates, and the base model's metrics."""
         empty = self.empty_statistics
         if isinstance(empty, ColumnSums):
-            sums = sum((each for each in statistics if isinstance(each, ColumnSums)), start=empty)
+            site_sums = [entry for entry in statistics if isinstance(entry, ColumnSums)]
+            sums = sum(site_sums, start=empty)
             return self._with_column_sums(read_base(), sums), None
 
-        counts = sum((each for each in statistics if isinstance(each, Counts)), start=empty)
+        site_counts = [entry for entry in statistics if isinstance(entry, Counts)]
+        counts = sum(site_counts, start=empty)
         metrics = counts.metrics(by_class=self._protocol >= EXACT_ROUNDS_VERSION)
         if self.kind == "judge":
             return None, metrics
         return serialize_arrays(strategy.result(), self._metadata), metrics
 
     def _with_column_sums(self, base: bytes, sums: ColumnSums) -> bytes:
+        """Return the model that results from a statistics round."""
         model = with_statistics(base, sums.pooled_statistics())
         if self._protocol >= EXACT_ROUNDS_VERSION:
-            return b"".join(with_metadata(model, read_metadata(base)))
-        # Protocol 1 repeats the round until its result differs from the initial model, which too few rows prevent.
-        return b"".join(with_metadata(model, _NO_STATISTICS_METADATA)) if model == base else model
+            metadata = read_metadata(base)
+            return b"".join(with_metadata(model, metadata))
+
+        if model == base:
+            # Protocol 1 repeats the round until its result differs from the initial model, which too few rows prevent.
+            return b"".join(with_metadata(model, _NO_STATISTICS_METADATA))
+        return model

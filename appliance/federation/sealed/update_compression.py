@@ -34,7 +34,7 @@ class UpdateEncoder:
 
     The active residual changes only when a round that includes this node's update is committed. Until then, an update
     encodes to the same values for every aggregator, even across crashes. A rejected or late update leaves the residual
-    unchanged, and so does one whose receipt never arrived.
+    unchanged, and so does an update whose receipt never arrived.
 
     An unusable residual does not block training. It is logged, and makes one round slightly less accurate.
     """
@@ -54,24 +54,37 @@ class UpdateEncoder:
         """
         if encoding == "float32":
             return update.weights
+
         content = self._models.require(update.base, "the base model")
         layout = read_layout_with_roles(content)
         base = parse_model(content, layout)
+
         with self._lock:
             weights = parse(update.weights, layout)
-            content, residual = encode(weights, base, layout, encoding, self._load_residual(update.study, layout))
+            encoded, residual = encode(
+                weights, base, layout, encoding, residual=self._load_residual(update.study, layout)
+            )
             if residual is not None:
-                self._last = _LastEncoding(update.update_id, update.study, announcement.key_id, residual, layout)
-        return memoryview(content)
+                self._last = _LastEncoding(
+                    update_id=update.update_id,
+                    study=update.study,
+                    key_id=announcement.key_id,
+                    residual=residual,
+                    layout=layout,
+                )
+        return memoryview(encoded)
 
     def stage_residual(self, update_id: bytes, key_id: bytes) -> None:
         """Store an accepted update's residual as tentative. ``commit_residual`` later activates or discards it."""
         with self._lock:
             last = self._last
-            if last is None or (last.update_id, last.key_id) != (update_id, key_id):
+            if last is None:
                 return
+            if last.update_id != update_id or last.key_id != key_id:
+                return
+
             content = memoryview(serialize(last.residual, last.layout))
-            residual = Residual(update_id, last.study, key_id, content)
+            residual = Residual(update_id=update_id, study=last.study, key_id=key_id, weights=content)
             try:
                 self._residuals.put_next(residual)
             except StateError as error:
@@ -90,12 +103,14 @@ class UpdateEncoder:
                     log.warning("%s", problem.reason)
 
     def _load_residual(self, study: StudyName, layout: ModelLayout) -> Arrays | None:
+        """Return the study's active residual; None if there is none, or it is unusable."""
         try:
             stored = self._residuals.get()
             if isinstance(stored, Absent):
                 if stored.damaged:
                     log.warning("%s", stored.reason)
                 return None
+
             try:
                 if stored.study != study:
                     raise RemoteError("it belongs to another study")
