@@ -8,6 +8,6 @@
 - ``rollbacks``: a study returns to an earlier model if a site of its cohort is gone.
 - ``repeated_models``: tells ``status`` that a model can't be committed because it equals an earlier one.
 
-A running cluster changes its protocol, so each class here decides for each round or request, and leaves those of later
-protocols to the code that it extends. Only the node's wiring and dispatcher choose these classes.
+A running cluster changes its protocol, so each class here decides for each round or request, and leaves later protocols
+to the code that it extends. Only the node's wiring and dispatcher choose these classes.
 """

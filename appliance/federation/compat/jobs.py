@@ -1,6 +1,6 @@
 """The blocking work of secure aggregation, extended to the cohorts and sums of protocol 1."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
@@ -44,36 +44,51 @@ class CompatibleSecAggJobs(SecAggJobs):
         cohort = agreement.cohort
         if not _is_protocol_1(cohort):
             return super().mask(agreement, plan, ranges)
+
         update = self._pending_update(plan)
         if isinstance(update, Absent):
             return update
+
         record = msgspec.structs.replace(update.record, weights=update.weights.view())
         base = self._models.require(plan.base, "the base model")
-        encoding.check_scale(record, plan, base, len(cohort.members))
-        masks, file = agreement.create_masks(), self._spool(self.vector_shape(plan, cohort).size)
-        for chunk in encoding.input_vector(record, plan, base, len(cohort.members)):
-            file.write(masks.apply(chunk).data.cast("B"))
+        sites = len(cohort.members)
+        encoding.check_scale(record, plan, base, sites)
+
+        masks = agreement.create_masks()
+        shape = self.vector_shape(plan, cohort)
+        file = self._spool(shape.size)
+        for chunk in encoding.input_vector(record, plan, base, sites):
+            masked_chunk = masks.apply(chunk)
+            file.write(masked_chunk.data.cast("B"))
         return file.buffer()
 
     def vector_shape(self, plan: RoundPlan, cohort: Cohort | MaskedSum) -> VectorShape:
         if not _is_protocol_1(cohort):
             return super().vector_shape(plan, cohort)
+
         base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
-        return VectorShape(WORD_BYTES * encoding.vector_words(plan, base))
+        return VectorShape(size=WORD_BYTES * encoding.vector_words(plan, base))
 
     def _decode(
         self, masked_sum: MaskedSum, plan: RoundPlan, layout: VectorLayout, reader: UnmaskingReader
     ) -> DecodedSum[Digest] | DecodedSum[bytes]:
         if not _is_protocol_1(masked_sum):
             return super()._decode(masked_sum, plan, layout, reader)
-        return encoding.decode_sum(plan, bytes(layout.base[:]), reader.read, len(masked_sum.members))
+
+        base = bytes(layout.base[:])
+        return encoding.decode_sum(plan, base, reader.read, sites=len(masked_sum.members))
 
     def sum_masked(self, masked: Mapping[NodeName, memoryview], shape: VectorShape) -> Digest:
         """Sum the masked updates of protocol 1, and store the masked sum durably. Raises StateError."""
         vectors = [to_words(content) for content in masked.values()]
         chunks = chunk_slices(vectors[0].size, CHUNK_SIZE)
-        sums = (add_words([vector[chunk] for vector in vectors]).tobytes() for chunk in chunks)
-        return self._models.put_chunks(sums, shape.size)
+
+        def sum_chunks() -> Iterator[bytes]:
+            for chunk in chunks:
+                pieces = [vector[chunk] for vector in vectors]
+                yield add_words(pieces).tobytes()
+
+        return self._models.put_chunks(sum_chunks(), shape.size)
 
 
 def _is_protocol_1(cohort: Cohort | MaskedSum) -> bool:

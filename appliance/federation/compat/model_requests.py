@@ -30,7 +30,8 @@ from appliance.protocol.messages import (
 from appliance.protocol.versioning import PULL_VERSION
 from appliance.system.checksummed import Absent
 
-MODEL_BURST, MODELS_PER_S = 4.0, 0.1
+MODEL_BURST = 4.0
+MODELS_PER_S = 0.1
 """Rate limit on models served to a member, reset each round. An honest member needs one or two, and backs off."""
 
 log = logging.getLogger(__name__)
@@ -40,14 +41,17 @@ def seal_model_request(
     jobs: SealedParticipantJobs, digest: Digest, announcement: LeaderKeyAnnouncement
 ) -> EnvelopeMessage:
     """Seal a model request to the leader."""
-    reply_to = jobs.reply_keys.add(jobs.keys.acquire_reply_key(), announcement.key_id)
-    request = ModelRequest(digest, reply_to.encoding, reply_to.secret)
-    return seal_to_leader(pad(padded_length(0), encode(request)), announcement, 0, jobs.suite)
+    reply_key = jobs.keys.acquire_reply_key()
+    reply_to = jobs.reply_keys.add(reply_key, announcement.key_id)
+
+    request = ModelRequest(digest=digest, reply_key=reply_to.encoding, reply_secret=reply_to.secret)
+    content = pad(padded_length(weights_bytes=0), encode(request))
+    return seal_to_leader(content, announcement, round_=0, suite=jobs.suite)
 
 
 def check_model_request(request: ModelRequest, length: int, suite: Suite) -> None:
     """Raise RemoteError if a decrypted request has the wrong padded length or an invalid reply key."""
-    if length != padded_length(0):
+    if length != padded_length(weights_bytes=0):
         raise RemoteError("the model request has the wrong length")  # relays tell it from an update by its length
     load_recipient(request.reply_key, suite, request.reply_secret)
 
@@ -55,11 +59,13 @@ def check_model_request(request: ModelRequest, length: int, suite: Suite) -> Non
 def seal_model(
     models: ModelStore, digest: Digest, recipient: RecipientKey, term: Term, round_: Round
 ) -> EnvelopeMessage | None:
-    """Encrypt a model to a requester's key. Return None if it is not stored here."""
+    """Encrypt a model to a requester's key. Return None if the model is not stored here."""
     content = models.get(digest)
     if isinstance(content, Absent):
         return None
-    return seal_reply(ModelReply(digest, memoryview(content)), recipient, term, round_)
+
+    reply = ModelReply(digest=digest, weights=memoryview(content))
+    return seal_reply(reply, recipient, term, round_)
 
 
 class ModelRequester(Handler):
@@ -96,10 +102,19 @@ class ModelRequester(Handler):
             log.debug("requesting model %s from the leader", short_digest(digest))
             request = functools.partial(seal_model_request, self._jobs, digest, announcement)
             self._executor.run_in_pool(request, self._on_request_sealed, self._on_seal_failed)
-        elif live := sorted(self._consensus.live_peers() & frozenset(self._mesh.peers)):
+        else:
             # The leader has committed nothing yet, and may be unable to until this node has the model and signs.
             # Any node, even the leader, may lack the model, so each attempt goes to a random peer.
-            self._send_direct_request(digest, live[self._random(1)[0] % len(live)])
+            self._ask_random_peer(digest)
+
+    def _ask_random_peer(self, digest: Digest) -> None:
+        live_peers = sorted(self._consensus.live_peers() & frozenset(self._mesh.peers))
+        if not live_peers:
+            return
+
+        random_byte = self._random(1)[0]
+        peer = live_peers[random_byte % len(live_peers)]
+        self._send_direct_request(digest, peer)
 
     def _send_direct_request(self, digest: Digest, peer: NodeName) -> None:
         """Send an unencrypted request.
@@ -109,9 +124,9 @@ class ModelRequester(Handler):
         """
 
         def build() -> DirectModelRequest:
-            return DirectModelRequest(
-                digest, self._jobs.reply_keys.add(self._jobs.keys.acquire_long_key(), b"").encoding
-            )
+            reply_key = self._jobs.keys.acquire_long_key()
+            reply_to = self._jobs.reply_keys.add(reply_key, leader_key_id=b"")
+            return DirectModelRequest(digest=digest, public_key=reply_to.encoding)
 
         self._executor.run_in_pool(build, functools.partial(self._mesh.send, peer))
 
@@ -146,17 +161,21 @@ class ModelServer(Handler):
 
         def seal() -> EnvelopeMessage | None:
             reply_to = load_recipient(request.reply_key, self._suite, request.reply_secret)
-            return seal_model(self._models, request.digest, reply_to, self._jobs.term, self._jobs.round)
+            return seal_model(self._models, request.digest, reply_to, term=self._jobs.term, round_=self._jobs.round)
 
         self._executor.run_on_aggregator(seal, functools.partial(self._sender.send_reply, peer))
 
     def on_direct_request(self, peer: NodeName, request: DirectModelRequest) -> None:
         """Serve an unencrypted request if it is from the leader, or from any peer while no leader key exists."""
-        has_key, term = self._core.participant.key_announcement is not None, self._core.term
+        may_request = peer == self._core.leader or self._core.participant.key_announcement is None
+        if not may_request or request.digest not in self._core.stored:
+            return
+        term = self._core.term
 
         def seal() -> EnvelopeMessage | None:
-            return seal_model(self._models, request.digest, load_recipient(request.public_key, self._suite), term, 0)
+            reply_to = load_recipient(request.public_key, self._suite)
+            return seal_model(self._models, request.digest, reply_to, term=term, round_=0)
 
-        if (peer == self._core.leader or not has_key) and request.digest in self._core.stored:
-            on_error = functools.partial(self._executor.on_envelope_error, peer)
-            self._executor.run_in_pool(seal, functools.partial(self._sender.send_reply, peer), on_error)
+        send_reply = functools.partial(self._sender.send_reply, peer)
+        on_error = functools.partial(self._executor.on_envelope_error, peer)
+        self._executor.run_in_pool(seal, send_reply, on_error)

@@ -1,4 +1,4 @@
-"""Masked updates in protocol 1, whose cohorts have no shard owners: each member sends its own to the leader."""
+"""Masked updates in protocol 1, whose cohorts have no shard owners: each member sends its update to the leader."""
 
 import functools
 
@@ -22,17 +22,19 @@ class CompatibleParticipantHandler(SecAggParticipantHandler):
 
     def _deliver(self, agreement: MaskAgreement, masked: MaskedInput) -> None:
         if isinstance(masked, FileBuffer):
-            self._submit(MaskedUpdate(agreement.cohort_id, masked.view()), self._core.transfer)
+            message = MaskedUpdate(roster=agreement.cohort_id, numbers=masked.view())
+            self._submit(message, self._core.transfer)
         else:
             super()._deliver(agreement, masked)
 
     def on_ack(self, peer: NodeName, ack: MaskedUpdateAck) -> None:
         """Stop resending the masked update once the leader has it."""
         agreement = self._agreement
-        is_awaited = peer == self._core.leader and isinstance(self._outgoing, MaskedUpdate)
-        if agreement is not None and ack.roster == agreement.cohort_id and is_awaited:
-            self._outgoing = None
-            self._on_delivered(agreement)
+        if agreement is not None and ack.roster == agreement.cohort_id:
+            is_sending_update = isinstance(self._outgoing, MaskedUpdate)
+            if peer == self._core.leader and is_sending_update:
+                self._outgoing = None
+                self._on_delivered(agreement)
         self.advance()
 
 
@@ -47,7 +49,8 @@ class CompatibleAggregatorHandler(SecAggAggregatorHandler):
         self._masked_updates: dict[NodeName, memoryview] = {}
 
     def _current_cohort(self, peer: NodeName, cohort_id: bytes) -> Cohort | None:
-        previous_id, cohort = self._cohort_id, super()._current_cohort(peer, cohort_id)
+        previous_id = self._cohort_id
+        cohort = super()._current_cohort(peer, cohort_id)
         if self._cohort_id != previous_id:
             self._masked_updates = {}
         return cohort
@@ -57,17 +60,23 @@ class CompatibleAggregatorHandler(SecAggAggregatorHandler):
         cohort = self._current_cohort(peer, message.roster)
         if cohort is None or cohort.owners:
             return
+
         check_length("masked update", len(message.numbers), self._shape.size)
         self._masked_updates.setdefault(peer, message.numbers)
         self._mesh.send(peer, MaskedUpdateAck(cohort.id))
-        self._dispatch(self._core.aggregator.on_collector_event(MaskedUpdateReceived(peer, cohort.id), self._clock()))
+
+        event = MaskedUpdateReceived(member=peer, cohort_id=cohort.id)
+        self._dispatch(self._core.aggregator.on_collector_event(event, self._clock()))
 
     def sum_updates(self, action: Aggregate) -> None:
-        """Sum the masked updates that have arrived, if any."""
+        """Sum the masked updates that members have pushed. If there are none, report the sum of the shards."""
         if not self._masked_updates:
             super().sum_updates(action)
             return
-        updates, self._masked_updates, self._cohort_id = self._masked_updates, {}, b""
+
+        updates = self._masked_updates
+        self._masked_updates = {}
+        self._cohort_id = b""
 
         def on_error(error: Exception) -> None:
             self._executor.report_fault("aggregation", error)
@@ -76,4 +85,5 @@ class CompatibleAggregatorHandler(SecAggAggregatorHandler):
             )
 
         sum_masked = functools.partial(self._sum_masked, updates, self._shape)
-        self._executor.run_on_aggregator(sum_masked, functools.partial(self._on_summed, action), on_error)
+        on_summed = functools.partial(self._on_summed, action)
+        self._executor.run_on_aggregator(sum_masked, on_summed, on_error)

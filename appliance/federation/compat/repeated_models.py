@@ -8,10 +8,17 @@ from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
 def repeats_model(studies: Studies, study: StudyState, rejections: Rejections) -> bool:
     """Return whether the study's committed sum unmasks to an earlier model, which protocol 1 never accepts."""
-    masked_sum = studies.masked_sum
-    if studies.protocol >= EXACT_ROUNDS_VERSION or masked_sum is None or rejections.unmasked is None:
+    if studies.protocol >= EXACT_ROUNDS_VERSION:
         return False
-    round_, digest = rejections.unmasked
-    is_current = (masked_sum.study, masked_sum.round) == (study.study.name, round_)
-    is_trained = study.next_round_kind == "train" and masked_sum.base != study.initial.digest
-    return is_current and is_trained and any(model.digest == digest for model in study.lineage.models[:-1])
+    masked_sum = studies.masked_sum
+    if masked_sum is None or rejections.unmasked is None:
+        return False
+
+    unmasked_round, unmasked_digest = rejections.unmasked
+    if masked_sum.study != study.study.name or masked_sum.round != unmasked_round:
+        return False
+    if study.next_round_kind != "train" or masked_sum.base == study.initial.digest:
+        return False
+
+    earlier_models = study.lineage.models[:-1]
+    return any(model.digest == unmasked_digest for model in earlier_models)

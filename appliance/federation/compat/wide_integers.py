@@ -11,6 +11,9 @@ from appliance.aggregation.counts import ROWS_BYTES, SUM_BYTES, Counts, check_co
 
 Digits = NDArray[np.uint32]
 DIGIT_BITS = 16
+DIGIT_BYTES = DIGIT_BITS // 8
+_COUNTER_BYTES = 8
+_HISTOGRAM_BIN_BYTES = 4
 
 
 def to_digits(content: bytes) -> Digits:
@@ -20,23 +23,36 @@ def to_digits(content: bytes) -> Digits:
 
 def unsigned_totals(sums: Digits, size: int) -> NDArray[np.int64]:
     """Recombine digit sums of unsigned integers of ``size`` bytes. Each total must be below 2**63."""
-    columns = sums.reshape(-1, size // 2).astype(np.int64)
-    result: NDArray[np.int64] = (columns << (DIGIT_BITS * np.arange(size // 2))).sum(1)
-    return result
+    digit_count = size // DIGIT_BYTES
+    digits = sums.reshape(-1, digit_count).astype(np.int64)
+    shifts = DIGIT_BITS * np.arange(digit_count)
+    totals: NDArray[np.int64] = (digits << shifts).sum(axis=1)
+    return totals
 
 
 def signed_totals(sums: Digits, size: int) -> list[int]:
     """Recombine digit sums of two's complement integers of ``size`` bytes. Each total must fit in ``size`` bytes."""
-    rows = sums.reshape(-1, size // 2).tolist()
-    return [
-        _to_signed(sum(digit << DIGIT_BITS * position for position, digit in enumerate(row)), 8 * size) for row in rows
-    ]
+    digit_count = size // DIGIT_BYTES
+    totals = []
+    for digits in sums.reshape(-1, digit_count).tolist():
+        unsigned = 0
+        for position, digit in enumerate(digits):
+            unsigned += digit << (DIGIT_BITS * position)
+        totals.append(_to_signed(unsigned, bits=8 * size))
+    return totals
 
 
 def decode_column_sums(sums: Digits, columns: int) -> ColumnSums:
     """Decode the total column sums of several sites."""
     numbers = iter(signed_totals(sums, INT_BYTES))
-    return ColumnSums(tuple((next(numbers), next(numbers), next(numbers), next(numbers)) for _ in range(columns)))
+    column_sums = []
+    for _ in range(columns):
+        value_count = next(numbers)
+        missing_count = next(numbers)
+        value_sum = next(numbers)
+        square_sum = next(numbers)
+        column_sums.append((value_count, missing_count, value_sum, square_sum))
+    return ColumnSums(columns=tuple(column_sums))
 
 
 def decode_counts(sums: Digits, none: Counts, sites: int) -> Counts:
@@ -45,25 +61,39 @@ def decode_counts(sums: Digits, none: Counts, sites: int) -> Counts:
     ``none`` is an empty ``Counts`` that supplies the classes and metric names, and ``sites`` is the number of sites
     in the total. Raises RemoteError if the total is inconsistent.
     """
-    counter_count = 2 + none.answers.size + none.levels.size
-    lengths = SUM_BYTES, 8 * counter_count, 4 * none.histograms.size, SUM_BYTES * len(none.own)
-    loss, numbers, histograms, own, defined = np.split(sums, np.cumsum(lengths) // 2)
-    cases, right, *rest = unsigned_totals(numbers, 8).tolist()
-    answers, levels = np.split(np.array(rest, np.int64), [none.answers.size])
+    counter_count = 2 + none.answers.size + none.levels.size  # the first two are ``cases`` and ``right``
+    counter_bytes = _COUNTER_BYTES * counter_count
+    histogram_bytes = _HISTOGRAM_BIN_BYTES * none.histograms.size
+    custom_bytes = SUM_BYTES * len(none.own)
+    boundaries = np.cumsum([SUM_BYTES, counter_bytes, histogram_bytes, custom_bytes]) // DIGIT_BYTES
+    loss_digits, counter_digits, histogram_digits, custom_digits, defined_digits = np.split(sums, boundaries)
+
+    counters = unsigned_totals(counter_digits, _COUNTER_BYTES)
+    samples, correct = counters[:2].tolist()
+    class_counters, calibration_counters = np.split(counters[2:], [none.answers.size])
+    loss = signed_totals(loss_digits, SUM_BYTES)[0]
+    histograms = unsigned_totals(histogram_digits, _HISTOGRAM_BIN_BYTES)
+    custom_sums = signed_totals(custom_digits, SUM_BYTES)
+    defined_samples = unsigned_totals(defined_digits, ROWS_BYTES).tolist()
+
     counts = Counts(
-        cases,
-        right,
-        signed_totals(loss, SUM_BYTES)[0],
-        answers.reshape(none.answers.shape),
-        levels.reshape(none.levels.shape),
-        unsigned_totals(histograms, 4).reshape(none.histograms.shape),
-        own=dict(zip(none.own, signed_totals(own, SUM_BYTES), strict=True)),
-        defined=dict(zip(none.own, unsigned_totals(defined, ROWS_BYTES).tolist(), strict=True)),
+        cases=samples,
+        right=correct,
+        loss=loss,
+        answers=class_counters.reshape(none.answers.shape),
+        levels=calibration_counters.reshape(none.levels.shape),
+        histograms=histograms.reshape(none.histograms.shape),
+        own=dict(zip(none.own, custom_sums, strict=True)),
+        defined=dict(zip(none.own, defined_samples, strict=True)),
     )
     check_consistency(counts, sites)
     return counts
 
 
 def _to_signed(number: int, bits: int) -> int:
-    number %= 1 << bits
-    return number - (1 << bits) if number >> (bits - 1) else number
+    """Interpret the lowest ``bits`` bits of a number as a two's complement integer."""
+    modulus = 1 << bits
+    unsigned = number % modulus
+    if unsigned >= modulus // 2:
+        return unsigned - modulus
+    return unsigned
