@@ -25,7 +25,9 @@ from appliance.common.ids import Monotonic, NodeName
 from appliance.common.zero_copy import CHUNK_BYTES, Buffer
 from appliance.protocol.transfer_messages import BlobRequest
 
-PENDING, READY, MISSING = b"\0", b"\1", b"\2"
+PENDING = b"\0"
+READY = b"\1"
+MISSING = b"\2"
 PENDING_INTERVAL_S = 1.0
 RECONNECT_AFTER_S = 3.0
 """A connection that is silent for this long is replaced: a firewall may have forgotten it, or its relay may hang."""
@@ -33,12 +35,17 @@ SILENCE_TIMEOUT_S = 8.0
 """A transfer fails once no byte has arrived for this long, on any connection."""
 OUTAGE_DETECTION_S = 4.0
 """With ``SILENCE_TIMEOUT_S``, this is time enough for the failure detector to report a silent peer as down."""
-RECONNECT_GRACES, SILENCE_GRACES = 2, 4
-"""The multiples of ``TransferMeter.grace_s`` that extend these two timeouts."""
-COPIES_AT_ONCE, COPIES_PER_S = 4.0, 0.1
-"""Limits how often a peer can pull the same blob. An honest one needs it once, and parts of it again after a cut."""
+RECONNECT_GRACES = 2
+"""``RECONNECT_AFTER_S`` is extended by this multiple of ``TransferMeter.grace_s``."""
+SILENCE_GRACES = 4
+"""``SILENCE_TIMEOUT_S`` is extended by this multiple of ``TransferMeter.grace_s``."""
+COPIES_AT_ONCE = 4.0
+"""How often a peer can pull the same blob in a burst. An honest peer needs it once, and parts again after a cut."""
+COPIES_PER_S = 0.1
+"""The sustained rate at which a peer can pull the same blob."""
 
-_RETRY_RANGE_S = 0.02, 1.0
+_MIN_RETRY_S = 0.02
+_MAX_RETRY_S = 1.0
 _SIZE_BYTES = 8
 
 Response = AsyncGenerator[bytes | memoryview, None]
@@ -59,10 +66,10 @@ class TransferError(ApplianceError):
 
 
 class Blobs:
-    """Serves this node's blobs and reads those of its peers. Runs on the event loop.
+    """Serves this node's blobs and reads its peers' blobs. Runs on the event loop.
 
     Attributes:
-        awaits_message: applies to both ends of a large message.
+        awaits_message: decides whether the sender or the receiver of a large message keeps waiting for a silent peer.
 
     Args:
         post_quantum: whether models are encrypted with ML-KEM inside TLS.
@@ -81,34 +88,51 @@ class Blobs:
     ) -> contextlib.aclosing["BlobReader"]:
         """Return an async context manager that reads a range from a peer, and counts it towards ``transfer``."""
         key = MLKEM768PrivateKey.generate() if self._is_encrypted(request) else None
-        return contextlib.aclosing(BlobReader(self._connect, peer, request, self.meter, transfer, key, awaits))
+        reader = BlobReader(self._connect, peer, request, meter=self.meter, transfer=transfer, key=key, awaits=awaits)
+        return contextlib.aclosing(reader)
 
     def _is_encrypted(self, request: BlobRequest) -> bool:
         return self._post_quantum and request.kind == "model"
 
     async def serve(self, peer: NodeName, request: BlobRequest) -> Response:
         """Yield the response to a request. Raises RemoteError if it is invalid, and StateError on a disk error."""
-        ciphertext, cipher = b"", None
+        ciphertext = b""
+        cipher = None
         if request.kem_key or self._is_encrypted(request):
             ciphertext, cipher = blob_cipher.encapsulate(request.kem_key)
-        loop, opening = asyncio.get_running_loop(), asyncio.ensure_future(self._open_blob(peer, request))
+
+        loop = asyncio.get_running_loop()
+        opening = asyncio.ensure_future(self._open_blob(peer, request))
         try:
-            while not (await asyncio.wait([opening], timeout=PENDING_INTERVAL_S))[0]:
+            while True:
+                done, _ = await asyncio.wait([opening], timeout=PENDING_INTERVAL_S)
+                if done:
+                    break
                 yield PENDING
         finally:
             opening.cancel()
         blob = opening.result()
-        budget = self._limiter.bucket((peer, request.kind, request.id), Monotonic(loop.time()))
+
+        budget_key = (peer, request.kind, request.id)
+        budget = self._limiter.bucket(budget_key, Monotonic(loop.time()))
         if blob is None or budget.level(Monotonic(loop.time())) <= 0:
             yield MISSING
             return
         yield READY + len(blob).to_bytes(_SIZE_BYTES, "big") + ciphertext
-        stop = len(blob) if request.stop is None else min(request.stop, len(blob))
+
+        stop = len(blob)
+        if request.stop is not None:
+            stop = min(request.stop, stop)
         for start in range(request.start, stop, CHUNK_BYTES):
-            chunk = await asyncio.to_thread(blob.__getitem__, slice(start, min(start + CHUNK_BYTES, stop)))
-            budget.spend(len(chunk) / len(blob), Monotonic(loop.time()))
+            chunk_range = slice(start, min(start + CHUNK_BYTES, stop))
+            chunk = await asyncio.to_thread(blob.__getitem__, chunk_range)
+            fraction_of_blob = len(chunk) / len(blob)
+            budget.spend(fraction_of_blob, Monotonic(loop.time()))
             self.meter.on_sent(peer, len(chunk))
-            yield chunk if cipher is None else cipher.update(chunk)
+            if cipher is None:
+                yield chunk
+            else:
+                yield cipher.update(chunk)
 
 
 class BlobReader:
@@ -131,18 +155,23 @@ class BlobReader:
         self.peer = peer
         self.position = request.start
         self._connect = connect
-        self._request = request if key is None else replace(request, kem_key=key.public_key().public_bytes_raw())
+        self._request = request
+        if key is not None:
+            self._request = replace(request, kem_key=key.public_key().public_bytes_raw())
         self._meter = meter
         self._transfer = transfer
         self._key = key
         self._awaits = awaits
         self._loop = asyncio.get_running_loop()
+
         self._size: int | None = None
         self._response: Response | None = None
         self._cipher: CipherContext | None = None
         self._unread = memoryview(b"")
-        self._heard_at = self._timeout_from = -math.inf
-        self._retry_s = _RETRY_RANGE_S[0]
+
+        self._heard_at = -math.inf
+        self._timeout_from = -math.inf
+        self._retry_s = _MIN_RETRY_S
 
     @property
     def is_open(self) -> bool:
@@ -150,7 +179,7 @@ class BlobReader:
 
     async def open(self) -> int:
         """Wait until the blob is ready, and return its total size."""
-        await self._read(0)
+        await self._read(limit=0)
         assert self._size is not None  # noqa: S101 - set by the response's header
         return self._size
 
@@ -161,21 +190,27 @@ class BlobReader:
         self._meter.on_received(self.peer, len(piece))
         if self._transfer is not None:
             self._transfer.add(len(piece))
-        self._retry_s = _RETRY_RANGE_S[0]
-        return piece if self._cipher is None else memoryview(self._cipher.update(piece))
+        self._retry_s = _MIN_RETRY_S
+
+        if self._cipher is None:
+            return piece
+        return memoryview(self._cipher.update(piece))
 
     async def read_exactly(self, count: int) -> bytes:
         pieces = []
-        while count:
-            pieces.append(await self.read(count))
-            count -= len(pieces[-1])
+        remaining = count
+        while remaining:
+            piece = await self.read(remaining)
+            pieces.append(piece)
+            remaining -= len(piece)
         return b"".join(pieces)
 
     async def aclose(self) -> None:
-        """Release the connection. If the whole range was read, wait for the response's end, to reuse it."""
+        """Release the connection. If the whole range was read, await the response's end, to reuse the connection."""
         try:
             stop = self._size if self._request.stop is None else self._request.stop
-            if self._response is not None and self.is_open and self.position == stop:
+            is_complete = self.is_open and self.position == stop
+            if is_complete and self._response is not None:
                 with contextlib.suppress(OSError):
                     async with asyncio.timeout(PENDING_INTERVAL_S):
                         await anext(self._response, None)
@@ -183,19 +218,25 @@ class BlobReader:
             await self._disconnect()
 
     async def _disconnect(self) -> None:
-        response, self._response, self._unread = self._response, None, memoryview(b"")
+        response = self._response
+        self._response = None
+        self._unread = memoryview(b"")
         if response is not None:
             await response.aclose()
 
     def _restart_timeout(self) -> None:
-        self._heard_at = self._timeout_from = self._loop.time()
+        now = self._loop.time()
+        self._heard_at = now
+        self._timeout_from = now
 
     @property
     def _fails_at(self) -> float:
+        """The time, on the event loop's clock, at which the transfer fails if the peer stays silent."""
         extended_at = self._heard_at + SILENCE_GRACES * self._meter.grace_s
         return max(self._timeout_from, extended_at) + SILENCE_TIMEOUT_S
 
     async def _read(self, limit: int) -> memoryview:
+        """Return up to ``limit`` bytes of the range, not yet decrypted. Reconnect after each failure, with backoff."""
         self._restart_timeout()
         while True:
             try:
@@ -204,47 +245,75 @@ class BlobReader:
                 return await self._receive(limit)
             except OSError as error:  # includes TimeoutError
                 await self._disconnect()
-                # A node learns of a cohort a moment before or after its peers do, so a shard may be missing briefly.
-                is_missing = isinstance(error, FileNotFoundError)
-                is_final = is_missing and self._request.kind in ("model", "message")
-                now = self._loop.time()
-                if not is_missing and self._awaits is not None and self._awaits(self.peer, now - self._heard_at):
-                    self._timeout_from = now
-                if is_final or now + self._retry_s >= self._fails_at:
-                    silent_s = self._fails_at - self._heard_at
-                    reason = "does not have the data" if is_missing else f"sent nothing for {silent_s:.0f} s"
-                    raise TransferError(self.peer, reason) from None
+                self._check_may_retry(error)
+
             await asyncio.sleep(self._retry_s)
-            self._retry_s = min(2 * self._retry_s, _RETRY_RANGE_S[1])
+            self._retry_s = min(2 * self._retry_s, _MAX_RETRY_S)
+
+    def _check_may_retry(self, error: OSError) -> None:
+        """Raise TransferError if the error is final, or a retry would be too late. ``awaits`` may extend the time."""
+        now = self._loop.time()
+        retry_at = now + self._retry_s
+        if isinstance(error, FileNotFoundError):
+            # A node learns of a cohort a moment before or after its peers do, so a shard may be missing briefly.
+            is_final = self._request.kind in ("model", "message")
+            if is_final or retry_at >= self._fails_at:
+                raise TransferError(self.peer, "does not have the data") from None
+            return
+
+        if self._awaits is not None and self._awaits(self.peer, now - self._heard_at):
+            self._timeout_from = now
+        if retry_at >= self._fails_at:
+            silent_s = self._fails_at - self._heard_at
+            raise TransferError(self.peer, f"sent nothing for {silent_s:.0f} s") from None
 
     async def _start(self) -> None:
-        """Request the rest of the range, and read the response's header."""
-        self._response = self._connect(self.peer, replace(self._request, start=self.position))
-        while (status := await self._receive(1)) == PENDING:
+        """Request the rest of the range, and read the response's header. A missing blob raises FileNotFoundError."""
+        request = replace(self._request, start=self.position)
+        self._response = self._connect(self.peer, request)
+        status = await self._receive(limit=1)
+        while status == PENDING:
             self._restart_timeout()
+            status = await self._receive(limit=1)
         if status != READY:
             raise FileNotFoundError
-        header, length = b"", _SIZE_BYTES + (0 if self._key is None else blob_cipher.CIPHERTEXT_BYTES)
-        while len(header) < length:
-            header += await self._receive(length - len(header))
+
+        header_bytes = _SIZE_BYTES
+        if self._key is not None:
+            header_bytes += blob_cipher.CIPHERTEXT_BYTES
+        header = b""
+        while len(header) < header_bytes:
+            header += await self._receive(header_bytes - len(header))
+
         size = int.from_bytes(header[:_SIZE_BYTES], "big")
-        if self._size not in (None, size) or size < (self._request.stop or 0):
+        has_changed = self._size is not None and size != self._size
+        is_too_short = request.stop is not None and size < request.stop
+        if has_changed or is_too_short:
             raise TransferError(self.peer, "sent data of the wrong size")
+
         self._size = size
-        self._cipher = None if self._key is None else blob_cipher.decapsulate(self._key, header[_SIZE_BYTES:])
+        if self._key is not None:
+            self._cipher = blob_cipher.decapsulate(self._key, ciphertext=header[_SIZE_BYTES:])
 
     async def _receive(self, limit: int) -> memoryview:
         """Return up to ``limit`` bytes of the current response. Raises OSError."""
         assert self._response is not None  # noqa: S101 - set by _start
         while limit and not self._unread:
-            since, timeout_s = self._loop.time(), RECONNECT_AFTER_S + RECONNECT_GRACES * self._meter.grace_s
-            async with asyncio.timeout_at(min(since + timeout_s, self._fails_at)):
+            since = self._loop.time()
+            timeout_s = RECONNECT_AFTER_S + RECONNECT_GRACES * self._meter.grace_s
+            deadline = min(since + timeout_s, self._fails_at)
+            async with asyncio.timeout_at(deadline):
                 piece = await anext(self._response, None)
+
             if self._transfer is not None:
-                has_begun = self.position > self._request.start  # before, the peer may wait for others
-                self._transfer.waited_s[self.peer] += self._loop.time() - since if has_begun else 0.0
+                waited_s = 0.0
+                if self.position > self._request.start:  # before its first byte, the peer may wait for others
+                    waited_s = self._loop.time() - since
+                self._transfer.waited_s[self.peer] += waited_s
             if piece is None:
                 raise ConnectionResetError("closed by the peer")
             self._unread = memoryview(piece)
-        piece, self._unread = self._unread[:limit], self._unread[limit:]
+
+        piece = self._unread[:limit]
+        self._unread = self._unread[limit:]
         return piece

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any
+from typing import cast
 
 import aiohttp
 import msgspec
@@ -17,6 +17,7 @@ from aiohttp.abc import AbstractStreamWriter
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.http import HttpProcessingError
 from aiohttp.payload import BytesPayload
+from aiohttp.tracing import Trace
 
 from appliance.cluster.mesh.blobs import RECONNECT_GRACES, Response
 from appliance.cluster.mesh.dialer import TlsDialer, describe_connection_error
@@ -39,7 +40,7 @@ class OutboundMessage:
     Attributes:
         headers: its HTTP headers.
         on_failure: called if delivery fails.
-        allow_revoked: whether it is also sent to a peer with a revoked certificate, as only a CRL is.
+        allow_revoked: whether the message is also sent to a peer with a revoked certificate. True only for a CRL.
     """
 
     headers: Mapping[str, str]
@@ -77,11 +78,13 @@ class SendQueue:
         if message.size > self._max_bytes:
             self.dropped += 1
             return
+
         self._messages.append(message)
         self._size += message.size
         while self._size > self._max_bytes:
             self._size -= self._messages.popleft().size
             self.dropped += 1
+
         self._not_empty.set()
         self._idle.clear()
 
@@ -91,6 +94,7 @@ class SendQueue:
             self._not_empty.clear()
             self._idle.set()
             await self._not_empty.wait()
+
         message = self._messages.popleft()
         self._size -= message.size
         return message
@@ -136,7 +140,8 @@ class _ChunkedPayload(BytesPayload):
         for part in self._parts:
             view = memoryview(part)
             for start in range(0, len(view), _CHUNK_BYTES):
-                await writer.write(chunk := view[start : start + _CHUNK_BYTES])
+                chunk = view[start : start + _CHUNK_BYTES]
+                await writer.write(chunk)
                 self._on_written(len(chunk))
 
 
@@ -150,18 +155,26 @@ class _Connector(aiohttp.BaseConnector):
         self._dialer = dialer
         self._streams = streams
 
-    async def _create_connection(self, req: Any, traces: Any, timeout: aiohttp.ClientTimeout) -> ResponseHandler:  # noqa: ARG002, ASYNC109 - aiohttp's
+    async def _create_connection(
+        self,
+        req: aiohttp.ClientRequest,
+        traces: list[Trace],  # noqa: ARG002 - aiohttp's signature
+        timeout: aiohttp.ClientTimeout,  # noqa: ARG002, ASYNC109 - aiohttp's signature
+    ) -> ResponseHandler:
         protocol = self._factory()
         try:
             if self._streams.is_outbound_only(self._peer):
-                (await self._streams.relay.open(self._peer)).hand_over(protocol)
+                connection = await self._streams.relay.open(self._peer)
+                connection.hand_over(protocol)
             else:
-                await self._dialer.connect(self._peer, self._member, req.ssl, protocol)
+                tls = cast(ssl.SSLContext, req.ssl)  # ``PeerClient`` passes a context with each request
+                await self._dialer.connect(self._peer, self._member, tls, protocol)
         except OSError as error:
             raise aiohttp.ClientConnectorError(req.connection_key, error) from error
+
         # Megabytes of unsent data in the kernel would look like silence on a slow link.
         with contextlib.suppress(OSError, AttributeError):  # AttributeError: already closed
-            sock = protocol.transport.get_extra_info("socket")  # type: ignore[union-attr]
+            sock = protocol.transport.get_extra_info("socket")  # type: ignore[union-attr]  # None is handled above
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _CHUNK_BYTES // 2)
         return protocol
 
@@ -190,15 +203,20 @@ class PeerClient:
     ) -> None:
         self.member = member
         self.last_error: Failure | None = None
-        self.failed = self.stalled = 0
+        self.failed = 0
+        self.stalled = 0
+
         self._streams = streams
         self._peer = peer
-        self._address = join_host_port(*dialer.tcp.get_address(peer, member))
+        host, port = dialer.tcp.get_address(peer, member)
+        self._address = join_host_port(host, port)
         self._origin = f"https://{self._address}"
         self._meter = meter
         self._dialer = dialer
+
         self._queue = SendQueue(queue_bytes)
-        self._session, self._pull_session = self._create_session(1), self._create_session(MAX_PULLS)
+        self._session = self._create_session(connections=1)
+        self._pull_session = self._create_session(connections=MAX_PULLS)
         self._task = asyncio.create_task(self._send_loop(), name=f"mesh-link-{peer}")
 
     @property
@@ -217,7 +235,7 @@ class PeerClient:
 
     def _create_session(self, connections: int) -> aiohttp.ClientSession:
         return aiohttp.ClientSession(
-            connector=_Connector(self._peer, self.member, self._dialer, self._streams, connections),
+            connector=_Connector(self._peer, self.member, self._dialer, self._streams, limit=connections),
             timeout=aiohttp.ClientTimeout(),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
@@ -229,6 +247,7 @@ class PeerClient:
         """Send a blob request, and yield the response in pieces. Raises OSError."""
         if self._pull_session.closed:
             raise ConnectionAbortedError("it is no longer a member")
+
         loop = asyncio.get_running_loop()
         moved_at = loop.time()
         try:
@@ -244,7 +263,8 @@ class PeerClient:
                     yield piece
                     moved_at = loop.time()
         except asyncio.CancelledError:
-            self.stalled += loop.time() > moved_at + _FIRST_RESPONSE_TIMEOUT_S
+            if loop.time() > moved_at + _FIRST_RESPONSE_TIMEOUT_S:
+                self.stalled += 1
             raise
         except (aiohttp.ClientError, HttpProcessingError) as error:
             raise ConnectionResetError(type(error).__name__) from None
@@ -254,6 +274,7 @@ class PeerClient:
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
+
         for session in (self._session, self._pull_session):
             if session.connector is not None:
                 await session.connector.close(abort_ssl=True)
@@ -271,26 +292,34 @@ class PeerClient:
 
     async def _send(self, message: OutboundMessage) -> None:
         failure = await self._deliver(message)
-        self.failed += bool(failure)
-        if bool(failure) != bool(self.last_error):
+        if failure:
+            self.failed += 1
+
+        became_unreachable = failure is not None and self.last_error is None
+        became_reachable = failure is None and self.last_error is not None
+        if became_unreachable or became_reachable:
             self._log_reachability(failure)
         self.last_error = failure
+
         if failure and message.on_failure is not None:
             message.on_failure()
 
     async def _deliver(self, message: OutboundMessage) -> Failure | None:
         """Send one message. Return the failure, or None on success."""
+        if message.size <= MAX_SMALL_MESSAGE_BYTES:
+            first_timeout_s = _FIRST_RESPONSE_TIMEOUT_S + RECONNECT_GRACES * self._meter.grace_s
+        else:
+            first_timeout_s = PUSH_SILENCE_TIMEOUT_S
+
         try:
             try:
-                is_small = message.size <= MAX_SMALL_MESSAGE_BYTES
-                timeout_s = _FIRST_RESPONSE_TIMEOUT_S + RECONNECT_GRACES * self._meter.grace_s
-                return await self._post(message, self._tls, timeout_s if is_small else PUSH_SILENCE_TIMEOUT_S)
+                return await self._post(message, self._tls, first_timeout_s)
+            except aiohttp.ClientConnectorError:
+                raise  # a failed connection attempt means that the peer is down, and is not retried
             except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, TimeoutError) as error:
-                # An idle connection may have broken since its last use, so retry once on a new one. A failed connection
-                # attempt (ClientConnectorError) means that the peer is down, and is not retried.
-                if isinstance(error, aiohttp.ClientConnectorError):
-                    raise
-                self.stalled += isinstance(error, TimeoutError)
+                if isinstance(error, TimeoutError):
+                    self.stalled += 1
+                # An idle connection may have broken since its last use, so retry once on a new connection.
                 return await self._post(message, self._tls, PUSH_SILENCE_TIMEOUT_S)
         except aiohttp.ClientConnectorError as error:
             if message.allow_revoked and isinstance(error.os_error, ssl.SSLCertVerificationError):
@@ -304,9 +333,15 @@ class PeerClient:
             return self._describe_error(error)
 
     def _describe_error(self, error: BaseException) -> Failure:
-        return describe_connection_error(error, self._peer, self._dialer.get_host(self._peer, self.member))
+        host = self._dialer.get_host(self._peer, self.member)
+        return describe_connection_error(error, self._peer, host)
 
     async def _post(self, message: OutboundMessage, tls: ssl.SSLContext, silence_s: float) -> Failure | None:
+        """Send a message in one request. Return the failure that the peer's response reports, or None.
+
+        The request times out after ``silence_s``. Each written chunk of a large message restarts the timeout.
+        """
+
         def on_written(count: int) -> None:
             if message.size > MAX_SMALL_MESSAGE_BYTES:
                 self._meter.on_sent(self._peer, count)
@@ -325,11 +360,12 @@ class PeerClient:
         ):
             # A peer that rejects one message (400, 413) is still reachable, and logs the reason itself.
             status = response.status
-        if status == 403:
+
+        if status == HTTPStatus.FORBIDDEN:
             return Failure("it does not recognize this node as a member of the cluster")
-        if status == 507:
+        if status == HTTPStatus.INSUFFICIENT_STORAGE:
             return Failure("it has no space left for a message of this size")
-        if status == 429:
+        if status == HTTPStatus.TOO_MANY_REQUESTS:
             await asyncio.sleep(BAN_DURATION_S)
             return Failure(f"this node exceeded its rate limit, and is rejected for {BAN_DURATION_S:g} s")
         return None

@@ -17,7 +17,7 @@ from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.errors import RemoteError
 from appliance.common.ids import NodeName
 from appliance.common.problems.connections import build_failure
-from appliance.common.routes import Cause, Failure
+from appliance.common.routes import Failure
 from appliance.protocol.settings import Member, parse_ip
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -33,6 +33,7 @@ Detected by signature, because distributions backport fixes and the workaround f
 
 
 def _abort_tls_transport(transport: Any, _error: BaseException | None = None) -> None:
+    """Abort a TLS transport if ``_ABORT_IS_BROKEN``. It is untyped, because this uses an old asyncio's internals."""
     transport._closed = True
     if transport._ssl_protocol is not None:
         transport._ssl_protocol._abort()
@@ -67,7 +68,7 @@ class HandshakeTimeoutError(TimeoutError):
 
 
 class OutdatedReleaseError(RemoteError):
-    """The peer's protocol version is lower than the committed one."""
+    """The peer's protocol version is lower than the version that the cluster has committed."""
 
     def __init__(self) -> None:
         super().__init__("runs a release from before the finalized upgrade")
@@ -88,13 +89,15 @@ class TlsDialer:
 
     def set_identity(self, identity: NodeIdentity) -> None:
         """Use this identity for new connections."""
-        self._identity, self.trust = identity, identity.peer_trust
+        self._identity = identity
+        self.trust = identity.peer_trust
         self._server_context = identity.server_context()
         self._client_contexts: dict[tuple[NodeName, str, bool], ssl.SSLContext] = {}
 
     def get_host(self, peer: NodeName, member: Member) -> str:
         """Return the host at which this site reaches a member."""
-        return self.tcp.get_address(peer, member)[0]
+        host, _ = self.tcp.get_address(peer, member)
+        return host
 
     def get_context(self, peer: NodeName, alpn: str, *, allow_revoked: bool = False) -> ssl.SSLContext:
         """Return the TLS context that accepts only this peer. It is the same object until the identity changes."""
@@ -106,23 +109,27 @@ class TlsDialer:
 
     async def dial(self, peer: NodeName, member: Member, alpn: str, protocol: asyncio.Protocol) -> asyncio.Transport:
         """Connect to a peer, and authenticate it."""
-        return await self.connect(peer, member, self.get_context(peer, alpn), protocol)
+        tls = self.get_context(peer, alpn)
+        return await self.connect(peer, member, tls, protocol)
 
     async def connect(
         self, peer: NodeName, member: Member, tls: ssl.SSLContext, protocol: asyncio.Protocol, max_segment: int = 0
     ) -> asyncio.Transport:
         """Open a TLS connection with the given context. Raises OSError."""
         host, port = self.tcp.get_address(peer, member)
-        seconds = HANDSHAKE_TIMEOUT_S if self.tcp.get_proxy(host, port) is None else SLOW_TIMEOUT_S
-        sock, is_handed_over = await self.tcp.connect(peer, member, max_segment), False
+        is_direct = self.tcp.get_proxy(host, port) is None
+        timeout_s = HANDSHAKE_TIMEOUT_S if is_direct else SLOW_TIMEOUT_S
+        sock = await self.tcp.connect(peer, member, max_segment)
+
+        loop_owns_socket = False
         try:
-            async with self.tcp.sockets.attempt(seconds):
-                is_handed_over = True
+            async with self.tcp.sockets.attempt(timeout_s):
+                loop_owns_socket = True
                 transport, _ = await asyncio.get_running_loop().create_connection(
                     lambda: protocol, sock=sock, ssl=tls, server_hostname=_server_name(host)
                 )
         except TimeoutError:
-            if not is_handed_over:
+            if not loop_owns_socket:
                 sock.close()
             raise HandshakeTimeoutError from None
         return transport
@@ -130,7 +137,7 @@ class TlsDialer:
     async def start_inner_tls(
         self, outer: asyncio.Transport, protocol: asyncio.Protocol, alpn: str, peer: NodeName | None
     ) -> asyncio.Transport:
-        """Perform a TLS handshake inside another TLS connection."""
+        """Perform a TLS handshake inside another TLS connection. If ``peer`` is None, this node is the server."""
         tls = self._server_context if peer is None else self.get_context(peer, alpn)
         async with asyncio.timeout(_INNER_HANDSHAKE_TIMEOUT_S):
             inner = await asyncio.get_running_loop().start_tls(outer, protocol, tls, server_side=peer is None)
@@ -140,7 +147,7 @@ class TlsDialer:
 
 
 def _server_name(host: str) -> str:
-    """Return the name for SNI, which has no trailing dot and is never an IP address (RFC 6066, section 3)."""
+    """Return the name for SNI: the host without a trailing dot, or "" for an IP address (RFC 6066, section 3)."""
     return "" if parse_ip(host) else host.removesuffix(".")
 
 
@@ -154,31 +161,49 @@ _TLS_ALERTS = {
 def describe_connection_error(error: BaseException | None, peer: str, host: str) -> Failure:
     """Describe a connection failure for the operator, e.g. "connection refused"."""
     match error:
+        case OutdatedReleaseError():
+            return Failure(text=f"it {error.reason}", cause="release")
         case RemoteError():
-            return Failure(f"it {error.reason}", "release" if isinstance(error, OutdatedReleaseError) else None)
-        case ProxyError() | CertificateExpiredError() | OutboundOnlyError():
-            return Failure(str(error)) if isinstance(error, OutboundOnlyError) else error.failure
+            return Failure(f"it {error.reason}")
+        case OutboundOnlyError():
+            return Failure(str(error))
+        case ProxyError() | CertificateExpiredError():
+            return error.failure
+        case ssl.SSLCertVerificationError():
+            return _describe_verification_error(error, peer)
         case ssl.SSLError():
-            return _describe_tls_error(error, peer)
+            return _describe_tls_error(error)
+        case HandshakeTimeoutError():
+            return build_failure("handshake")
         case TimeoutError():
-            is_connected = isinstance(error, HandshakeTimeoutError)
-            return build_failure("handshake") if is_connected else Failure("connection timed out")
+            return Failure("connection timed out")
         case socket.gaierror():
             return build_failure("name", host=host)
-    text = None if isinstance(error, ConnectionResetError | BrokenPipeError) else find_os_error_text(error)
-    return Failure(text) if text else _broken(str(error or "") or "closed by the peer")
+
+    if not isinstance(error, ConnectionResetError | BrokenPipeError):
+        if text := find_os_error_text(error):
+            return Failure(text)
+
+    detail = str(error) if error else ""
+    return _broken(detail or "closed by the peer")
 
 
-def _describe_tls_error(error: ssl.SSLError, peer: str) -> Failure:
-    if not isinstance(error, ssl.SSLCertVerificationError):
-        rejections = (Failure(text, "rejected") for alert, text in _TLS_ALERTS.items() if alert in str(error))
-        return next(rejections, _broken(str(error)))
+def _describe_tls_error(error: ssl.SSLError) -> Failure:
+    for alert, text in _TLS_ALERTS.items():
+        if alert in str(error):
+            return Failure(text=text, cause="rejected")
+    return _broken(str(error))
+
+
+def _describe_verification_error(error: ssl.SSLCertVerificationError, peer: str) -> Failure:
+    """Describe why this node has rejected the peer's certificate."""
     if error.verify_message == "CRL has expired":
         return build_failure("crl")
-    cause: Cause = "peer-expired" if error.verify_message == "certificate has expired" else "peer-certificate"
-    return build_failure(cause, node=peer, detail=error.verify_message or error)
+    if error.verify_message == "certificate has expired":
+        return build_failure("peer-expired", node=peer, detail=error.verify_message)
+    return build_failure("peer-certificate", node=peer, detail=error.verify_message or error)
 
 
 def _broken(detail: str) -> Failure:
     hint = "it may be rejecting this node's certificate: see p2pfl-node pki show"
-    return Failure(f"the connection broke ({detail}); {hint}", "broken")
+    return Failure(text=f"the connection broke ({detail}); {hint}", cause="broken")

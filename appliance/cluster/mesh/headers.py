@@ -22,20 +22,19 @@ from appliance.protocol.messages import (
 from appliance.protocol.secagg_messages import MaskedRanges, MaskedUpdate
 
 MAX_SMALL_MESSAGE_BYTES = 128 * 1024
-"""The size limit for messages that carry neither a model, nor data on each of its tensors, nor a snapshot or a CRL."""
+"""The size limit for messages whose type is not in ``LARGE_MESSAGE_TYPES``."""
 
-LARGE_MESSAGE_TYPES = frozenset(
-    wire_tag(kind)
-    for kind in (
-        RelayedEnvelope,
-        MaskedRanges,
-        MaskedUpdate,
-        EnvelopeMessage,
-        SignedStatement,
-        SnapshotReply,
-        Revocations,
-    )
+_LARGE_MESSAGE_CLASSES = (
+    RelayedEnvelope,
+    MaskedRanges,
+    MaskedUpdate,
+    EnvelopeMessage,
+    SignedStatement,
+    SnapshotReply,
+    Revocations,
 )
+LARGE_MESSAGE_TYPES = frozenset(wire_tag(message_class) for message_class in _LARGE_MESSAGE_CLASSES)
+"""The wire tags of the messages that may carry a model, data on each of a model's tensors, a snapshot or a CRL."""
 
 
 class MessageHeaders(Struct, frozen=True, omit_defaults=True):
@@ -61,15 +60,16 @@ def build_headers(message: MeshMessage) -> MessageHeaders:
     """Return the headers that a message must carry. Raises RemoteError if its statement or envelope is malformed."""
     tag = wire_tag(type(message))
     if isinstance(message, SignedStatement):
-        return MessageHeaders(tag, term=decode_statement(message.payload).term)
+        return MessageHeaders(type=tag, term=decode_statement(message.payload).term)
     if isinstance(message, EnvelopeMessage | RelayedEnvelope):
-        return MessageHeaders(tag, key_id=parse_header(message.envelope).key_id)
-    return MessageHeaders(tag)
+        return MessageHeaders(type=tag, key_id=parse_header(message.envelope).key_id)
+    return MessageHeaders(type=tag)
 
 
 def parse_headers(headers: Mapping[str, str]) -> MessageHeaders:
     """Parse a request's HTTP headers. Raises RemoteError if the message headers are missing or invalid."""
+    lower_case_headers = {name.lower(): value for name, value in headers.items()}
     try:
-        return msgspec.convert({name.lower(): value for name, value in headers.items()}, MessageHeaders, strict=False)
+        return msgspec.convert(lower_case_headers, MessageHeaders, strict=False)
     except msgspec.ValidationError:
         raise RemoteError("sent a message with missing or invalid HTTP headers") from None

@@ -24,6 +24,7 @@ from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus
 MAX_OFFERS = 16
 """The limit on the outstanding offers between two nodes. A relay may hold the envelopes of several sites."""
 STATUS_INTERVAL_S = 2.0
+_OFFER_ID_BYTES = 16
 
 Send = Callable[[NodeName, MeshMessage, Callable[[], None] | None], None]
 """Queues a small message, with a callback for a failed delivery."""
@@ -31,15 +32,25 @@ Send = Callable[[NodeName, MeshMessage, Callable[[], None] | None], None]
 
 @dataclass(slots=True)
 class _Outbox:
-    """The outstanding offers to one peer, each with its time. ``timer`` fails them if the peer stays silent.
+    """The outstanding offers to one peer.
 
     Attributes:
-        heard_at: when the peer last pulled one, or reported on it; None if it has not begun to.
+        messages: for each offer's ID, the message and the time at which it was offered. The oldest comes first.
+        timer: fails all offers if the peer stays silent.
+        heard_at: when the peer last pulled a message or reported its status; None if the peer has done neither.
     """
 
     messages: dict[bytes, tuple[OutboundMessage, float]] = field(default_factory=dict)
     timer: asyncio.TimerHandle | None = None
     heard_at: float | None = None
+
+    def find_keys(self, tag: str) -> list[bytes]:
+        """Return the IDs of the offers whose messages have this wire tag."""
+        keys = []
+        for key, (message, _) in self.messages.items():
+            if parse_headers(message.headers).type == tag:
+                keys.append(key)
+        return keys
 
 
 class OfferedMessages:
@@ -53,39 +64,53 @@ class OfferedMessages:
 
     def offer(self, peer: NodeName, message: OutboundMessage) -> None:
         """Offer a message. ``message.on_failure`` is called if the peer does not get it."""
-        outbox, kind = self._outboxes.setdefault(peer, _Outbox()), parse_headers(message.headers).type
-        same_kind = [key for key, (each, _) in outbox.messages.items() if parse_headers(each.headers).type == kind]
-        if kind == wire_tag(SnapshotReply) and same_kind:
+        outbox = self._outboxes.setdefault(peer, _Outbox())
+        tag = parse_headers(message.headers).type
+        keys_of_same_type = outbox.find_keys(tag)
+
+        if tag == wire_tag(SnapshotReply) and keys_of_same_type:
             return  # the peer repeats its request while the snapshot is on its way
-        for key in same_kind if kind == wire_tag(SignedStatement) else ():
-            del outbox.messages[key]  # a proposal supersedes the previous one
+        if tag == wire_tag(SignedStatement):
+            for earlier_key in keys_of_same_type:
+                del outbox.messages[earlier_key]  # a proposal supersedes the previous proposal
         if len(outbox.messages) >= MAX_OFFERS:
-            del outbox.messages[next(iter(outbox.messages))]
+            oldest_key = next(iter(outbox.messages))
+            del outbox.messages[oldest_key]
+
         if not outbox.messages:
             outbox.heard_at = None
             self._restart_timer(peer, outbox)
-        key = secrets.token_bytes(16)
-        outbox.messages[key] = message, asyncio.get_running_loop().time()
-        self._send(peer, Offer(key, message.size, dict(message.headers)), lambda: self._fail(outbox, key))
+
+        key = secrets.token_bytes(_OFFER_ID_BYTES)
+        offered_at = asyncio.get_running_loop().time()
+        outbox.messages[key] = (message, offered_at)
+        offer = Offer(id=key, size=message.size, headers=dict(message.headers))
+        self._send(peer, offer, lambda: self._fail(outbox, key))
 
     def open(self, peer: NodeName, key: bytes) -> Buffer | None:
-        """Return a message that was offered to this peer."""
+        """Return the message that was offered to this peer with the ID ``key``; None if it is not on offer."""
         outbox = self._outboxes.get(peer)
         if outbox is None or key not in outbox.messages:
             return None
+
         self._on_heard(peer, outbox)
-        return BufferChain(*(memoryview(part) for part in outbox.messages[key][0].parts))
+        message, _ = outbox.messages[key]
+        views = [memoryview(part) for part in message.parts]
+        return BufferChain(*views)
 
     def on_status(self, peer: NodeName, status: OfferStatus) -> None:
         outbox = self._outboxes.get(peer)
         if outbox is None or status.id not in outbox.messages:
             return
+
         self._on_heard(peer, outbox)
-        self._meter.on_sent(peer, 0)  # socket buffers hide the progress of a slow link from this side
+        self._meter.on_sent(peer, count=0)  # socket buffers hide the progress of a slow link from this side
         if status.state == "failed":
             self._fail(outbox, status.id)
         elif status.state == "received":
-            self._meter.message_s = asyncio.get_running_loop().time() - outbox.messages.pop(status.id)[1]
+            now = asyncio.get_running_loop().time()
+            _, offered_at = outbox.messages.pop(status.id)
+            self._meter.message_s = now - offered_at
 
     def close(self) -> None:
         """Drop all offers."""
@@ -98,10 +123,12 @@ class OfferedMessages:
         """Hold the messages whose transfer an outage has interrupted, and count them as in transit. Call it often."""
         now = asyncio.get_running_loop().time()
         for peer, outbox in self._outboxes.items():
-            silent_s = 0.0 if outbox.heard_at is None or not outbox.messages else now - outbox.heard_at
+            if outbox.heard_at is None or not outbox.messages:
+                continue
+            silent_s = now - outbox.heard_at
             if silent_s > STATUS_INTERVAL_S and self._blobs.awaits_message(peer, silent_s):
                 self._restart_timer(peer, outbox)
-                self._meter.on_sent(peer, 0)  # or the sender would repeat the message
+                self._meter.on_sent(peer, count=0)  # otherwise the sender would repeat the message
 
     def _on_heard(self, peer: NodeName, outbox: _Outbox) -> None:
         outbox.heard_at = asyncio.get_running_loop().time()
@@ -118,8 +145,11 @@ class OfferedMessages:
             self._fail(outbox, key)
 
     def _fail(self, outbox: _Outbox, key: bytes) -> None:
-        if key in outbox.messages and (on_failure := outbox.messages.pop(key)[0].on_failure) is not None:
-            on_failure()
+        if key not in outbox.messages:
+            return
+        message, _ = outbox.messages.pop(key)
+        if message.on_failure is not None:
+            message.on_failure()
 
 
 class MessagePuller:
@@ -156,18 +186,21 @@ class MessagePuller:
         check_length(headers, offer.size)
         if offer.size > self.max_bytes:
             raise RemoteError(f"offered a message larger than {self.max_bytes} bytes (envelopes.max_message_mib)")
+
         if peer not in self._queues:
             self._queues[peer] = {}
             task = asyncio.get_running_loop().create_task(self._pull_all(peer))
             self._tasks.add(task)
             task.add_done_callback(self._on_task_done)
+
         if len(self._queues[peer]) > 2 * MAX_OFFERS:
             raise RemoteError("offered too many messages")
         self._queues[peer].setdefault(offer.id, (offer, headers))
 
     def is_receiving_statement(self, peer: NodeName) -> bool:
         """Return whether a statement with a model attached is on its way from this peer."""
-        return any(headers.type == wire_tag(SignedStatement) for _, headers in self._queues.get(peer, {}).values())
+        queue = self._queues.get(peer, {})
+        return any(headers.type == wire_tag(SignedStatement) for _, headers in queue.values())
 
     async def close(self) -> None:
         for task in self._tasks:
@@ -176,17 +209,25 @@ class MessagePuller:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
             self._fault_log.log_internal_error(error)
 
     async def _pull_all(self, peer: NodeName) -> None:
-        queue, reporter = self._queues[peer], asyncio.ensure_future(self._report_progress(peer))
+        queue = self._queues[peer]
+        reporter = asyncio.ensure_future(self._report_progress(peer))
         try:
             while queue:
                 offer, headers = next(iter(queue.values()))
                 is_received = await self._receive(peer, offer, headers)
                 del queue[offer.id]
-                self._send(peer, OfferStatus(offer.id, "received" if is_received else "failed"), None)
+                if is_received:
+                    status = OfferStatus(id=offer.id, state="received")
+                else:
+                    status = OfferStatus(id=offer.id, state="failed")
+                self._send(peer, status, None)
         finally:
             reporter.cancel()
             del self._queues[peer]
@@ -195,13 +236,15 @@ class MessagePuller:
         while True:
             await asyncio.sleep(STATUS_INTERVAL_S)
             # The newest offer, because the peer may have withdrawn older ones.
-            self._send(peer, OfferStatus(next(reversed(self._queues[peer])), "receiving"), None)
+            newest_id = next(reversed(self._queues[peer]))
+            self._send(peer, OfferStatus(id=newest_id, state="receiving"), None)
 
     async def _receive(self, peer: NodeName, offer: Offer, headers: MessageHeaders) -> bool:
-        """Pull a message and pass it on. Return whether it arrived."""
+        """Pull a message and pass it on. Return False if the transfer failed; a rejected message counts as received."""
         try:
-            is_wanted = self._wants is None or self._wants(peer, headers) is None
-            body = BodyBuffer(offer.size, self._spool) if is_wanted else None
+            ignore_reason = None if self._wants is None else self._wants(peer, headers)
+            body = BodyBuffer(offer.size, self._spool) if ignore_reason is None else None
+
             with contextlib.suppress(TransferError):
                 await self._pull(peer, offer, headers, body)
                 if body is not None:
@@ -215,11 +258,16 @@ class MessagePuller:
         return False
 
     async def _pull(self, peer: NodeName, offer: Offer, headers: MessageHeaders, body: BodyBuffer | None) -> None:
-        meter, request = self._blobs.meter, BlobRequest("message", offer.id, 0, offer.size)
-        with meter.track(offer.size, is_anonymous=headers.key_id is not None) as transfer:
+        """Read an offered message into ``body``, or discard its bytes if ``body`` is None. Raises TransferError."""
+        meter = self._blobs.meter
+        request = BlobRequest(kind="message", id=offer.id, start=0, stop=offer.size)
+        has_envelope = headers.key_id is not None
+
+        with meter.track(offer.size, is_anonymous=has_envelope) as transfer:
             async with self._blobs.reader(peer, request, transfer, self._blobs.awaits_message) as reader:
                 while reader.position < offer.size:
-                    chunk = await reader.read_exactly(min(CHUNK_BYTES, offer.size - reader.position))
+                    remaining = offer.size - reader.position
+                    chunk = await reader.read_exactly(min(CHUNK_BYTES, remaining))
                     if body is not None:
                         await body.write(chunk)
             meter.message_s = asyncio.get_running_loop().time() - transfer.started_at

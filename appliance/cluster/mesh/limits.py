@@ -36,14 +36,16 @@ class TokenBucket:
 
     def level(self, now: Monotonic) -> float:
         """Return the number of available tokens. It is negative while the bucket is in debt."""
-        self._level = min(self.capacity, self._level + (now - self._updated_at) * self._per_second)
+        refill = (now - self._updated_at) * self._per_second
+        self._level = min(self.capacity, self._level + refill)
         self._updated_at = now
         return self._level
 
     def spend(self, amount: float, now: Monotonic) -> float:
         """Consume tokens, going into debt if necessary. Return the seconds until the debt is repaid."""
         self._level = self.level(now) - amount
-        return max(0.0, -self._level / self._per_second)
+        debt = -self._level
+        return max(0.0, debt / self._per_second)
 
     def try_spend(self, now: Monotonic) -> bool:
         """Consume one token and return True, or return False if none is available."""
@@ -74,10 +76,12 @@ def compute_rate_limits(members: int, max_message_bytes: int) -> RateLimits:
     """
     messages_per_s = 20.0 + 4.0 * members
     round_bytes = (members + 2) * max_message_bytes
+    capped_bytes_per_s = min(round_bytes, _SUSTAINABLE_BYTES_PER_S)
+    bytes_per_s = max(max_message_bytes, capped_bytes_per_s)
     return RateLimits(
         messages_per_s=messages_per_s,
         messages_at_once=_BURST_S * messages_per_s,
-        bytes_per_s=float(max(max_message_bytes, min(round_bytes, _SUSTAINABLE_BYTES_PER_S))),
+        bytes_per_s=float(bytes_per_s),
         bytes_at_once=2.0 * round_bytes,
     )
 
@@ -93,12 +97,16 @@ class PeerQuota:
 
     def spend(self, size: int, now: Monotonic, *, messages: int = 1) -> float:
         """Charge a message of ``size`` bytes. Return the seconds for which to pause reading from this peer."""
-        wait_s = max(self._messages.spend(messages, now), self._bytes.spend(size, now))
+        messages_wait_s = self._messages.spend(messages, now)
+        bytes_wait_s = self._bytes.spend(size, now)
+        wait_s = max(messages_wait_s, bytes_wait_s)
+
         if self._has_recovered(now):
             self._in_debt_since = None
-        elif wait_s > 0 and self._in_debt_since is None:
-            self._in_debt_since = now
-        elif self._in_debt_since is not None and now - self._in_debt_since > GRACE_PERIOD_S:
+        elif self._in_debt_since is None:
+            if wait_s > 0:
+                self._in_debt_since = now
+        elif now - self._in_debt_since > GRACE_PERIOD_S:
             self._ban(now)
         return wait_s
 
@@ -114,10 +122,11 @@ class PeerQuota:
         self._banned_until = Monotonic(now + BAN_DURATION_S)
 
     def ban_remaining_s(self, now: Monotonic) -> float:
-        """Return the remaining seconds for which the peer is rejected, or 0."""
+        """Return the remaining seconds for which the peer is rejected; 0 if it is not banned."""
         return max(0.0, self._banned_until - now)
 
     def _has_recovered(self, now: Monotonic) -> bool:
+        """Return whether both token buckets are at least half full."""
         return all(bucket.level(now) >= bucket.capacity / 2 for bucket in (self._messages, self._bytes))
 
 
@@ -134,9 +143,12 @@ class KeyedRateLimiter:
         return self.bucket(source, now).try_spend(now)
 
     def bucket(self, source: Hashable, now: Monotonic) -> TokenBucket:
+        """Return the source's token bucket, and mark the source as the most recently seen."""
         bucket = self._buckets.get(source)
         if bucket is None:
-            bucket = self._buckets[source] = TokenBucket(self._per_second, self._burst, now)
+            bucket = TokenBucket(self._per_second, self._burst, now)
+            self._buckets[source] = bucket
+
         self._buckets.move_to_end(source)
         if len(self._buckets) > _MAX_SOURCES:
             self._buckets.popitem(last=False)
@@ -172,12 +184,18 @@ class EvictingSet(Generic[Item]):
     def add(self, item: Item, group: Hashable, size: int = 1) -> list[Item]:
         """Add an item as the newest, and return the items that it evicted."""
         self.discard(item)
+
         evicted = []
         group_items = self._groups.get(group, {})
-        while group_items and self.per_group is not None and sum(group_items.values()) + size > self.per_group:
-            evicted.append(self._evict_oldest(group_items))
-        while self._items and self.total is not None and self._size + size > self.total:
-            evicted.append(self._evict_oldest(self._items))
+        if self.per_group is not None:
+            while group_items and sum(group_items.values()) + size > self.per_group:
+                oldest = self._evict_oldest(group_items)
+                evicted.append(oldest)
+        if self.total is not None:
+            while self._items and self._size + size > self.total:
+                oldest = self._evict_oldest(self._items)
+                evicted.append(oldest)
+
         self._items[item] = group, size
         self._groups.setdefault(group, {})[item] = size
         self._size += size
@@ -187,8 +205,10 @@ class EvictingSet(Generic[Item]):
         """Remove an item if it is present."""
         if item not in self._items:
             return
+
         group, size = self._items.pop(item)
         self._size -= size
+
         group_items = self._groups[group]
         del group_items[item]
         if not group_items:
@@ -215,6 +235,7 @@ class DedupCache:
     def add_if_new(self, peer: NodeName, identifier: bytes) -> bool:
         """Record an ID, and return whether it is new, i.e. not cached for any peer."""
         is_new = not any(identifier in ids for ids in self._ids_by_peer.values())
+
         ids = self._ids_by_peer.setdefault(peer, {})
         if identifier not in ids:
             ids[identifier] = None
@@ -226,7 +247,8 @@ class DedupCache:
     def _evict_one(self) -> None:
         largest_peer = max(self._ids_by_peer, key=lambda peer: len(self._ids_by_peer[peer]))
         ids = self._ids_by_peer[largest_peer]
-        del ids[next(iter(ids))]
+        oldest = next(iter(ids))
+        del ids[oldest]
         self._size -= 1
         if not ids:
             del self._ids_by_peer[largest_peer]

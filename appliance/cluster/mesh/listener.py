@@ -7,7 +7,7 @@ import ipaddress
 import os
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Protocol
 
 from aiohttp import web
@@ -79,6 +79,7 @@ class Connection(web.RequestHandler):
             max_field_size=_MAX_HEADER_BYTES,
             max_headers=_MAX_HEADERS,
         )
+
         self.source = source
         self.peer: AuthenticatedPeer | None = None
         self.is_closed = False
@@ -89,7 +90,7 @@ class Connection(web.RequestHandler):
 
     @property
     def names(self) -> tuple[NodeName, ...]:
-        """The client's name; none before the handshake."""
+        """The client's name as a tuple of one element; an empty tuple before the handshake."""
         return () if self.peer is None else (self.peer.name,)
 
     @property
@@ -113,11 +114,14 @@ class Connection(web.RequestHandler):
         if self.is_closed:
             self.abort()
             return
+
         self.peer = get_peer(transport)
-        kind = transport.get_extra_info("ssl_object").selected_alpn_protocol()
-        if kind == ALPN_STREAM or (kind == ALPN_RELAY and self._socket is not None):
-            self._observer.on_protocol_switch(self, self._tls_transport, kind)  # type: ignore[arg-type]  # assigned above
+        alpn = transport.get_extra_info("ssl_object").selected_alpn_protocol()
+        is_direct_relay_request = alpn == ALPN_RELAY and self._socket is not None
+        if alpn == ALPN_STREAM or is_direct_relay_request:
+            self._observer.on_protocol_switch(self, self._tls_transport, alpn)  # type: ignore[arg-type]  # assigned above
             return
+
         super().connection_made(transport)
         self._observer.on_authenticated(self)
 
@@ -139,6 +143,7 @@ class Connection(web.RequestHandler):
             self._observer.on_bad_request(self, "sent a malformed HTTP request or oversized headers")
         else:
             self._observer.fault_log.log_internal_error(exc or RuntimeError(message))
+
         response = web.Response(status=status)
         response.force_close()
         return response
@@ -180,8 +185,9 @@ class TlsAcceptor:
         self._connection_factory = connection_factory
         self._fault_log = fault_log
         self._clock = clock
+
         self._unauthenticated: EvictingSet[Connection] = EvictingSet()
-        self._rate_limiter = KeyedRateLimiter(0.0, 0.0)
+        self._rate_limiter = KeyedRateLimiter(per_second=0.0, burst=0.0)  # ``set_cluster_size`` replaces it
         self._deadlines: dict[Connection, asyncio.TimerHandle] = {}
         self._handshakes: set[asyncio.Task[None]] = set()
         self._listeners: list[socket.socket] = []
@@ -191,7 +197,7 @@ class TlsAcceptor:
         """Set the limits for a cluster of this size, whose nodes may all connect at once and from one address."""
         self._unauthenticated.per_group = 16 + 2 * members
         self._unauthenticated.total = 64 + 4 * members
-        self._rate_limiter = KeyedRateLimiter(HANDSHAKES_PER_S, 32.0 + 4 * members)
+        self._rate_limiter = KeyedRateLimiter(per_second=HANDSHAKES_PER_S, burst=32.0 + 4 * members)
 
     async def open(self, host: str, port: int) -> None:
         """Start listening. Raises OSError."""
@@ -206,6 +212,7 @@ class TlsAcceptor:
             loop.remove_reader(listener)
             listener.close()
         self._listeners.clear()
+
         for connection in self._unauthenticated:
             self.release(connection)
             connection.abort()
@@ -234,35 +241,45 @@ class TlsAcceptor:
             except OSError as error:
                 if error.errno not in _RESOURCE_ERRNOS:
                     continue  # the client has already disconnected (accept(2))
-                # The listener stays readable, so without a pause the event loop would spin.
-                remedy = "raise the node's open file limit (LimitNOFILE)"
-                self._fault_log.warn(THIS_NODE, f"can't accept connections: {error.strerror}; {remedy}")
-                loop = asyncio.get_running_loop()
-                loop.remove_reader(listener)
-                loop.call_later(_ACCEPT_RETRY_S, self._start_accepting, listener)
+                self._pause_accepting(listener, error)
                 return
-            self._admit(sock, str(address[0]))
+
+            host = str(address[0])
+            self._admit(sock, host)
+
+    def _pause_accepting(self, listener: socket.socket, error: OSError) -> None:
+        """Wait for resources to be freed. The listener stays readable, so without a pause the event loop would spin."""
+        remedy = "raise the node's open file limit (LimitNOFILE)"
+        self._fault_log.warn(THIS_NODE, f"can't accept connections: {error.strerror}; {remedy}")
+
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(listener)
+        loop.call_later(_ACCEPT_RETRY_S, self._start_accepting, listener)
 
     def _admit(self, sock: socket.socket, address: str) -> None:
+        """Start the TLS handshake on an accepted socket, unless the client's address exceeds its rate limit."""
         source = _rate_limit_key(address)
         if not self._rate_limiter.allow(source, self._clock()):
             self._fault_log.warn(UNAUTHENTICATED, "too many connection attempts from one address", address)
             sock.close()
             return
+
         sock.setblocking(False)
         with contextlib.suppress(OSError):  # the client has already disconnected
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
                 sock.setsockopt(socket.IPPROTO_TCP, option, _TCP_KEEPALIVE_S)
+
         connection = self._connection_factory(sock, address)
-        for oldest in self._unauthenticated.add(connection, source):
+        evicted = self._unauthenticated.add(connection, group=source)
+        for oldest in evicted:
             self._fault_log.warn(UNAUTHENTICATED, "too many connections without a member certificate", oldest.source)
             self.release(oldest)
             oldest.abort()
-        self._deadlines[connection] = asyncio.get_running_loop().call_later(
-            AUTH_TIMEOUT_S, self._on_auth_timeout, connection
-        )
-        task = asyncio.get_running_loop().create_task(self._handshake(sock, connection))
+
+        loop = asyncio.get_running_loop()
+        self._deadlines[connection] = loop.call_later(AUTH_TIMEOUT_S, self._on_auth_timeout, connection)
+        task = loop.create_task(self._handshake(sock, connection))
         self._handshakes.add(task)
         task.add_done_callback(self._handshakes.discard)
 
@@ -294,10 +311,13 @@ class TlsAcceptor:
         connection.abort()
 
 
-def _rate_limit_key(address: str) -> object:
+def _rate_limit_key(address: str) -> Hashable:
     """Return a rate-limiting key that a client can't choose freely: its IPv4 address, or its IPv6 /64 prefix."""
-    ip = ipaddress.ip_address(address.partition("%")[0])
-    return ip if ip.version == 4 else int(ip) >> 64
+    without_zone, _, _ = address.partition("%")
+    ip = ipaddress.ip_address(without_zone)
+    if ip.version == 4:
+        return ip
+    return int(ip) >> 64
 
 
 def _describe_handshake_error(error: OSError) -> str:
@@ -318,9 +338,11 @@ async def open_listeners(host: str, port: int) -> list[socket.socket]:
     loop = asyncio.get_running_loop()
     name = None if host == ALL_INTERFACES else host
     addresses = await loop.getaddrinfo(name, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    distinct_addresses = dict.fromkeys(addresses)
+
     listeners: list[socket.socket] = []
     last_error = OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
-    for family, _, _, _, address in dict.fromkeys(addresses):
+    for family, _, _, _, address in distinct_addresses:
         try:
             listener = socket.create_server(address, family=family, backlog=_BACKLOG)
         except OSError as error:
@@ -332,6 +354,7 @@ async def open_listeners(host: str, port: int) -> list[socket.socket]:
             raise last_error from None
         listener.setblocking(False)
         listeners.append(listener)
+
     if not listeners:
         raise last_error
     return listeners

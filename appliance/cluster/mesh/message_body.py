@@ -38,15 +38,18 @@ class BodyBuffer:
         self._length = length
         self._spool = spool if length >= SPOOL_THRESHOLD_BYTES else None
         self._file: SpoolFile | None = None
-        self._memory = memoryview(bytearray(length if self._spool is None else 0))
+        memory_bytes = length if self._spool is None else 0
+        self._memory = memoryview(bytearray(memory_bytes))
         self._filled = 0
 
     async def write(self, chunk: BytesLike) -> None:
         """Append a chunk. Raises StateError."""
         if self._spool is None:
-            self._memory[self._filled : self._filled + len(chunk)] = chunk
-            self._filled += len(chunk)
+            end = self._filled + len(chunk)
+            self._memory[self._filled : end] = chunk
+            self._filled = end
             return
+
         if self._file is None:
             self._file = await asyncio.to_thread(self._spool, self._length)
         await asyncio.to_thread(self._file.write, chunk)
@@ -56,7 +59,7 @@ class BodyBuffer:
         return self._memory if self._file is None else self._file.content()
 
     def decode(self, headers: MessageHeaders) -> MeshMessage:
-        """Return the complete message. Raises RemoteError if it is malformed or its headers are false."""
+        """Return the complete message. Raises RemoteError if it is malformed or does not match its headers."""
         message = decode_mesh(self.content())
         if build_headers(message) != headers:
             raise RemoteError("sent a message that does not match its HTTP headers")

@@ -5,6 +5,7 @@ import math
 import statistics
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from appliance.common.clock import Clock
 from appliance.common.ids import Monotonic, NodeName
@@ -12,17 +13,25 @@ from appliance.protocol.transfer_messages import DownloadKind
 
 _RATE_WINDOW_S = 10.0
 _SAMPLE_INTERVAL_S = 0.5
-_MIN_WAIT_S, _SLOW_FACTOR = 2.0, 3.0
+_MIN_WAIT_S = 2.0
+_SLOW_FACTOR = 3.0
+
+
+class _Sample(NamedTuple):
+    """The bytes of a transfer that were done at a point in time."""
+
+    at: Monotonic
+    done: int
 
 
 class Transfer:
     """The progress of one incoming transfer, in bytes.
 
     Attributes:
-        moving_s: the time from its first byte to its latest.
-        is_anonymous: whether it may be an envelope on its anonymous route, of which the leader must not learn.
-        download: set if it is that of a whole model, by its digest.
-        waited_s: the time spent waiting for each peer, after its first byte.
+        moving_s: the time from the transfer's first byte to its latest byte.
+        is_anonymous: whether the data may be an envelope on its anonymous route, of which the leader must not learn.
+        download: why the node needs the model, if the transfer downloads a whole model by its digest; otherwise None.
+        waited_s: the time spent waiting for each peer, after the first byte from that peer.
     """
 
     def __init__(self, total: int, clock: Clock, *, is_anonymous: bool) -> None:
@@ -35,16 +44,19 @@ class Transfer:
         self.download: DownloadKind | None = None
         self.started_at = clock()
         self._clock = clock
-        self._samples = deque([(self.started_at, 0)])
+        self._samples = deque([_Sample(at=self.started_at, done=0)])
 
     def add(self, count: int) -> None:
+        """Record that ``count`` more bytes have arrived."""
         self.done += count
         now = self._clock()
-        self._first_at = now if self._first_at is None else self._first_at
+        if self._first_at is None:
+            self._first_at = now
         self.moving_s = now - self._first_at
-        if now >= self._samples[-1][0] + _SAMPLE_INTERVAL_S:
-            self._samples.append((now, self.done))
-        while self._samples[0][0] < now - _RATE_WINDOW_S:
+
+        if now >= self._samples[-1].at + _SAMPLE_INTERVAL_S:
+            self._samples.append(_Sample(at=now, done=self.done))
+        while self._samples[0].at < now - _RATE_WINDOW_S:
             self._samples.popleft()
 
     @property
@@ -53,16 +65,23 @@ class Transfer:
 
     @property
     def slow_peers(self) -> tuple[NodeName, ...]:
-        """The peers that have kept this transfer waiting far longer than most have."""
-        waits = [*self.waited_s.values()] or [0.0]
-        threshold_s = max(_MIN_WAIT_S, _SLOW_FACTOR * statistics.median_low(waits), max(waits) / _SLOW_FACTOR)
-        return tuple(sorted(peer for peer, waited_s in self.waited_s.items() if waited_s >= threshold_s))
+        """The peers that have kept this transfer waiting far longer than most peers have, sorted by name."""
+        waits = list(self.waited_s.values())
+        if not waits:
+            return ()
+
+        far_above_median_s = _SLOW_FACTOR * statistics.median_low(waits)
+        near_longest_s = max(waits) / _SLOW_FACTOR
+        threshold_s = max(_MIN_WAIT_S, far_above_median_s, near_longest_s)
+        slow_peers = [peer for peer, waited_s in self.waited_s.items() if waited_s >= threshold_s]
+        return tuple(sorted(slow_peers))
 
     @property
     def bytes_per_s(self) -> float:
         """The mean rate of the last ten seconds."""
-        since, done = self._samples[0]
-        return (self.done - done) / max(self._clock() - since, _SAMPLE_INTERVAL_S)
+        oldest = self._samples[0]
+        elapsed_s = max(self._clock() - oldest.at, _SAMPLE_INTERVAL_S)
+        return (self.done - oldest.done) / elapsed_s
 
 
 class TransferMeter:
@@ -74,7 +93,7 @@ class TransferMeter:
         moved_at: when bytes last moved in either direction.
         message_s: the time that the latest large message took to send or to receive.
         grace_s: the current ``CongestionGrace``. Connections that share a saturated link starve each other for many
-            seconds, and a new one needs a handshake on the same link, so timeouts for silence grow with it.
+            seconds, and a new connection needs a handshake on the same link, so timeouts for silence grow by the grace.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -82,13 +101,16 @@ class TransferMeter:
         self.sent: Counter[NodeName] = Counter()
         self.received_at: dict[NodeName, Monotonic] = {}
         self.moved_at = Monotonic(-math.inf)
-        self.message_s = self.grace_s = 0.0
+        self.message_s = 0.0
+        self.grace_s = 0.0
         self.transfers: list[Transfer] = []
         self._clock = clock
 
     def on_received(self, peer: NodeName, count: int) -> None:
         self.received[peer] += count
-        self.received_at[peer] = self.moved_at = self._clock()
+        now = self._clock()
+        self.received_at[peer] = now
+        self.moved_at = now
 
     def on_sent(self, peer: NodeName, count: int) -> None:
         self.sent[peer] += count

@@ -11,7 +11,7 @@ _INTERVAL_S = 60.0
 _MAX_REASONS_PER_MINUTE = 30
 
 UNAUTHENTICATED = "strangers"
-"""The peer name for all clients without a member certificate. They share one, since they can vary their addresses.
+"""The peer name for all clients without a member certificate. They share a name, since they can vary their addresses.
 
 The value appears in a journal field, so it must not change.
 """
@@ -30,7 +30,9 @@ class PeerFaultLog:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._throttle = Throttle(_INTERVAL_S)
-        self._peer_limiter = KeyedRateLimiter(_MAX_REASONS_PER_MINUTE / _INTERVAL_S, _MAX_REASONS_PER_MINUTE)
+        self._peer_limiter = KeyedRateLimiter(
+            per_second=_MAX_REASONS_PER_MINUTE / _INTERVAL_S, burst=_MAX_REASONS_PER_MINUTE
+        )
 
     def warn(self, peer: str, reason: str, latest: str = "", remedy: str = "") -> None:
         """Log a warning unless it is throttled.
@@ -38,15 +40,21 @@ class PeerFaultLog:
         Args:
             peer: a member's name, ``UNAUTHENTICATED`` or ``THIS_NODE``.
             latest: the address of the most recent client, if ``peer`` is ``UNAUTHENTICATED``.
-            remedy: replaces the usual one.
+            remedy: what the operator should do; if empty, the default remedy for the peer.
         """
         now = self._clock()
-        if self._throttle.allows((peer, reason), now) and self._peer_limiter.allow(peer, now):
-            name = "unauthenticated clients" if peer == UNAUTHENTICATED else peer
-            source = f"{name} (latest: {latest})" if latest else name
-            remedy = remedy or _REMEDIES.get(peer, f"read the log of {peer}")
-            advice = "" if peer == THIS_NODE else f"; if this persists, {remedy}"
-            _log.warning("mesh: %s: %s%s (logged at most once a minute)", source, reason, advice, extra={"peer": peer})
+        if not self._throttle.allows((peer, reason), now):
+            return
+        if not self._peer_limiter.allow(peer, now):
+            return
+
+        source = "unauthenticated clients" if peer == UNAUTHENTICATED else peer
+        if latest:
+            source += f" (latest: {latest})"
+        if not remedy:
+            remedy = _REMEDIES.get(peer, f"read the log of {peer}")
+        advice = "" if peer == THIS_NODE else f"; if this persists, {remedy}"
+        _log.warning("mesh: %s: %s%s (logged at most once a minute)", source, reason, advice, extra={"peer": peer})
 
     def log_internal_error(self, error: BaseException) -> None:
         """Log an internal error with its traceback. Throttled too, as a peer may be able to trigger it at will."""

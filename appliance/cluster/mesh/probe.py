@@ -27,29 +27,40 @@ from appliance.protocol.settings import Member
 
 PROBE_PATH = "/v1/probe"
 MAX_PROBE_BYTES = 2**20
-"""The limit on the padding of a request, and on that of its response."""
+"""The limit on the padding of a request, and on the padding of its response."""
 REPLY_TIMEOUT_S = 5.0
 _PADDING_TIMEOUT_S = 30.0
 _REPLY_BYTES_HEADER = "p2pfl-reply-bytes"
+_BYTE_COUNT = re.compile(r"[0-9]{1,7}")
+_STATUS_CODE = slice(9, 12)
+"""The position of the code in a status line, such as ``HTTP/1.1 200 OK``."""
 _CHECKING_HEADER = "p2pfl-checking"
 _LARGE_BYTES = 20_000
 """More than two jumbo frames."""
 _SMALL_SEGMENT_BYTES = 536
 """The segment size that every IPv4 path must carry (RFC 9293, 3.7.1)."""
-_MEASURE_S, _MAX_MEASURE_BYTES = 1.0, 8 * 2**20
+_MEASURE_S = 1.0
+_MAX_MEASURE_BYTES = 8 * 2**20
 _MAX_ISSUER_CHARACTERS = 120
 
 
 def get_probe_sizes(request: web.BaseRequest) -> tuple[int, int]:
-    """Return the sizes of a probe and of the reply that it asks for. Raises RemoteError if one is out of bounds."""
-    sent, wanted = request.content_length, request.headers.get(_REPLY_BYTES_HEADER, "")
-    if sent is None or not re.fullmatch(r"[0-9]{1,7}", wanted) or max(sent, int(wanted)) > MAX_PROBE_BYTES:
-        raise RemoteError("sent a malformed or oversized probe")
-    return sent, int(wanted)
+    """Return the bytes of padding in a probe, and in the reply that it asks for. Raises RemoteError if invalid."""
+    sent = request.content_length
+    wanted_text = request.headers.get(_REPLY_BYTES_HEADER, "")
+    if sent is not None and _BYTE_COUNT.fullmatch(wanted_text):
+        wanted = int(wanted_text)
+        if max(sent, wanted) <= MAX_PROBE_BYTES:
+            return sent, wanted
+    raise RemoteError("sent a malformed or oversized probe")
 
 
 async def answer_probe(request: web.BaseRequest, *, is_checking: bool = False) -> web.Response:
-    """Answer a member's probe. ``is_checking``: this is ``check --peers``, not a node. Raises RemoteError."""
+    """Discard a probe's padding, and reply with the padding that it asks for. Raises RemoteError.
+
+    Args:
+        is_checking: whether ``check --peers`` is answering, rather than a running node.
+    """
     _, wanted = get_probe_sizes(request)
     try:
         async with asyncio.timeout(_PADDING_TIMEOUT_S):
@@ -57,7 +68,9 @@ async def answer_probe(request: web.BaseRequest, *, is_checking: bool = False) -
                 pass
     except TimeoutError:
         raise RemoteError("stopped in the middle of a probe") from None
-    return web.Response(body=bytes(wanted), headers={_CHECKING_HEADER: "1"} if is_checking else None)
+
+    headers = {_CHECKING_HEADER: "1"} if is_checking else None
+    return web.Response(body=bytes(wanted), headers=headers)
 
 
 @dataclass
@@ -84,28 +97,40 @@ class _Channel:
         self._reader = reader
 
     async def exchange(self, sent: int, wanted: int, seconds: float) -> int:
-        """Send and receive this much padding, and return the HTTP status. Raises OSError."""
+        """Send ``sent`` and receive ``wanted`` bytes of padding, and return the HTTP status. Raises OSError."""
         headers = f"Host: peer\r\nContent-Length: {sent}\r\n{_REPLY_BYTES_HEADER}: {wanted}"
-        self.transport.write(f"POST {PROBE_PATH} HTTP/1.1\r\n{headers}\r\n\r\n".encode() + bytes(sent))
+        request_head = f"POST {PROBE_PATH} HTTP/1.1\r\n{headers}\r\n\r\n"
+        self.transport.write(request_head.encode() + bytes(sent))
+
         try:
             async with asyncio.timeout(seconds):
                 head = await self._reader.readuntil(b"\r\n\r\n")
-                if (status := int(head[9:12])) == HTTPStatus.OK:
+                status = int(head[_STATUS_CODE])
+                if status == HTTPStatus.OK:
                     await self._reader.readexactly(wanted)
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ValueError):
             raise ConnectionResetError("closed by the peer") from None
+
         self.is_checking = _CHECKING_HEADER.encode() in head.lower()
         return status
 
     async def measure(self, *, is_upload: bool) -> float:
         """Return the rate in bytes per second. The sizes double, so that a slow link is done as soon as a fast one."""
-        loop, size, total = asyncio.get_running_loop(), _LARGE_BYTES, 0
+        loop = asyncio.get_running_loop()
+        size = _LARGE_BYTES
+        total = 0
         started_at = loop.time()
+
         while total < _MAX_MEASURE_BYTES and loop.time() < started_at + _MEASURE_S:
-            sizes = (size, 0) if is_upload else (0, size)
-            if (status := await self.exchange(*sizes, _PADDING_TIMEOUT_S)) != HTTPStatus.OK:
+            if is_upload:
+                status = await self.exchange(sent=size, wanted=0, seconds=_PADDING_TIMEOUT_S)
+            else:
+                status = await self.exchange(sent=0, wanted=size, seconds=_PADDING_TIMEOUT_S)
+            if status != HTTPStatus.OK:
                 raise ConnectionResetError(f"HTTP status {status}")
-            total, size = total + size, min(2 * size, MAX_PROBE_BYTES)
+            total += size
+            size = min(2 * size, MAX_PROBE_BYTES)
+
         return total / (loop.time() - started_at)
 
 
@@ -113,17 +138,21 @@ class PathProbe:
     """Probes the path to one peer."""
 
     def __init__(self, dialer: TlsDialer, peer: NodeName, member: Member) -> None:
-        self._dialer, self._peer, self._member = dialer, peer, member
+        self._dialer = dialer
+        self._peer = peer
+        self._member = member
         self._host, self._port = dialer.tcp.get_address(peer, member)
         self._proxy = dialer.tcp.get_proxy(self._host, self._port)
 
     async def run(self, measuring: asyncio.Lock | None = None) -> PathReport:
-        """Test the path. With a lock, also measure its throughput while holding it."""
+        """Test the path. If the lock ``measuring`` is given, also measure the throughput while holding the lock."""
         report = PathReport()
         try:
             if self._proxy is None:
                 addresses = await self._dialer.tcp.resolve(self._host, self._port)
-                report.steps["name"] = ", ".join(dict.fromkeys(address[4][0] for address in addresses))
+                ips = [socket_address[0] for _, _, _, _, socket_address in addresses]
+                distinct_ips = dict.fromkeys(ips)
+                report.steps["name"] = ", ".join(distinct_ips)
             await self._test(report, measuring)
         except OSError as error:
             report.failure = await self._explain(error, report)
@@ -146,14 +175,21 @@ class PathProbe:
             report.steps["proxy"] = f"{self._proxy.address} has resolved the name, and connected"
 
     async def _test(self, report: PathReport, measuring: asyncio.Lock | None = None, max_segment: int = 0) -> None:
-        loop, steps = asyncio.get_running_loop(), report.steps
-        async with self._open(self._dialer.get_context(self._peer, ALPN_HTTP), max_segment) as channel:
+        """Connect, exchange padding, and add each step that passes to the report. Raises OSError."""
+        loop = asyncio.get_running_loop()
+        steps = report.steps
+        tls = self._dialer.get_context(self._peer, ALPN_HTTP)
+        async with self._open(tls, max_segment) as channel:
             self._note_connected(report)
+
             # In TLS 1.3, only the first response shows that the peer accepts this node's certificate.
             started_at = loop.time()
-            status = await channel.exchange(0, 0, REPLY_TIMEOUT_S)
-            round_trip_s, report.is_checking = loop.time() - started_at, channel.is_checking
-            steps["TLS"] = f"issued by {_format_issuer(get_peer(channel.transport).certificate)}"
+            status = await channel.exchange(sent=0, wanted=0, seconds=REPLY_TIMEOUT_S)
+            round_trip_ms = 1000 * (loop.time() - started_at)
+            report.is_checking = channel.is_checking
+            issuer = _format_issuer(get_peer(channel.transport).certificate)
+            steps["TLS"] = f"issued by {issuer}"
+
             if status == HTTPStatus.FORBIDDEN:
                 steps["throughput"] = "not measurable until this node is a member"
             elif status == HTTPStatus.NOT_FOUND:
@@ -161,36 +197,59 @@ class PathProbe:
             elif status != HTTPStatus.OK:
                 report.failure = Failure(f"it answers a probe with HTTP status {status}")
             else:
-                for sizes in ((_LARGE_BYTES, 0), (0, _LARGE_BYTES)):
-                    await channel.exchange(*sizes, REPLY_TIMEOUT_S)
+                await channel.exchange(sent=_LARGE_BYTES, wanted=0, seconds=REPLY_TIMEOUT_S)
+                await channel.exchange(sent=0, wanted=_LARGE_BYTES, seconds=REPLY_TIMEOUT_S)
                 steps["large packets"] = "arrive in both directions"
+
                 if measuring is not None:
                     async with measuring:
-                        up, down = [format_rate(await channel.measure(is_upload=each)) for each in (True, False)]
-                    steps["throughput"] = f"{up} to it, {down} from it; round trip {1000 * round_trip_s:.0f} ms"
+                        upload = format_rate(await channel.measure(is_upload=True))
+                        download = format_rate(await channel.measure(is_upload=False))
+                    steps["throughput"] = f"{upload} to it, {download} from it; round trip {round_trip_ms:.0f} ms"
 
     async def _explain(self, error: OSError, report: PathReport) -> Failure:
-        steps = report.steps
-        is_connected = "TCP" in steps or "proxy" in steps
-        is_rejected = isinstance(error, ssl.SSLError | ConnectionResetError)  # a TLS 1.2 server may send no alert
-        if is_rejected or isinstance(error, HandshakeTimeoutError):
+        """Return the cause of the error that ended a test. Finding the cause may take further connections."""
+        # ``_test`` notes the connection only after the TLS handshake.
+        was_open = "TCP" in report.steps or "proxy" in report.steps
+
+        if isinstance(error, ssl.SSLError | ConnectionResetError):  # a TLS 1.2 server may send no alert
             self._note_connected(report)
-        if is_rejected and not is_connected and (issuer := await self._find_foreign_issuer()):
-            return build_failure("issuer", node=self._peer, issuer=issuer)
-        if isinstance(error, HandshakeTimeoutError) or (isinstance(error, TimeoutError) and is_connected):
-            if "large packets" in steps:
-                return Failure("the transfer stalls")
-            # Behind a proxy, the segment size of the second hop can't be chosen.
-            if ("TLS" in steps and self._proxy is not None) or await self._works_with_small_segments():
-                return build_failure("mtu")
-            return Failure("large packets get no answer") if "TLS" in steps else build_failure("handshake")
+            if not was_open:
+                if issuer := await self._find_foreign_issuer():
+                    return build_failure("issuer", node=self._peer, issuer=issuer)
+        elif isinstance(error, HandshakeTimeoutError):
+            self._note_connected(report)
+            return await self._explain_stall(report)
+        elif isinstance(error, TimeoutError) and was_open:
+            return await self._explain_stall(report)
+
         return describe_connection_error(error, self._peer, self._host)
 
+    async def _explain_stall(self, report: PathReport) -> Failure:
+        """Return the cause of a timeout after TCP had connected."""
+        if "large packets" in report.steps:
+            return Failure("the transfer stalls")
+
+        has_passed_tls = "TLS" in report.steps
+        # Behind a proxy, the segment size of the second hop can't be chosen.
+        if has_passed_tls and self._proxy is not None:
+            return build_failure("mtu")
+        if await self._works_with_small_segments():
+            return build_failure("mtu")
+        if has_passed_tls:
+            return Failure("large packets get no answer")
+        return build_failure("handshake")
+
     async def _works_with_small_segments(self) -> bool:
-        """Return whether the path works with small segments, and then fails again with full ones."""
-        return await self._try(_SMALL_SEGMENT_BYTES) is None and isinstance(await self._try(0), TimeoutError)
+        """Return whether the path works with small segments, and then times out again with full segments."""
+        small_segments_error = await self._try(max_segment=_SMALL_SEGMENT_BYTES)
+        if small_segments_error is not None:
+            return False
+        full_segments_error = await self._try(max_segment=0)
+        return isinstance(full_segments_error, TimeoutError)
 
     async def _try(self, max_segment: int) -> OSError | None:
+        """Test the path with this limit on the segment size (0 for no limit). Return the error, or None on success."""
         try:
             await self._test(PathReport(), max_segment=max_segment)
         except OSError as error:
@@ -198,17 +257,20 @@ class PathProbe:
         return None
 
     async def _find_foreign_issuer(self) -> str:
-        """Return the issuer of the certificate that the other end presents, unless that is a member's.
+        """Return the issuer of the other end's certificate; "" if the certificate is trusted or can't be obtained.
 
-        A failed handshake does not reveal it, so this one verifies nothing. It sends no certificate and no data.
+        A failed handshake does not reveal the issuer, so this handshake verifies nothing. It sends no certificate and
+        no data.
         """
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
         try:
             async with self._open(tls) as channel:
                 der = channel.transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
         except OSError:
             return ""
+
         try:
             self._dialer.trust.authenticate(der, allow_revoked=True)
         except RemoteError:
@@ -229,7 +291,10 @@ class _ReaderProtocol(asyncio.Protocol):
         self._reader.feed_data(data)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._reader.set_exception(exc if isinstance(exc, OSError) else ConnectionResetError("closed by the peer"))
+        if isinstance(exc, OSError):
+            self._reader.set_exception(exc)
+        else:
+            self._reader.set_exception(ConnectionResetError("closed by the peer"))
 
 
 def _format_issuer(der: bytes) -> str:
@@ -238,4 +303,7 @@ def _format_issuer(der: bytes) -> str:
         name = x509.load_der_x509_certificate(der).issuer.rfc4514_string()
     except X509_ERRORS:
         return "an unreadable name"
-    return '"' + "".join(char if char.isprintable() else "?" for char in name[:_MAX_ISSUER_CHARACTERS]) + '"'
+
+    shortened = name[:_MAX_ISSUER_CHARACTERS]
+    printable = "".join(char if char.isprintable() else "?" for char in shortened)
+    return f'"{printable}"'

@@ -34,10 +34,15 @@ class ProbeListener:
         self._connections: EvictingSet[Connection] = EvictingSet(per_group=_MAX_CONNECTIONS_PER_MEMBER)
         self._probing: set[Connection] = set()
         self._downloaded: set[Connection] = set()
+
         self.fault_log = PeerFaultLog(system_clock)
         self._http = web.Server(self._handle_request, handler_cancellation=True)
         self._acceptor = TlsAcceptor(
-            identity.server_context(), len(members), self._create_connection, self.fault_log, system_clock
+            tls=identity.server_context(),
+            members=len(members),
+            connection_factory=self._create_connection,
+            fault_log=self.fault_log,
+            clock=system_clock,
         )
 
     async def __aenter__(self) -> Self:
@@ -58,7 +63,7 @@ class ProbeListener:
 
     def _create_connection(self, sock: socket.socket, source: str) -> Connection:
         self._sockets.add(sock)
-        return Connection(self._http, sock, source, self)
+        return Connection(self._http, sock, source, observer=self)
 
     async def _handle_request(self, request: web.BaseRequest) -> web.Response:
         connection = request.protocol
@@ -66,27 +71,39 @@ class ProbeListener:
         [peer] = connection.names
         if peer not in self._members:
             return web.Response(status=403)
+
         try:
-            if (request.method, request.path) == ("POST", PROBE_PATH):
-                self._probing.add(connection)
-                response = await answer_probe(request, is_checking=True)
-                if connection in self._downloaded:
-                    self.probed_by.add(peer)
-                if get_probe_sizes(request)[1]:
-                    self._downloaded.add(connection)
-                return response
+            if request.method == "POST" and request.path == PROBE_PATH:
+                return await self._answer(request, connection, peer)
         except (RemoteError, ConnectionError, web.RequestPayloadError):
             pass
+
         connection.abort()  # a running node must not take its message as delivered
         return web.Response(status=503)
+
+    async def _answer(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> web.Response:
+        self._probing.add(connection)
+        response = await answer_probe(request, is_checking=True)
+
+        # A further probe on the same connection shows that the padding of the earlier reply has arrived.
+        if connection in self._downloaded:
+            self.probed_by.add(peer)
+        _, reply_bytes = get_probe_sizes(request)
+        if reply_bytes:
+            self._downloaded.add(connection)
+        return response
 
     # --- ConnectionObserver ------------------------------------------------------------------------------------------
 
     def on_authenticated(self, connection: Connection) -> None:
-        if connection.names[0] in self._members:
-            self._acceptor.release(connection)
-            for oldest in self._connections.add(connection, connection.names[0]):
-                oldest.abort()
+        peer = connection.names[0]
+        if peer not in self._members:
+            return
+
+        self._acceptor.release(connection)
+        evicted = self._connections.add(connection, group=peer)
+        for oldest in evicted:
+            oldest.abort()
 
     def on_protocol_switch(self, connection: Connection, transport: asyncio.Transport, alpn: str) -> None:  # noqa: ARG002 - the observer's signature
         self._acceptor.release(connection)

@@ -1,5 +1,6 @@
 """Reads a node's proxy from its configuration, the environment and the credentials file."""
 
+import codecs
 import contextlib
 import re
 from collections.abc import Mapping
@@ -13,44 +14,67 @@ from appliance.protocol.settings import PROXY_FROM_ENVIRONMENT, Network
 from appliance.system.secret_files import read_secret
 
 _URL_FORMAT = "must be http://HOST:PORT, or http://USER:PASSWORD@HOST:PORT with special characters percent-encoded"
+_HOST = re.compile(r"[a-z0-9._:-]{1,255}")
+_DEFAULT_PORT = 80
 
 
 def parse_proxy(url: str) -> Proxy:
     """Parse a proxy's URL, whose scheme is optional. Raises ValueError, which does not quote the URL."""
+    full_url = url.strip()
+    if "://" not in full_url:
+        full_url = f"http://{full_url}"
     try:
-        parts = urlsplit(url.strip() if "://" in url else f"http://{url.strip()}")
-        host, port = parts.hostname or "", parts.port
+        parts = urlsplit(full_url)
+        host = parts.hostname or ""
+        port = parts.port
     except ValueError:
         raise ValueError(_URL_FORMAT) from None
+
     if parts.scheme != "http":
         raise ValueError("must begin with http://; SOCKS and TLS to the proxy are not supported")
-    has_suffix = parts.path.strip("/") or parts.query or parts.fragment
-    if has_suffix or port == 0 or not re.fullmatch(r"[a-z0-9._:-]{1,255}", host):
+    if parts.path.strip("/") or parts.query or parts.fragment:
         raise ValueError(_URL_FORMAT)
-    credentials = b"" if parts.username is None else unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
-    return Proxy(host, port or 80, credentials)
+    if port == 0 or not _HOST.fullmatch(host):
+        raise ValueError(_URL_FORMAT)
+
+    credentials = b""
+    if parts.username is not None:
+        password = parts.password or ""
+        credentials = unquote_to_bytes(f"{parts.username}:{password}")
+    return Proxy(host=host, port=port or _DEFAULT_PORT, credentials=credentials)
 
 
 def find_proxy_variable(variables: Mapping[str, str]) -> str | None:
-    """Return the name of the environment variable that names a proxy. Lower case wins, as in curl."""
-    return next((name for name in ("https_proxy", "HTTPS_PROXY") if variables.get(name, "").strip()), None)
+    """Return the name of the environment variable that names a proxy, or None. Lower case wins, as in curl."""
+    for name in ("https_proxy", "HTTPS_PROXY"):
+        if variables.get(name, "").strip():
+            return name
+    return None
 
 
 def load_proxy(network: Network, variables: Mapping[str, str]) -> Proxy | None:
-    """Return the proxy that the settings select, with its credentials. Raises OperatorError."""
-    source, url, exceptions = "network.proxy", network.proxy, ""
+    """Return the proxy that the settings select, with its credentials; None for no proxy. Raises OperatorError."""
+    source = "network.proxy"
+    url = network.proxy
+    exceptions = ""
     if url == PROXY_FROM_ENVIRONMENT:
         source = find_proxy_variable(variables) or ""
-        url, exceptions = variables.get(source), variables.get("no_proxy") or variables.get("NO_PROXY", "")
+        url = variables.get(source)
+        exceptions = variables.get("no_proxy") or variables.get("NO_PROXY", "")
     if url is None:
         return None
+
     try:
-        proxy = replace(parse_proxy(url), exceptions=tuple(exceptions.lower().replace(",", " ").split()))
+        proxy = parse_proxy(url)
     except ValueError as error:
         raise ConfigurationError(f"{source}: {error}") from None
-    if (path := network.proxy_credentials) is None:
+    space_separated = exceptions.lower().replace(",", " ")
+    proxy = replace(proxy, exceptions=tuple(space_separated.split()))
+
+    if network.proxy_credentials is None:
         return proxy
-    return replace(proxy, credentials=read_proxy_credentials(path, "network.proxy_credentials"))
+    credentials = read_proxy_credentials(network.proxy_credentials, source="network.proxy_credentials")
+    return replace(proxy, credentials=credentials)
 
 
 def read_proxy_credentials(path: Path, source: str) -> bytes:
@@ -60,7 +84,9 @@ def read_proxy_credentials(path: Path, source: str) -> bytes:
             if ":" in str(path):  # it may be the password
                 raise ConfigurationError(f"{source}: must name a file, which has USER:PASSWORD in it")
             raise ConfigurationError(f"{source}: {path} is missing; write USER:PASSWORD into it")
-    lines = read_secret(path).removeprefix(b"\xef\xbb\xbf").strip(b"\r\n").splitlines()
+
+    content = read_secret(path).removeprefix(codecs.BOM_UTF8)
+    lines = content.strip(b"\r\n").splitlines()
     if len(lines) != 1 or b":" not in lines[0]:
         raise ConfigurationError(f"{source}: {path} must have one line, USER:PASSWORD")
     return lines[0]

@@ -17,7 +17,7 @@ import socket
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol
+from typing import Protocol
 
 from appliance.cluster.mesh.dialer import Dialer
 from appliance.cluster.mesh.misbehaviour_log import PeerFaultLog
@@ -40,7 +40,8 @@ class BufferedConnection(asyncio.Protocol):
         self.transport: asyncio.Transport
         self._buffer = bytearray()
         self._wakeup = asyncio.Event()
-        self._is_established = self._is_closed = False
+        self._is_established = False
+        self._is_closed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport (asyncio.Protocol)."""
@@ -67,6 +68,7 @@ class BufferedConnection(asyncio.Protocol):
                 raise ConnectionResetError("closed by the peer")
             self._wakeup.clear()
             await self._wakeup.wait()
+
         data = bytes(self._buffer[:count])
         del self._buffer[:count]
         return data
@@ -75,9 +77,11 @@ class BufferedConnection(asyncio.Protocol):
         """Pass the connection and the buffered bytes to another protocol. Raises ConnectionError if it is closed."""
         if self._is_closed:
             raise ConnectionResetError("closed by the peer")
+
         transport = self.transport
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
+
         owner = transport.get_protocol()  # the new protocol may have handed it over in turn
         if self._buffer and isinstance(owner, asyncio.Protocol):
             owner.data_received(bytes(self._buffer))
@@ -151,6 +155,7 @@ class Relay:
         self._dialer = dialer
         self._fault_log = fault_log
         self._serve = serve
+
         self._pending_tickets: dict[bytes, tuple[NodeName, asyncio.Future[BufferedConnection]]] = {}
         self._attempts: Counter[NodeName] = Counter()
         self._relayed_count: Counter[NodeName] = Counter()
@@ -175,6 +180,7 @@ class Relay:
         """Return a reverse or relayed connection for sending requests to a peer. Raises OSError if both fail."""
         with contextlib.suppress(ConnectionError):
             return await self._request_dial_back(peer, secrets.token_bytes(TICKET_BYTES))
+
         relays = deque(self._host.relays_to(peer))
         relays.rotate(-self._attempts[peer])
         for relay in relays:
@@ -186,9 +192,12 @@ class Relay:
     async def open_via(self, relay: NodeName, peer: NodeName, alpn: str) -> BufferedConnection:
         """Return a connection to a peer through the given relay node. Raises OSError."""
         ticket = secrets.token_bytes(TICKET_BYTES)
-        outer, inner = await self._dial(relay, ticket, peer), BufferedConnection()
+        outer = await self._dial(relay, ticket, peer)
+
+        inner = BufferedConnection()
         try:
-            inner.connection_made(await self._dialer.start_inner_tls(outer, inner, alpn, peer))
+            inner_transport = await self._dialer.start_inner_tls(outer, inner, alpn, peer)
+            inner.connection_made(inner_transport)
         except BaseException:
             outer.abort()
             raise
@@ -206,35 +215,45 @@ class Relay:
             del self._pending_tickets[ticket]
 
     async def _dial(self, to: NodeName, ticket: bytes, peer: NodeName = "") -> asyncio.Transport:
-        transport = await self._dialer.dial(to, self._host.get_member(to), ALPN_RELAY, BufferedConnection())
+        """Dial the member ``to`` and present a ticket. If ``peer`` is given, ask the member to relay to that peer."""
+        member = self._host.get_member(to)
+        transport = await self._dialer.dial(to, member, ALPN_RELAY, BufferedConnection())
         self._open_transports.add(transport)
+
         name = peer.encode()
-        transport.write(ticket + bytes([len(name)]) + name)
+        length_byte = bytes([len(name)])
+        transport.write(ticket + length_byte + name)
         return transport
 
     # --- dialing back ------------------------------------------------------------------------------------------------
 
     def on_dial_back_request(self, requester: NodeName, content: bytes) -> None:
         """Handle a peer's request to be dialed back. Raises RemoteError if it is malformed or over the limit."""
-        ticket, flag = content[:TICKET_BYTES], content[TICKET_BYTES:]
+        ticket = content[:TICKET_BYTES]
+        flag = content[TICKET_BYTES:]
         if len(ticket) < TICKET_BYTES or flag not in {b"", _RELAYED_FLAG}:
             raise RemoteError("sent a malformed dial-back request")
         if self._dial_back_count[requester] >= _MAX_PER_MEMBER:
             raise RemoteError("sent too many dial-back requests")
+
         self._dial_back_count[requester] += 1
-        task = self._spawn(self._dial_back(ticket, requester, is_relayed=bool(flag)))
+        is_relayed = flag == _RELAYED_FLAG
+        task = self._spawn(self._dial_back(ticket, requester, is_relayed=is_relayed))
         task.add_done_callback(lambda _: self._dial_back_count.subtract([requester]))
 
     async def _dial_back(self, ticket: bytes, requester: NodeName, *, is_relayed: bool) -> None:
         transport = await self._dial(requester, ticket)
         connection = transport.get_protocol()
         assert isinstance(connection, BufferedConnection)  # noqa: S101 - see _dial
+
         try:
             if is_relayed:
                 inner = BufferedConnection()
-                inner.connection_made(await self._dialer.start_inner_tls(transport, inner, ALPN_HTTP, None))
-                connection = inner
-            self._serve(connection, requester if is_relayed else "")
+                inner_transport = await self._dialer.start_inner_tls(transport, inner, ALPN_HTTP, peer=None)
+                inner.connection_made(inner_transport)
+                self._serve(inner, requester)  # the requester is the relay node
+            else:
+                self._serve(connection, "")
         except BaseException:
             transport.abort()
             raise
@@ -246,38 +265,55 @@ class Relay:
         if self._is_closed:
             transport.abort()
             return
+
         self._open_transports.add(transport)
         connection = BufferedConnection()
         transport.set_protocol(connection)
         connection.connection_made(transport)
+
+        def abort_if_cancelled(task: asyncio.Task[None]) -> None:
+            if task.cancelled():
+                transport.abort()
+
         task = self._spawn(self._read_ticket(peer, connection))
-        task.add_done_callback(lambda done: transport.abort() if done.cancelled() else None)
+        task.add_done_callback(abort_if_cancelled)
 
     async def _read_ticket(self, peer: NodeName, connection: BufferedConnection) -> None:
+        """Read a ticket. If a target's name follows, relay to the target; otherwise the peer is dialing back."""
         try:
             async with asyncio.timeout(DIAL_BACK_TIMEOUT_S):
                 ticket = await connection.read_exactly(TICKET_BYTES)
-                (length,) = await connection.read_exactly(1)
-                target = (await connection.read_exactly(length)).decode(errors="replace")
+                (name_length,) = await connection.read_exactly(1)
+                name = await connection.read_exactly(name_length)
+                target = name.decode(errors="replace")
+
             if target:
                 await self._splice(peer, connection, ticket, target)
-                return
-            expected_peer, future = self._pending_tickets.get(ticket, ("", None))
-            if future is None or future.done() or expected_peer != peer:
-                self._fault_log.warn(peer, "presented an unknown or expired dial-back ticket")
-                raise ConnectionRefusedError
-            future.set_result(connection)
+            else:
+                self._redeem_ticket(peer, connection, ticket)
         except BaseException:
             connection.transport.abort()
             raise
 
+    def _redeem_ticket(self, peer: NodeName, connection: BufferedConnection, ticket: bytes) -> None:
+        """Pass a connection to the task that sent this ticket to the peer. Raises OSError if no task is waiting."""
+        if ticket in self._pending_tickets:
+            expected_peer, future = self._pending_tickets[ticket]
+            if peer == expected_peer and not future.done():
+                future.set_result(connection)
+                return
+
+        self._fault_log.warn(peer, "presented an unknown or expired dial-back ticket")
+        raise ConnectionRefusedError
+
     async def _splice(self, peer: NodeName, connection: BufferedConnection, ticket: bytes, target: NodeName) -> None:
-        """Ask ``target`` to dial back, and splice its connection with that of ``peer``. Raises OSError."""
+        """Ask ``target`` to dial back, and splice its connection with the connection of ``peer``. Raises OSError."""
         if self._relayed_count.total() >= MAX_RELAYED or self._relayed_count[peer] >= _MAX_PER_MEMBER:
             self._fault_log.warn(peer, f"exceeded the limit on relayed connections ({_MAX_PER_MEMBER} per member)")
             raise ConnectionRefusedError
         if ticket in self._pending_tickets:
             raise ConnectionRefusedError
+
         self._relayed_count[peer] += 1
         self._relayed_transports.add(connection.transport)
 
@@ -287,18 +323,18 @@ class Relay:
                 self._relayed_count[peer] -= 1
 
         try:
-            other = await self._request_dial_back(target, ticket, _RELAYED_FLAG)
+            target_connection = await self._request_dial_back(target, ticket, _RELAYED_FLAG)
             try:
-                other.hand_over(_Pipe(connection.transport, on_closed))
-                connection.hand_over(_Pipe(other.transport, on_closed))
+                target_connection.hand_over(_Pipe(connection.transport, on_closed))
+                connection.hand_over(_Pipe(target_connection.transport, on_closed))
             except OSError:
-                other.transport.abort()
+                target_connection.transport.abort()
                 raise
         except BaseException:
             on_closed()
             raise
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, coroutine: Coroutine[object, None, None]) -> asyncio.Task[None]:
         async def ignore_os_errors() -> None:
             with contextlib.suppress(OSError):  # the requesting side retries, possibly through another relay
                 await coroutine
@@ -306,7 +342,6 @@ class Relay:
         task = asyncio.get_running_loop().create_task(ignore_os_errors())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(
-            lambda _: coroutine.close()
-        )  # a task cancelled before it starts never awaits the coroutine
+        # A task that is cancelled before it starts never awaits the coroutine.
+        task.add_done_callback(lambda _: coroutine.close())
         return task

@@ -88,13 +88,21 @@ class Server:
         self._clock = clock
         self._blobs = blobs
         self.fault_log = fault_log
+
         self._connections: EvictingSet[Connection] = EvictingSet(per_group=_MAX_CONNECTIONS_PER_MEMBER)
         self._in_flight: EvictingSet[Connection] = EvictingSet(per_group=max_message_bytes)
         self._quotas: dict[str, PeerQuota] = {}
         self._sockets = sockets
+
         # Cancel a handler when its client disconnects; otherwise throttled handlers would pile up.
         self._http = web.Server(self._handle_request, handler_cancellation=True)
-        self._acceptor = TlsAcceptor(tls, len(self._members), self._create_connection, fault_log, clock)
+        self._acceptor = TlsAcceptor(
+            tls=tls,
+            members=len(self._members),
+            connection_factory=self._create_connection,
+            fault_log=fault_log,
+            clock=clock,
+        )
         self._streams: StreamManager
         self.certificates: dict[NodeName, bytes] = {}
         self._trust: TrustStore | None = None
@@ -117,8 +125,12 @@ class Server:
                 raise OperatorError(address.describe_error(error)) from None
 
     def reauthenticate(self, tls: ssl.SSLContext, trust: TrustStore) -> None:
-        """Use ``tls`` for new connections. Abort those that are no longer trusted, even during their handshake."""
-        self._acceptor.tls, self._trust = tls, trust
+        """Use ``tls`` for new connections, and abort the connections that ``trust`` rejects.
+
+        A connection whose handshake is in progress is checked when the handshake completes.
+        """
+        self._acceptor.tls = tls
+        self._trust = trust
         for connection in list(self._connections):
             if not self._is_trusted(connection):
                 connection.abort()
@@ -142,7 +154,7 @@ class Server:
 
     def _create_connection(self, sock: socket.socket, source: str) -> Connection:
         self._sockets.add(sock)
-        return Connection(self._http, sock, source, self)
+        return Connection(self._http, sock, source, observer=self)
 
     def on_authenticated(self, connection: Connection) -> None:
         """Count a connection towards its member's limit. A non-member's connection stays unauthenticated."""
@@ -152,9 +164,11 @@ class Server:
         peer = self._identify_member(connection)
         if peer is None or connection.peer is None:
             return
+
         self._acceptor.release(connection)
         self.certificates[peer] = connection.peer.certificate
-        for oldest in self._connections.add(connection, peer):
+        evicted = self._connections.add(connection, group=peer)
+        for oldest in evicted:
             self.fault_log.warn(peer, "has too many connections; closing the oldest")
             oldest.abort()
 
@@ -162,6 +176,7 @@ class Server:
         """Hand a non-HTTP connection over to the stream manager or its ``Relay``."""
         self.on_closed(connection)
         peer = self._identify_member(connection)
+
         if not self._is_trusted(connection):
             transport.abort()
         elif alpn == ALPN_STREAM:
@@ -175,8 +190,10 @@ class Server:
             transport.abort()
 
     def serve(self, connection: BufferedConnection, via: NodeName) -> None:
-        """Serve requests on a reverse connection that this node dialed, or on a relayed one."""
-        connection.hand_over(Connection(self._http, None, via or "reverse connection", self, via))
+        """Serve requests on a connection that the member ``via`` relays or, if empty, on a reverse connection."""
+        source = via or "reverse connection"
+        handler = Connection(self._http, sock=None, source=source, observer=self, via=via)
+        connection.hand_over(handler)
 
     def on_closed(self, connection: Connection) -> None:
         """Stop tracking a connection."""
@@ -192,11 +209,17 @@ class Server:
             self.fault_log.warn(peer, reason)
 
     def _is_trusted(self, connection: Connection) -> bool:
-        return self._trust is None or connection.peer is None or connection.peer.is_trusted_by(self._trust)
+        """Return False if the trust store of the latest ``reauthenticate`` rejects the client's certificate."""
+        if self._trust is None or connection.peer is None:
+            return True
+        return connection.peer.is_trusted_by(self._trust)
 
     def _identify_member(self, connection: Connection) -> NodeName | None:
         """Return the member that this connection authenticated as, or None for a non-member."""
-        return next((name for name in connection.names if name in self._members), None)
+        for name in connection.names:
+            if name in self._members:
+                return name
+        return None
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
@@ -204,33 +227,38 @@ class Server:
         connection = request.protocol
         if not isinstance(connection, Connection):
             raise TypeError("the HTTP server only serves instances of Connection")
+
         peer = self._identify_member(connection)
         try:
             if peer is None:
                 raise _Rejection(403, "is not a member of this cluster")
-            if (request.method, request.path) == ("POST", BLOBS_PATH):
+            if request.method == "POST" and request.path == BLOBS_PATH:
                 return await self._serve_blob(request, connection, peer)
-            if (request.method, request.path) == ("POST", PROBE_PATH):
-                await self._throttle(peer, sum(get_probe_sizes(request)), f"{peer} {PROBE_PATH}")
+            if request.method == "POST" and request.path == PROBE_PATH:
+                request_bytes, reply_bytes = get_probe_sizes(request)
+                await self._throttle(peer, length=request_bytes + reply_bytes, quota_name=f"{peer} {PROBE_PATH}")
                 return await answer_probe(request)
             await self._receive_message(request, connection, peer)
         except _Rejection as rejection:
-            client = peer or ", ".join(connection.names) or "an unnamed client"
+            certified_name = ", ".join(connection.names)
+            client = peer or certified_name or "an unnamed client"
             self.fault_log.warn(rejection.at_fault or client, rejection.reason)
             return await self._reject(request, peer or UNAUTHENTICATED, rejection.status)
         except RemoteError as error:
             self.fault_log.warn(peer or UNAUTHENTICATED, error.reason)
-            return await self._reject(request, peer or UNAUTHENTICATED, 400)
+            return await self._reject(request, peer or UNAUTHENTICATED, status=400)
         except (ConnectionError, web.RequestPayloadError):
             # The client disconnected mid-message. If it is still running, it resends on a new connection.
             return web.Response(status=400)
         return web.Response(status=204)
 
     async def _serve_blob(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> web.StreamResponse:
-        await self._throttle(peer, 0, f"{peer} {BLOBS_PATH}")
+        await self._throttle(peer, length=0, quota_name=f"{peer} {BLOBS_PATH}")
         if request.content_length is None or request.content_length > _MAX_BLOB_REQUEST_BYTES:
             raise _Rejection(413, "sent an oversized blob request, or one without a Content-Length")
-        blob_request, response = decode_blob_request(await request.read()), web.StreamResponse()
+        blob_request = decode_blob_request(await request.read())
+
+        response = web.StreamResponse()
         try:
             async with contextlib.aclosing(self._blobs.serve(peer, blob_request)) as pieces:
                 async for piece in pieces:
@@ -243,24 +271,28 @@ class Server:
 
     async def _receive_message(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> None:
         length = request.content_length
-        await self._throttle(peer, length or 0, peer)
+        await self._throttle(peer, length=length or 0, quota_name=peer)
         if request.path != MESSAGES_PATH or request.method != "POST":
             raise _Rejection(404, "requested an unknown path or method")
         if length is None or length > self._max_message_bytes:
             limit = self._max_message_bytes
             raise _Rejection(413, f"sent a message larger than {limit} bytes, or without a Content-Length")
+
         # A connection has one message in flight. If a member's partly received messages together exceed the maximum
         # message size, the older ones were abandoned or the member is sending too much, so abort their connections.
-        for oldest in self._in_flight.add(connection, peer, length):
+        evicted = self._in_flight.add(connection, group=peer, size=length)
+        for oldest in evicted:
             oldest.abort()
+
         try:
             message = await self._read_message(request, peer, length)
         except TimeoutError:
             raise _Rejection(408, "stopped in the middle of a message") from None
         except StateError as error:
-            raise _Rejection(507, str(error), THIS_NODE) from None
+            raise _Rejection(507, str(error), at_fault=THIS_NODE) from None
         finally:
             self._in_flight.discard(connection)
+
         if message is not None:
             self._on_message(peer, message)
 
@@ -270,8 +302,10 @@ class Server:
         quota = self._get_quota(quota_name, now)
         wait_s = 0.0
         if not quota.ban_remaining_s(now):
-            wait_s = quota.spend(min(length, self._max_message_bytes), now)
-        if quota.ban_remaining_s(now):
+            charged_bytes = min(length, self._max_message_bytes)
+            wait_s = quota.spend(charged_bytes, now)
+
+        if quota.ban_remaining_s(now):  # the charge may have begun a ban
             raise _Rejection(429, f"keeps exceeding its rate limit; rejecting its requests for {BAN_DURATION_S:g} s")
         if wait_s > 0:
             self.fault_log.warn(peer, "exceeds its rate limit; delaying its requests")
@@ -281,19 +315,28 @@ class Server:
         """Read and decode a message. Return None if the filter ignores it based on its headers. Raises StateError."""
         headers = parse_headers(request.headers)
         check_length(headers, length)
-        reason = None if self._filter is None else self._filter(peer, headers)
-        if reason is not None:
-            _log.debug("mesh: ignoring a %s from %s: %s", headers.type, peer, reason)
-        body, meter = BodyBuffer(length, self._spool) if reason is None else None, self._blobs.meter
+
+        ignore_reason = None if self._filter is None else self._filter(peer, headers)
+        if ignore_reason is None:
+            body = BodyBuffer(length, self._spool)
+        else:
+            _log.debug("mesh: ignoring a %s from %s: %s", headers.type, peer, ignore_reason)
+            body = None
+
+        meter = self._blobs.meter
         with contextlib.ExitStack() as stack:
-            is_large, is_anonymous = length > MAX_SMALL_MESSAGE_BYTES, headers.key_id is not None
-            transfer = stack.enter_context(meter.track(length, is_anonymous=is_anonymous)) if is_large else None
+            transfer = None
+            if length > MAX_SMALL_MESSAGE_BYTES:
+                has_envelope = headers.key_id is not None
+                transfer = stack.enter_context(meter.track(length, is_anonymous=has_envelope))
+
             while chunk := await _read_chunk(request):
                 if transfer is not None:
                     transfer.add(len(chunk))
                     meter.on_received(peer, len(chunk))
                 if body is not None:
                     await body.write(chunk)
+
         return None if body is None else body.decode(headers)
 
     async def _reject(self, request: web.BaseRequest, peer: str, status: int) -> web.Response:
@@ -308,21 +351,27 @@ class Server:
         else:
             with contextlib.suppress(TimeoutError, ConnectionError, web.RequestPayloadError):
                 await self._linger(request, peer)
-        if status != web.HTTPBadRequest.status_code or not request.content.at_eof():
+
+        keeps_connection = status == web.HTTPBadRequest.status_code and request.content.at_eof()
+        if not keeps_connection:
             response.force_close()
         return response
 
     async def _linger(self, request: web.BaseRequest, peer: str) -> None:
+        """Discard the rest of a request at the peer's rate limit. Raises TimeoutError after ``_LINGER_S``."""
         async with asyncio.timeout(_LINGER_S):
             while chunk := await request.content.readany():
                 now = self._clock()
-                await asyncio.sleep(self._get_quota(peer, now).spend(len(chunk), now, messages=0))
+                quota = self._get_quota(peer, now)
+                wait_s = quota.spend(len(chunk), now, messages=0)
+                await asyncio.sleep(wait_s)
 
     def _get_quota(self, peer: str, now: Monotonic) -> PeerQuota:
         quota = self._quotas.get(peer)
         if quota is None:
             limits = compute_rate_limits(len(self._members), self._max_message_bytes)
-            quota = self._quotas[peer] = PeerQuota(limits, now)
+            quota = PeerQuota(limits, now)
+            self._quotas[peer] = quota
         return quota
 
 

@@ -66,7 +66,8 @@ def encode_frame(kind: FrameKind, content: bytes = b"") -> bytes:
     """Encode a frame. Raises ValueError if the payload is too large."""
     if len(content) >= MAX_FRAME_BYTES:
         raise ValueError(f"a frame has at most {MAX_FRAME_BYTES} bytes")
-    return b"%b%c%b" % (_LENGTH.pack(len(content) + 1), kind, content)
+    length = _LENGTH.pack(len(content) + 1)  # includes the byte for the kind
+    return b"%b%c%b" % (length, kind, content)
 
 
 def decode_hello(content: bytes) -> Hello:
@@ -95,10 +96,13 @@ class FrameReader:
                 if buffer.startswith(b"HTTP"):
                     raise RemoteError("appears to run version 0.1, which is incompatible with this one: upgrade it")
                 raise RemoteError("sent a consensus frame that is empty or too large")
+
             end = _LENGTH.size + length
             if len(buffer) < end:
                 return
-            kind, content = buffer[_LENGTH.size], bytes(buffer[_LENGTH.size + 1 : end])
+
+            kind = buffer[_LENGTH.size]
+            content = bytes(buffer[_LENGTH.size + 1 : end])
             del buffer[:end]
             yield kind, content
 
@@ -112,12 +116,14 @@ IDLE_TIMEOUT_S = 10.0
 MAX_AGE_S = 7200.0
 HELLO_TIMEOUT_S = 5.0
 
+_TCP_THIN_LINEAR_TIMEOUTS = 16
 _TCP_USER_TIMEOUT = 18
+_TCP_NOTSENT_LOWAT = 25
 _TCP_OPTIONS = (
     (socket.TCP_NODELAY, 1),  # asyncio leaves Nagle's algorithm on for accepted sockets, which delays a frame by an RTT
     (_TCP_USER_TIMEOUT, 1000 * ACK_TIMEOUT_S),
-    (16, 1),  # TCP_THIN_LINEAR_TIMEOUTS: retransmit a lost heartbeat every 0.2 s instead of after 0.2, 0.4, 0.8 s
-    (25, 16 * 1024),  # TCP_NOTSENT_LOWAT
+    (_TCP_THIN_LINEAR_TIMEOUTS, 1),  # retransmit a lost heartbeat every 0.2 s instead of after 0.2, 0.4, 0.8 s
+    (_TCP_NOTSENT_LOWAT, 16 * 1024),
 )
 """Linux socket options by number, because Python does not have constants for all of them."""
 
@@ -159,8 +165,10 @@ class ConsensusStream(asyncio.Protocol):
         self.via = via
         self.peer: AuthenticatedPeer | None = None
         self._loop = asyncio.get_running_loop()
-        self.created_at = self._last_received_at = self._loop.time()
+        self.created_at = self._loop.time()
+        self._last_received_at = self.created_at
         self.handshake: asyncio.Future[BaseException | None] = self._loop.create_future()
+
         self._owner = owner
         self._socket: socket.socket | None = None
         self._grace_s = 0.0
@@ -172,10 +180,12 @@ class ConsensusStream(asyncio.Protocol):
         """Start the stream on an authenticated connection (asyncio.Protocol)."""
         self._transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
         # Asking later would raise, if the outer TLS connection of a relayed stream has been closed.
-        self._socket = sock = transport.get_extra_info("socket")
-        for option, value in _TCP_OPTIONS if sock is not None else ():
-            with contextlib.suppress(OSError):  # an older kernel
-                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        self._socket = transport.get_extra_info("socket")
+        if self._socket is not None:
+            for option, value in _TCP_OPTIONS:
+                with contextlib.suppress(OSError):  # an older kernel
+                    self._socket.setsockopt(socket.IPPROTO_TCP, option, value)
+
         self.peer = get_peer(transport)
         self._last_received_at = self._loop.time()  # dialing through a proxy may have taken seconds
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)
@@ -184,24 +194,32 @@ class ConsensusStream(asyncio.Protocol):
 
     def set_grace(self, grace_s: float) -> None:
         """Let data stay unacknowledged for this much longer, because transfers saturate the link."""
-        if self._socket is not None and grace_s != self._grace_s:
-            self._grace_s = grace_s
-            with contextlib.suppress(OSError):  # it has just been closed
-                self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, round(1000 * (ACK_TIMEOUT_S + grace_s)))
+        if self._socket is None or grace_s == self._grace_s:
+            return
+
+        self._grace_s = grace_s
+        timeout_ms = round(1000 * (ACK_TIMEOUT_S + grace_s))
+        with contextlib.suppress(OSError):  # the socket has just been closed
+            self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT, timeout_ms)
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete frame to the owner (asyncio.Protocol)."""
         self._last_received_at = self._loop.time()
-        count = 0
+        frames = 0
         try:
             for kind, content in self._reader.feed(data):
                 self._owner.on_frame(self, kind, content)
-                count += 1
-            wait_s = self._owner.throttle(len(data), count)
+                frames += 1
+            wait_s = self._owner.throttle(len(data), frames)
         except RemoteError as error:
             self.abort(error)
             return
-        if wait_s > 0 and self._transport is not None and not self._transport.is_closing():
+
+        if wait_s > 0:
+            self._pause_reading(wait_s)
+
+    def _pause_reading(self, wait_s: float) -> None:
+        if self._transport is not None and not self._transport.is_closing():
             self._last_received_at += wait_s  # time spent with reading paused must not count as the peer's silence
             self._transport.pause_reading()
             self._loop.call_later(wait_s, self._resume_reading)
@@ -227,21 +245,27 @@ class ConsensusStream(asyncio.Protocol):
 
     def abort(self, reason: BaseException | None = None) -> None:
         """Abort the stream immediately, and notify its owner at most once."""
-        transport, self._transport = self._transport, None
-        if transport is not None:
-            transport.abort()
-            if self._keepalive_timer is not None:
-                self._keepalive_timer.cancel()
-            if not self.handshake.done():
-                self.handshake.set_result(reason or ConnectionResetError("closed by the peer"))
-            self._owner.on_closed(self, reason)
+        transport = self._transport
+        if transport is None:
+            return
+        self._transport = None
+        transport.abort()
+
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
+        if not self.handshake.done():
+            self.handshake.set_result(reason or ConnectionResetError("closed by the peer"))
+        self._owner.on_closed(self, reason)
 
     def _on_keepalive_timer(self) -> None:
         now = self._loop.time()
         timeout_s = IDLE_TIMEOUT_S if self.handshake.done() else HELLO_TIMEOUT_S
-        if now >= self._last_received_at + timeout_s or now >= self.created_at + MAX_AGE_S:
+        is_silent = now >= self._last_received_at + timeout_s
+        is_too_old = now >= self.created_at + MAX_AGE_S
+        if is_silent or is_too_old:
             self.abort(TimeoutError())
             return
+
         if self.handshake.done():
             self.send(FrameKind.KEEPALIVE, self._owner.keepalive_payload())
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)

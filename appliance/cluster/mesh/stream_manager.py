@@ -35,11 +35,13 @@ class StreamManager:
         self.relay = Relay(self, dialer, fault_log, serve)
         self.fault_log = fault_log
         self.is_expired = False
+
         self._node = node
         self._dialer = dialer
         self._members: dict[NodeName, Member] = {}
         self._peers: dict[NodeName, PeerStreams] = {}
         self._closing: set[asyncio.Task[None]] = set()
+
         self.on_message: _MessageCallback = lambda *_: None
         self.on_streamed: _MessageCallback = lambda *_: None
         self.on_connected: _PeerCallback = lambda _: None
@@ -47,7 +49,9 @@ class StreamManager:
 
     def attach(self, on_message: _MessageCallback, on_connected: _PeerCallback, on_disconnected: _PeerCallback) -> None:
         """Register callbacks for a received message, a peer's first stream opening, and its last stream closing."""
-        self.on_message, self.on_connected, self.on_disconnected = on_message, on_connected, on_disconnected
+        self.on_message = on_message
+        self.on_connected = on_connected
+        self.on_disconnected = on_disconnected
 
     def set_members(self, members: Mapping[NodeName, Member]) -> None:
         """Update the membership: maintain streams to exactly these nodes."""
@@ -57,9 +61,11 @@ class StreamManager:
                 task = asyncio.get_running_loop().create_task(peer_streams.close())
                 self._closing.add(task)
                 task.add_done_callback(self._closing.discard)
+
         self._members = dict(members)
-        for peer in sorted(members.keys() - self._peers.keys() - {self._node}):
-            self._peers[peer] = PeerStreams(self._node, peer, self)
+        new_peers = members.keys() - self._peers.keys() - {self._node}
+        for peer in sorted(new_peers):
+            self._peers[peer] = PeerStreams(self._node, peer, host=self)
 
     async def close(self) -> None:
         """Close all streams and relayed connections."""
@@ -68,13 +74,13 @@ class StreamManager:
         await self.relay.close()
 
     def reauthenticate(self, trust: TrustStore) -> None:
-        """Abort the streams whose certificate is no longer trusted, and reopen those that this node dialed."""
+        """Abort the streams whose certificate is no longer trusted, and reopen the streams that this node dialed."""
         for peer_streams in self._peers.values():
             peer_streams.abort_streams(trust)
             peer_streams.renew()
 
     def check_expiry(self, valid_until: datetime, now: datetime) -> None:
-        """Abort the streams of peers whose certificates have expired. Keep none while this node's own has.
+        """Abort the streams of peers whose certificates have expired, or all streams if this node's has expired.
 
         TLS checks the dates only in the handshake, so an expired leader would otherwise keep its followers.
         """
@@ -98,15 +104,26 @@ class StreamManager:
 
     def try_send_message(self, peer: NodeName, content: bytes) -> bool:
         """Send a small message of a round, and return whether a stream has taken it. It may still be lost."""
-        return peer in self._peers and self._peers[peer].try_send_message(content)
+        if peer not in self._peers:
+            return False
+        return self._peers[peer].try_send_message(content)
 
     def accept(self, names: Collection[str], transport: asyncio.Transport, via: NodeName = "") -> None:
-        """Accept an inbound stream. Abort it if the certificate's ``names`` match no peer, or the peer is banned."""
-        peer = next((name for name in names if name in self._peers), None)
-        stream = None if peer is None or self.is_expired else self._peers[peer].accept(via)
+        """Accept an inbound stream from the peer among the certificate's ``names``.
+
+        The connection is aborted if no name is a peer's, the peer is banned, or this node's certificate has expired.
+        """
+        peers = [name for name in names if name in self._peers]
+        if not peers or self.is_expired:
+            transport.abort()
+            return
+
+        peer_streams = self._peers[peers[0]]
+        stream = peer_streams.accept(via)
         if stream is None:
             transport.abort()
             return
+
         transport.set_protocol(stream)
         stream.connection_made(transport)
 
@@ -122,20 +139,31 @@ class StreamManager:
     def is_outbound_only(self, peer: NodeName) -> bool:
         """Return whether a peer can't be dialed from here, but is connected by another route."""
         peer_streams = self._peers.get(peer)
-        return peer_streams is not None and bool(peer_streams.dial_error and peer_streams.streams)
+        if peer_streams is None or peer_streams.dial_error is None:
+            return False
+        return bool(peer_streams.streams)
 
     @property
     def outbound_only(self) -> frozenset[NodeName]:
         """The nodes, possibly this one, that are connected but appear to accept no connections."""
-        streams = [stream for peer_streams in self._peers.values() for stream in peer_streams.streams]
-        accepts = not streams or any(not stream.is_outbound and not stream.via for stream in streams)
-        return frozenset(filter(self.is_outbound_only, self._peers)).union(() if accepts else (self._node,))
+        nodes = frozenset(filter(self.is_outbound_only, self._peers))
+
+        streams: list[ConsensusStream] = []
+        for peer_streams in self._peers.values():
+            streams += peer_streams.streams
+        # Only a direct inbound stream shows that this node accepts connections.
+        if streams and all(stream.is_outbound or stream.via for stream in streams):
+            return nodes | {self._node}
+        return nodes
 
     @property
     def uncertified(self) -> frozenset[NodeName]:
         """The peers without a route, because this node rejects their certificates."""
-        causes = "peer-expired", "peer-certificate"
-        return frozenset(peer for peer, route in self.routes.items() if route.kind == "none" and route.cause in causes)
+        peers = []
+        for peer, route in self.routes.items():
+            if route.kind == "none" and route.cause in ("peer-expired", "peer-certificate"):
+                peers.append(peer)
+        return frozenset(peers)
 
     def get_member(self, peer: NodeName) -> Member:
         """Return a member's address. Raises ConnectionAbortedError if it has just been removed."""
@@ -158,11 +186,9 @@ class StreamManager:
     def duplicate_nodes(self) -> Collection[NodeName]:
         """The nodes, possibly this one, that run twice with one identity because their directory was copied."""
         duplicates = {peer for peer, peer_streams in self._peers.items() if peer_streams.is_duplicate}
-        return (
-            duplicates | {self._node}
-            if any(peer_streams.reports_us_duplicate for peer_streams in self._peers.values())
-            else duplicates
-        )
+        if any(peer_streams.reports_us_duplicate for peer_streams in self._peers.values()):
+            return duplicates | {self._node}
+        return duplicates
 
     # --- PeerStreamsHost ---------------------------------------------------------------------------------------------
 
@@ -172,20 +198,25 @@ class StreamManager:
 
     def relays_to(self, peer: NodeName) -> list[NodeName]:
         """Return the members that this node and the peer both dial. The order differs by pair, to spread the load."""
-        first, second = sorted((peer, self._node))
-        relays = [
-            relay
-            for relay, peer_streams in self._peers.items()
-            if not peer_streams.dial_error and peer in peer_streams.dialed_by
-        ]
-        return sorted(relays, key=lambda relay: zlib.crc32(f"{relay} {first} {second}".encode()))
+        relays = []
+        for relay, relay_streams in self._peers.items():
+            if not relay_streams.dial_error and peer in relay_streams.dialed_by:
+                relays.append(relay)
+
+        first, second = sorted((peer, self._node))  # so that both nodes compute the same order
+
+        def rank(relay: NodeName) -> int:
+            return zlib.crc32(f"{relay} {first} {second}".encode())
+
+        return sorted(relays, key=rank)
 
     async def dial(self, peer: NodeName, stream: ConsensusStream) -> None:
         """Open a stream, directly or through its relay node."""
         if self.is_expired:
             raise CertificateExpiredError
         if stream.via:
-            (await self.relay.open_via(stream.via, peer, ALPN_STREAM)).hand_over(stream)
+            connection = await self.relay.open_via(stream.via, peer, ALPN_STREAM)
+            connection.hand_over(stream)
         else:
             await self._dialer.dial(peer, self.get_member(peer), ALPN_STREAM, stream)
 

@@ -24,7 +24,7 @@ from appliance.protocol.secagg_messages import (
 )
 
 MAX_STREAMED_BYTES = 16 * 1024
-"""At 1 Mbit/s, such a frame delays one of a heartbeat's two copies by an eighth of a second."""
+"""At 1 Mbit/s, a frame of this size delays one of a heartbeat's two copies by an eighth of a second."""
 
 _STREAMED_TYPES = (
     AdvertiseKeys,
@@ -47,6 +47,8 @@ def is_streamed(message: MeshMessage, size: int) -> bool:
 
 def decode_streamed(content: bytes) -> MeshMessage:
     """Decode the payload of a ``MESSAGE`` frame. Raises RemoteError."""
-    if len(content) > MAX_STREAMED_BYTES or not is_streamed(message := decode_mesh(content), len(content)):
-        raise RemoteError("sent a message on a consensus stream that needs an HTTP request")
-    return message
+    if len(content) <= MAX_STREAMED_BYTES:
+        message = decode_mesh(content)
+        if is_streamed(message, len(content)):
+            return message
+    raise RemoteError("sent a message on a consensus stream that needs an HTTP request")

@@ -7,8 +7,7 @@ import os
 import re
 import socket
 import weakref
-from collections.abc import AsyncIterator, Mapping
-from typing import Any
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 import aiohappyeyeballs
 
@@ -22,7 +21,8 @@ SLOW_TIMEOUT_S = 15.0
 """The time for each step that involves a proxy, and for DNS, whose second server is asked after five seconds."""
 _HAPPY_EYEBALLS_DELAY_S = 0.25
 """The time after which the next address is tried too (RFC 8305, section 8)."""
-_CLOSE_POLLS, _CLOSE_POLL_S = 100, 0.005
+_CLOSE_POLLS = 100
+_CLOSE_POLL_S = 0.005
 
 
 class OutboundOnlyError(ConnectionRefusedError):
@@ -33,7 +33,7 @@ class OutboundOnlyError(ConnectionRefusedError):
 
 
 class OpenSockets:
-    """The sockets of a mesh, and the attempts to open one."""
+    """The sockets of a mesh, and its connection attempts that are in progress."""
 
     def __init__(self) -> None:
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
@@ -48,6 +48,7 @@ class OpenSockets:
         """Raise TimeoutError after this time, or as soon as ``close`` is called."""
         if self._is_closed:
             raise TimeoutError
+
         async with asyncio.timeout(seconds) as timeout:
             self._attempts.add(timeout)
             try:
@@ -62,15 +63,17 @@ class OpenSockets:
         for timeout in self._attempts:
             if not timeout.expired():
                 timeout.reschedule(loop.time())
+
         for _ in range(_CLOSE_POLLS):
-            remaining = [sock for sock in self._sockets if sock.fileno() >= 0]
-            if not remaining and not self._attempts:
-                return
-            for sock in () if self._attempts else remaining:
-                # Abort the TCP transport: a TLS transport ignores ``abort`` once it has been closed twice.
-                transport = loop._transports.get(sock.fileno())  # type: ignore[attr-defined]  # private in asyncio
-                if transport is not None:
-                    transport.abort()
+            if not self._attempts:
+                open_sockets = [sock for sock in self._sockets if sock.fileno() >= 0]
+                if not open_sockets:
+                    return
+                for sock in open_sockets:
+                    # Abort the TCP transport: a TLS transport ignores ``abort`` once it has been closed twice.
+                    transport = loop._transports.get(sock.fileno())  # type: ignore[attr-defined]  # private in asyncio
+                    if transport is not None:
+                        transport.abort()
             await asyncio.sleep(_CLOSE_POLL_S)
 
 
@@ -88,11 +91,15 @@ class TcpDialer:
 
     def get_address(self, peer: NodeName, member: Member) -> tuple[str, int]:
         """Return the host and the port at which this site reaches a member."""
-        return split_host_port(self._addresses[peer]) if peer in self._addresses else (member.host, member.mesh_port)
+        if peer in self._addresses:
+            return split_host_port(self._addresses[peer])
+        return member.host, member.mesh_port
 
     def get_proxy(self, host: str, port: int) -> Proxy | None:
         """Return the proxy for an address, or None if it is dialed directly."""
-        return self._proxy if self._proxy is not None and self._proxy.applies_to(host, port) else None
+        if self._proxy is not None and self._proxy.applies_to(host, port):
+            return self._proxy
+        return None
 
     async def connect(self, peer: NodeName, member: Member, max_segment: int = 0) -> socket.socket:
         """Return a socket that is connected to a member. Raises OSError.
@@ -102,14 +109,18 @@ class TcpDialer:
         """
         if member.is_outbound_only:
             raise OutboundOnlyError
+
         host, port = self.get_address(peer, member)
         _check_name(host)
-        if (proxy := self.get_proxy(host, port)) is None:
+        proxy = self.get_proxy(host, port)
+        if proxy is None:
             return await self._connect(host, port, DIAL_TIMEOUT_S, max_segment)
+
         try:
             sock = await self._connect(proxy.host, proxy.port, SLOW_TIMEOUT_S, max_segment)
         except OSError as error:
             raise ProxyError("proxy-unreachable", f"{proxy.address}: {_describe(error)}") from None
+
         try:
             async with self.sockets.attempt(SLOW_TIMEOUT_S):
                 await proxy.open_tunnel(sock, host, port)
@@ -120,11 +131,12 @@ class TcpDialer:
             raise
         return sock
 
-    async def resolve(self, host: str, port: int) -> list[Any]:
+    async def resolve(self, host: str, port: int) -> Sequence[aiohappyeyeballs.AddrInfoType]:
         """Return the result of ``getaddrinfo``. Raises socket.gaierror."""
         _check_name(host)
         with contextlib.suppress(socket.gaierror):  # an IP address needs no thread
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+
         try:
             async with self.sockets.attempt(SLOW_TIMEOUT_S):
                 return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -132,18 +144,22 @@ class TcpDialer:
             raise socket.gaierror(socket.EAI_AGAIN, "DNS does not answer") from None
 
     async def _connect(self, host: str, port: int, seconds: float, max_segment: int) -> socket.socket:
+        """Return a socket that is connected to whichever address of the host answers first. Raises OSError."""
         created: list[socket.socket] = []
 
-        def create_socket(address: Any) -> socket.socket:
-            created.append(sock := socket.socket(*address[:3]))
+        def create_socket(address: aiohappyeyeballs.AddrInfoType) -> socket.socket:
+            family, socket_type, protocol, _, _ = address
+            sock = socket.socket(family, socket_type, protocol)
+            created.append(sock)
             self.sockets.add(sock)
             if max_segment:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, max_segment)
             return sock
 
         addresses = await self.resolve(host, port)
+        last_address_delay_s = _HAPPY_EYEBALLS_DELAY_S * (len(addresses) - 1)
         try:
-            async with self.sockets.attempt(seconds + _HAPPY_EYEBALLS_DELAY_S * (len(addresses) - 1)):
+            async with self.sockets.attempt(seconds + last_address_delay_s):
                 return await aiohappyeyeballs.start_connection(
                     addresses, happy_eyeballs_delay=_HAPPY_EYEBALLS_DELAY_S, socket_factory=create_socket
                 )
@@ -166,11 +182,13 @@ def find_os_error_text(error: BaseException | None) -> str | None:
     match = re.search(r"\[Errno (\d+)\]", str(error))
     if match is None:
         return None
-    text = os.strerror(int(match[1]))
+    error_number = int(match[1])
+    text = os.strerror(error_number)
     return text[0].lower() + text[1:]
 
 
 def _describe(error: OSError) -> str:
+    """Describe a failure to use the proxy. An error without an error number is described as a timeout."""
     if isinstance(error, socket.gaierror):
         return "unknown host"
     return find_os_error_text(error) or os.strerror(errno.ETIMEDOUT).lower()

@@ -59,4 +59,6 @@ class Transfers:
     async def _open(self, peer: NodeName, request: BlobRequest) -> Buffer | None:
         if request.kind == "message":
             return self.offered.open(peer, request.id)
-        return None if self._open_blob is None else await self._open_blob(peer, request)
+        if self._open_blob is None:
+            return None
+        return await self._open_blob(peer, request)
