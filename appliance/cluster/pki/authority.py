@@ -49,8 +49,10 @@ def csr_pem(node: NodeName, key: ec.EllipticCurvePrivateKey) -> bytes:
     """
     _check_name(node)
     names = x509.SubjectAlternativeName([x509.DNSName(node)])
-    builder = x509.CertificateSigningRequestBuilder().subject_name(_subject(node)).add_extension(names, critical=False)
-    return builder.sign(key, SHA256()).public_bytes(serialization.Encoding.PEM)
+    builder = x509.CertificateSigningRequestBuilder().subject_name(_subject(node))
+    builder = builder.add_extension(names, critical=False)
+    request = builder.sign(key, SHA256())
+    return request.public_bytes(serialization.Encoding.PEM)
 
 
 @dataclass(frozen=True)
@@ -64,19 +66,20 @@ class Authority:
     def create(cls, cluster: str, *, now: datetime | None = None, is_anchor: bool = False) -> "Authority":
         """Create a new CA for a cluster or, with ``is_anchor``, for the member that ``cluster`` names."""
         key = generate_key()
+        common_name = "p2pfl-node trust anchor" if is_anchor else "p2pfl-node authority"
         subject = x509.Name(
             [
                 x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
-                x509.NameAttribute(
-                    NameOID.COMMON_NAME, "p2pfl-node trust anchor" if is_anchor else "p2pfl-node authority"
-                ),
+                x509.NameAttribute(NameOID.COMMON_NAME, common_name),
             ]
         )
-        builder = _certificate_builder(subject, key.public_key(), CA_LIFETIME, now).issuer_name(subject)
+
+        builder = _certificate_builder(subject, key.public_key(), CA_LIFETIME, now)
+        builder = builder.issuer_name(subject)
         # path_length=0 rules out intermediate CAs.
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         builder = builder.add_extension(key_usage(signs_certificates=True), critical=True)
-        return cls(key, builder.sign(key, SHA256()))
+        return cls(key=key, certificate=builder.sign(key, SHA256()))
 
     @classmethod
     def parse(cls, key: bytes, certificate: bytes) -> "Authority":
@@ -86,14 +89,15 @@ class Authority:
             OperatorError: they are not an elliptic-curve key and the matching certificate.
         """
         try:
-            parsed_key = serialization.load_pem_private_key(key, None)
-            parsed = x509.load_pem_x509_certificate(certificate)
-            public_key = parsed.public_key()
+            parsed_key = serialization.load_pem_private_key(key, password=None)
+            parsed_certificate = x509.load_pem_x509_certificate(certificate)
+            public_key = parsed_certificate.public_key()
         except X509_ERRORS:
             raise OperatorError("the CA key or certificate is not valid PEM") from None
+
         if not isinstance(parsed_key, ec.EllipticCurvePrivateKey) or parsed_key.public_key() != public_key:
             raise OperatorError("the CA key does not match the CA certificate")
-        return cls(parsed_key, parsed)
+        return cls(key=parsed_key, certificate=parsed_certificate)
 
     def issue(
         self, node: NodeName, key: ec.EllipticCurvePublicKey, *, host: str = "", now: datetime | None = None
@@ -110,15 +114,18 @@ class Authority:
         names: list[x509.GeneralName] = [x509.DNSName(node)]
         if address := parse_ip(host):
             names.append(x509.IPAddress(address))
-        builder = _certificate_builder(_subject(node, get_cluster_name(self.certificate)), key, NODE_LIFETIME, now)
+        subject = _subject(node, get_cluster_name(self.certificate))
+
+        builder = _certificate_builder(subject, key, NODE_LIFETIME, now)
         builder = builder.issuer_name(self.certificate.subject)
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         builder = builder.add_extension(key_usage(signs_certificates=False), critical=True)
         extended_usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         builder = builder.add_extension(extended_usage, critical=False)
-        issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
-        return builder.add_extension(issuer, critical=False).sign(self.key, SHA256())
+        issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
+        builder = builder.add_extension(issuer_key_id, critical=False)
+        return builder.sign(self.key, SHA256())
 
     def issue_from_csr(self, request: bytes, *, host: str = "", now: datetime | None = None) -> x509.Certificate:
         """Issue a certificate for a CSR (PEM). Only the name and the public key are taken from the CSR.
@@ -129,15 +136,18 @@ class Authority:
         try:
             parsed = x509.load_pem_x509_csr(request)
             names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-            dns = names.get_values_for_type(x509.DNSName)
-            is_signed, key = parsed.is_signature_valid, parsed.public_key()
+            dns_names = names.get_values_for_type(x509.DNSName)
+            is_signed = parsed.is_signature_valid
+            key = parsed.public_key()
         except X509_ERRORS:
             raise OperatorError("the request is not a certificate signing request that names a node") from None
-        if not is_signed or len(dns) != 1 or not isinstance(key, ec.EllipticCurvePublicKey):
+
+        is_signed_for_one_node = is_signed and len(dns_names) == 1
+        if not is_signed_for_one_node or not isinstance(key, ec.EllipticCurvePublicKey):
             raise OperatorError("the request must contain one node name and be signed with its own P-256 key")
         if not isinstance(key.curve, ec.SECP256R1):
             raise OperatorError(f"the request's key must use the curve P-256, not {key.curve.name}")
-        return self.issue(dns[0], key, host=host, now=now)
+        return self.issue(dns_names[0], key, host=host, now=now)
 
 
 def _check_name(node: str) -> None:
@@ -147,8 +157,11 @@ def _check_name(node: str) -> None:
 
 
 def _subject(node: NodeName, cluster: str = "") -> x509.Name:
-    organisation = [x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster)] if cluster else []
-    return x509.Name([*organisation, x509.NameAttribute(NameOID.COMMON_NAME, node)])
+    attributes = []
+    if cluster:
+        attributes.append(x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster))
+    attributes.append(x509.NameAttribute(NameOID.COMMON_NAME, node))
+    return x509.Name(attributes)
 
 
 def _certificate_builder(

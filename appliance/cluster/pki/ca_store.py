@@ -33,32 +33,38 @@ class CaStore:
     @classmethod
     def open(cls, directory: Path) -> "CaStore":
         """Load a CA directory. Raises OperatorError."""
-        return cls(directory, Authority.parse(read_secret(directory / "ca.key"), read_file(directory / "ca.pem")))
+        key = read_secret(directory / "ca.key")
+        certificate = read_file(directory / "ca.pem")
+        return cls(directory=directory, authority=Authority.parse(key, certificate))
 
     @property
     def crl(self) -> RevocationList:
         """The current CRL. Raises OperatorError if the file is corrupt."""
-        trust, path = TrustStore.read(self.directory / "ca.pem"), self.directory / "revoked.pem"
-        if not path.exists():
-            return trust.crls[0]
-        try:
-            return trust.with_crl(read_file(path)).crls[0]
-        except RemoteError as error:
-            raise OperatorError(f"{path}: {error.reason}; restore the latest CRL from a node") from None
+        trust = TrustStore.read(self.directory / "ca.pem")
+        path = self.directory / "revoked.pem"
+        if path.exists():
+            try:
+                trust = trust.with_crl(read_file(path))
+            except RemoteError as error:
+                raise OperatorError(f"{path}: {error.reason}; restore the latest CRL from a node") from None
+        return trust.crls[0]
 
     def issued(self) -> list[x509.Certificate]:
         """Return all issued certificates, sorted by node name and then oldest first."""
-        certificates = [read_certificate(path) for path in (self.directory / "issued").glob("*.pem")]
-        return sorted(certificates, key=lambda cert: (get_node_name(cert) or "", cert.not_valid_before_utc))
+
+        def name_and_start(certificate: x509.Certificate) -> tuple[str, datetime]:
+            name = get_node_name(certificate) or ""
+            return name, certificate.not_valid_before_utc
+
+        paths = (self.directory / "issued").glob("*.pem")
+        certificates = [read_certificate(path) for path in paths]
+        return sorted(certificates, key=name_and_start)
 
     def valid_certificates(self, node: NodeName, now: datetime) -> list[x509.Certificate]:
         """Return a node's certificates that are valid at ``now`` and not revoked."""
         revoked = self.crl.serials
-        return [
-            cert
-            for cert in self.issued()
-            if get_node_name(cert) == node and is_valid_at(cert, now) and cert.serial_number not in revoked
-        ]
+        certificates = [cert for cert in self.issued() if get_node_name(cert) == node]
+        return [cert for cert in certificates if is_valid_at(cert, now) and cert.serial_number not in revoked]
 
     def record(self, certificate: x509.Certificate) -> None:
         """Save an issued certificate, so that it can later be revoked by node name."""
@@ -68,17 +74,20 @@ class CaStore:
         write_atomically(issued / name, certificate_pem(certificate), _PUBLIC_MODE)
 
     def revoke(self, name_or_path: str) -> list[x509.Certificate]:
-        """Revoke all certificates of a node name, or the one in a file. Return those that are newly revoked.
+        """Revoke all certificates of a node name, or the certificate in a file. Return the newly revoked certificates.
 
         Raises:
             OperatorError: no certificate was issued for that name, or the file is not a certificate from this CA.
         """
         old_crl = self.crl
-        named = [cert for cert in self.issued() if get_node_name(cert) == name_or_path]
-        selected = named or [self._from_file(Path(name_or_path))]
+        selected = [cert for cert in self.issued() if get_node_name(cert) == name_or_path]
+        if not selected:
+            selected = [self._from_file(Path(name_or_path))]
+
         newly_revoked = [cert for cert in selected if cert.serial_number not in old_crl.serials]
         if newly_revoked:
-            new_crl = revoke(self.authority, [cert.serial_number for cert in newly_revoked], old_crl)
+            serials = [cert.serial_number for cert in newly_revoked]
+            new_crl = revoke(self.authority, serials, previous=old_crl)
             write_atomically(self.directory / "revoked.pem", new_crl.pem, _PUBLIC_MODE)
         return newly_revoked
 

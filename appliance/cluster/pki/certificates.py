@@ -27,14 +27,19 @@ X509_ERRORS = (
 """Exceptions that ``cryptography`` raises for an untrusted certificate or CSR. They have no common base class."""
 
 _DNS_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_MAX_NODE_NAME_CHARACTERS = 63
 
 
 class CertificateError(OperatorError):
     """A file's certificate is unusable. ``hint`` is a command that helps only if this product runs the CA."""
 
     def __init__(self, path: Path, problem: str, hint: str = "") -> None:
-        super().__init__(f"{path}: {problem} ({hint})" if hint else f"{path}: {problem}")
-        self.path, self.problem = path, problem
+        message = f"{path}: {problem}"
+        if hint:
+            message += f" ({hint})"
+        super().__init__(message)
+        self.path = path
+        self.problem = problem
 
 
 def parse_peer_certificate(der: bytes, reason: str) -> x509.Certificate:
@@ -46,14 +51,17 @@ def parse_peer_certificate(der: bytes, reason: str) -> x509.Certificate:
 
 
 def node_name_error(name: str) -> str:
-    """Return the reason why a node name is not valid in a certificate, or an empty string if it is.
+    """Return the reason why a node name is not valid in a certificate, or an empty string if the name is valid.
 
     IP addresses are rejected: TLS would match them against a certificate's IP SANs, which are not identities.
     """
-    if parse_ip(name) is None:
-        is_valid = len(name) <= 63 and all(_DNS_LABEL.fullmatch(label) for label in name.split("."))
-        return "" if is_valid else "must be a DNS name of lower-case letters, digits, hyphens and dots"
-    return "must not be an IP address"
+    if parse_ip(name) is not None:
+        return "must not be an IP address"
+
+    labels = name.split(".")
+    if len(name) <= _MAX_NODE_NAME_CHARACTERS and all(_DNS_LABEL.fullmatch(label) for label in labels):
+        return ""
+    return "must be a DNS name of lower-case letters, digits, hyphens and dots"
 
 
 def get_node_name(certificate: x509.Certificate) -> str | None:
@@ -62,8 +70,8 @@ def get_node_name(certificate: x509.Certificate) -> str | None:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except X509_ERRORS:
         return None
-    dns = names.get_values_for_type(x509.DNSName)
-    return dns[0] if len(dns) == 1 else None
+    dns_names = names.get_values_for_type(x509.DNSName)
+    return dns_names[0] if len(dns_names) == 1 else None
 
 
 def get_cluster_name(ca: x509.Certificate) -> str:
@@ -95,8 +103,13 @@ def lifetime_days(certificate: x509.Certificate) -> float:
 
 
 def warning_days(lifetime: float | None, limit: float = 30.0) -> float:
-    """Return how many days before the expiry of a certificate or CRL to warn. ``lifetime`` is in days, if known."""
-    return limit if lifetime is None else min(limit, lifetime / 4)
+    """Return how many days before the expiry of a certificate or CRL to warn.
+
+    That is a quarter of its ``lifetime`` (in days; None if unknown), but at most ``limit`` days.
+    """
+    if lifetime is None:
+        return limit
+    return min(limit, lifetime / 4)
 
 
 def verify_signature(certificate: x509.Certificate, signature: bytes, content: bytes) -> bool:

@@ -1,4 +1,4 @@
-"""A member's consensus keys, which sign its votes. The file has several while one replaces another."""
+"""A member's consensus keys, which sign its votes. The key file holds several keys during a key rotation."""
 
 import contextlib
 import re
@@ -25,10 +25,13 @@ def vote_label(cluster: str) -> bytes:
 def read_consensus_keys(path: Path) -> dict[bytes, EllipticCurvePrivateKey]:
     """Return the private keys in a file by their public keys, oldest first. Raises OperatorError."""
     try:
-        keys = [load_pem_private_key(block, None) for block in _KEY_PEM_BLOCK.findall(read_secret(path))]
+        blocks = _KEY_PEM_BLOCK.findall(read_secret(path))
+        keys = [load_pem_private_key(block, password=None) for block in blocks]
     except X509_ERRORS:
         keys = []
-    if not (usable := {encode_consensus_key(key): key for key in keys if isinstance(key, EllipticCurvePrivateKey)}):
+
+    usable = {encode_consensus_key(key): key for key in keys if isinstance(key, EllipticCurvePrivateKey)}
+    if not usable:
         raise OperatorError(f"{path}: is not a consensus key; restore it, or run p2pfl-node member update --new-key")
     return usable
 
@@ -40,14 +43,16 @@ class ConsensusKeys:
         self._path = path
         self._keys = read_consensus_keys(path)
         self._read_version = (0, 0)
+        """The inode and the change time of the file when ``find`` last read it."""
 
     def find(self, public_key: bytes) -> EllipticCurvePrivateKey | None:
-        """Return the private key of a public key, if this node has it."""
+        """Return the private key of a public key; None if this node does not have it."""
         if public_key not in self._keys:
             with contextlib.suppress(OSError, OperatorError):  # the node reports the missing key
                 stat = self._path.stat()
-                if (stat.st_ino, stat.st_ctime_ns) != self._read_version:
-                    self._read_version = stat.st_ino, stat.st_ctime_ns
+                version = (stat.st_ino, stat.st_ctime_ns)
+                if version != self._read_version:
+                    self._read_version = version
                     self._keys |= read_consensus_keys(self._path)
         return self._keys.get(public_key)
 
@@ -63,6 +68,7 @@ class VoteVerifier:
         public_key = decode_consensus_key(key)
         if public_key is None:
             return False
+
         try:
             public_key.verify(signature, self._label + content, ECDSA(SHA256()))
         except X509_ERRORS:

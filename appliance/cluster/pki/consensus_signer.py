@@ -53,9 +53,11 @@ class ConsensusSigner:
         self._file = file
         self.needs_certificates = False
         """Set when a signature could not be verified, possibly because a certificate is missing."""
+
         self._by_node: dict[NodeName, dict[bytes, x509.Certificate]] = {}
         for certificate in _load_certificates(file):
-            self._add(get_node_name(certificate) or "", certificate.public_bytes(Encoding.DER), certificate)
+            name = get_node_name(certificate) or ""
+            self._add(name, certificate.public_bytes(Encoding.DER), certificate)
 
     @property
     def generation(self) -> int:
@@ -63,67 +65,103 @@ class ConsensusSigner:
         return hash((self._trust().authorities, self._renewals))
 
     def can_sign(self, key: bytes) -> bool:
-        """Return whether this node has a consensus key or, if ``key`` is empty, a certificate of the shared CA."""
-        return self._keys is not None and self._keys.find(key) is not None if key else self._identity() is not None
+        """Return whether this node has the consensus key ``key`` or, if it is empty, a certificate of the shared CA."""
+        if not key:
+            return self._identity() is not None
+        if self._keys is None:
+            return False
+        return self._keys.find(key) is not None
 
     def sign(self, content: bytes, key: bytes = b"") -> bytes:
-        """Sign with a key for which ``can_sign`` holds."""
-        if key and self._keys is not None and (private_key := self._keys.find(key)) is not None:
-            return private_key.sign(self._label + content, ECDSA(SHA256()))
+        """Sign with the consensus key ``key`` or, if it is empty, the certificate's key. ``can_sign`` must hold."""
+        if key and self._keys is not None:
+            private_key = self._keys.find(key)
+            if private_key is not None:
+                return private_key.sign(self._label + content, ECDSA(SHA256()))
+
         identity = self._identity()
         assert identity is not None  # noqa: S101 - see can_sign
         return identity.sign_raw(self._label + content)
 
     def verify(self, node: NodeName, content: bytes, signature: bytes, key: bytes = b"") -> bool:
-        """Return whether the signature is valid under a consensus key or, without one, any certificate of the node."""
+        """Return whether the signature is valid under ``key`` or, if ``key`` is empty, any certificate of the node."""
         if key:
             return self._verifier.verify(node, content, signature, key)
+
         self._add_own_certificate()
         certs = self._by_node.get(node, {})
-        is_valid = any(verify_signature(cert, signature, self._label + content) for cert in reversed(certs.values()))
-        self.needs_certificates |= not is_valid
-        return is_valid
+        for cert in reversed(certs.values()):  # the newest first
+            if verify_signature(cert, signature, self._label + content):
+                return True
+
+        self.needs_certificates = True
+        return False
 
     @property
     def certificates(self) -> list[bytes]:
-        """All known certificates (DER), including those of retired CAs."""
+        """All known certificates (DER), including the certificates that retired CAs have issued."""
         self._add_own_certificate()
-        return [cert for certs in self._by_node.values() for cert in certs]
+        certificates: list[bytes] = []
+        for by_der in self._by_node.values():
+            certificates += by_der.keys()
+        return certificates
 
     @property
     def trusted_certificates(self) -> list[bytes]:
         """The known certificates (DER) of the shared CAs that are still trusted, for sending to peers."""
         self._add_own_certificate()
         trust = self._trust()
-        return [der for certs in self._by_node.values() for der, cert in certs.items() if trust.find_issuer(cert)]
+        trusted: list[bytes] = []
+        for by_der in self._by_node.values():
+            trusted += [der for der, cert in by_der.items() if trust.find_issuer(cert)]
+        return trusted
 
     def _add_own_certificate(self) -> None:
         own = self._identity()
-        if own is not None and self._trust().authorities and own.certificate_der not in self._by_node.get(own.node, {}):
+        if own is None or not self._trust().authorities:
+            return
+        if own.certificate_der not in self._by_node.get(own.node, {}):
             self.add_certificate(own.certificate_der)
 
     def add_certificate(self, certificate: bytes) -> None:
         """Add a certificate received from a peer. Raises RemoteError unless the cluster's CA issued it to a node."""
-        if not self._trust().authorities or any(certificate in certs for certs in self._by_node.values()):
+        if not self._trust().authorities:
             return  # without a shared CA, it is from a member that has yet to complete the migration
+        if any(certificate in certs for certs in self._by_node.values()):
+            return
+
         parsed = parse_peer_certificate(certificate, "a malformed certificate")
         name = get_node_name(parsed)
         if name is None or self._trust().find_issuer(parsed) is None:
             raise RemoteError("a certificate that this cluster's CA did not issue to a node")
+
         known = self._by_node.get(name, {})
         # ECDSA signatures are malleable, so anybody can re-encode a certificate, and so evict others.
-        if any(each.tbs_certificate_bytes == parsed.tbs_certificate_bytes for each in known.values()):
+        if any(cert.tbs_certificate_bytes == parsed.tbs_certificate_bytes for cert in known.values()):
             return
+
         self._add(name, certificate, parsed)
-        self._renewals += bool(known) and certificate in self._by_node[name]
+        is_kept = certificate in self._by_node[name]
+        if known and is_kept:
+            self._renewals += 1
+
         with contextlib.suppress(StateError):  # e.g. a full disk; peers resend the certificate after a restart
-            certs = [cert for by_der in self._by_node.values() for cert in by_der.values()]
-            write_atomically(self._file, b"".join(map(certificate_pem, certs)))
+            self._save()
+
+    def _save(self) -> None:
+        pem_blocks: list[bytes] = []
+        for by_der in self._by_node.values():
+            pem_blocks += [certificate_pem(cert) for cert in by_der.values()]
+        write_atomically(self._file, b"".join(pem_blocks))
 
     def _add(self, name: NodeName, certificate: bytes, parsed: x509.Certificate) -> None:
-        certs = {**self._by_node.get(name, {}), certificate: parsed}
-        newest = sorted(certs, key=lambda cert: certs[cert].not_valid_before_utc)[-_MAX_CERTIFICATES_PER_NODE:]
-        self._by_node[name] = {cert: certs[cert] for cert in newest}
+        """Add a certificate (DER, and parsed) of a node, and keep only the node's newest certificates."""
+        by_der = dict(self._by_node.get(name, {}))
+        by_der[certificate] = parsed
+
+        oldest_first = sorted(by_der, key=lambda der: by_der[der].not_valid_before_utc)
+        newest = oldest_first[-_MAX_CERTIFICATES_PER_NODE:]
+        self._by_node[name] = {der: by_der[der] for der in newest}
 
 
 def _load_certificates(file: Path) -> list[x509.Certificate]:

@@ -26,8 +26,11 @@ from appliance.protocol.settings import Identity
 from appliance.system.files import write_atomically
 from appliance.system.secret_files import read_file, read_secret
 
-ALPN_STREAM, ALPN_RELAY, ALPN_HTTP = "p2pfl-lane/1", "p2pfl-pass/1", "http/1.1"
-"""ALPN protocol names: a consensus stream, a relayed or reverse connection, and HTTP."""
+ALPN_STREAM = "p2pfl-lane/1"
+"""The ALPN protocol name of a consensus stream."""
+ALPN_RELAY = "p2pfl-pass/1"
+"""The ALPN protocol name of a relayed or reverse connection."""
+ALPN_HTTP = "http/1.1"
 
 
 class NodeIdentity:
@@ -51,6 +54,7 @@ class NodeIdentity:
         """The trust store as read from the files. The node may know newer CRLs."""
         self.peer_trust = trust
         """The trust store that authenticates peers."""
+
         self._chain = [] if self.anchor is None else find_chain(self.anchor, certificate)
         self._certificate = certificate
         self.certificate_der = certificate.public_bytes(Encoding.DER)
@@ -58,23 +62,32 @@ class NodeIdentity:
         """The expiry time of the certificate (timezone-aware, UTC)."""
         self.ca_expires_at = ca.not_valid_after_utc
         """The expiry time of the issuing CA's certificate."""
-        self.lifetime_days, self.ca_lifetime_days = lifetime_days(certificate), lifetime_days(ca)
+        self.lifetime_days = lifetime_days(certificate)
+        self.ca_lifetime_days = lifetime_days(ca)
         self.serial = certificate.serial_number
+
         self._ca_file = files.ca
         self._files = files
         self._key = key
 
     @classmethod
     def load(cls, files: Identity, node: NodeName, *, now: datetime | None = None, is_anchored: bool = False) -> Self:
-        """Load and validate a node's identity files. ``is_anchored``: the CA is the member's own, not a shared one.
+        """Load and validate a node's identity files.
+
+        Args:
+            is_anchored: whether the CA is the member's own trust anchor, rather than a CA that the cluster shares.
 
         Raises:
             OperatorError: names the invalid file and the remedy.
         """
         now = now or datetime.now(UTC)
-        shared = None if is_anchored else TrustStore.read(files.ca)
-        certificate = read_certificate(files.certificate)
-        trust = shared or TrustStore.read_anchor(files.ca, node, certificate)
+        if is_anchored:
+            certificate = read_certificate(files.certificate)
+            trust = TrustStore.read_anchor(files.ca, node, certificate)
+        else:
+            trust = TrustStore.read(files.ca)
+            certificate = read_certificate(files.certificate)
+
         key = _read_private_key(files.private_key)
         cert_path = files.certificate
         if key.public_key() != certificate.public_key():
@@ -82,41 +95,61 @@ class NodeIdentity:
                 f"{files.private_key}: this private key does not match the certificate {cert_path}; "
                 "install the key and certificate that belong together"
             )
-        chain = find_chain(trust.anchors[node], certificate) if is_anchored else [trust.find_issuer(certificate)]
-        authorities = [ca for ca in chain if ca is not None]
+
+        if is_anchored:
+            authorities = find_chain(trust.anchors[node], certificate)
+        else:
+            issuer = trust.find_issuer(certificate)
+            authorities = [] if issuer is None else [issuer]
         if not authorities:
             raise OperatorError(
                 f"{cert_path}: this certificate is not signed by the CA in {files.ca}; "
                 "have the cluster's CA issue one (p2pfl-node pki csr, then pki issue)"
             )
+
         name = trust.identify(certificate)
         if name != node:
+            owner = name or "no node"
             raise OperatorError(
-                f"{cert_path}: is the certificate of {name or 'no node'}, but this node is {node}; "
+                f"{cert_path}: is the certificate of {owner}, but this node is {node}; "
                 "correct the key `node` in the configuration, or install this node's certificate"
             )
-        for file, cert in (*((files.ca, ca) for ca in authorities), (cert_path, certificate)):
-            _check_validity_period(file, cert, now)
-        identity = cls(files, trust, min(authorities, key=lambda ca: ca.not_valid_after_utc), certificate, key)
-        try:
-            identity._load_cert_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
-        except ssl.SSLError as error:
-            raise CertificateError(
-                cert_path,
-                f"TLS can't use this certificate and its key ({error.reason}); have a new one issued "
-                "(p2pfl-node pki renew)",
-            ) from None
+
+        for ca in authorities:
+            _check_validity_period(files.ca, ca, now)
+        _check_validity_period(cert_path, certificate, now)
+
+        first_to_expire = min(authorities, key=lambda ca: ca.not_valid_after_utc)
+        identity = cls(files=files, trust=trust, ca=first_to_expire, certificate=certificate, key=key)
+        identity._check_tls_can_load()
         if is_anchored:
             identity._check_handshake()
         return identity
 
+    def _check_tls_can_load(self) -> None:
+        """Raise OperatorError if OpenSSL can't load this certificate and its key."""
+        try:
+            self._load_cert_chain(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        except ssl.SSLError as error:
+            raise CertificateError(
+                self._files.certificate,
+                f"TLS can't use this certificate and its key ({error.reason}); have a new one issued "
+                "(p2pfl-node pki renew)",
+            ) from None
+
     def _check_handshake(self) -> None:
         """Raise OperatorError if peers would reject this certificate, for example for its extended key usage."""
         try:
-            shake_hands(self.client_context(self.node, allow_revoked=True), self.server_context(allow_revoked=True))
+            client = self.client_context(self.node, allow_revoked=True)
+            server = self.server_context(allow_revoked=True)
+            shake_hands(client, server)
         except ssl.SSLError as error:
-            reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
-            remedy = explain_rejection(getattr(error, "verify_code", None), self._chain)
+            if isinstance(error, ssl.SSLCertVerificationError):
+                reason = error.verify_message
+            else:
+                reason = error.reason
+            verify_code = getattr(error, "verify_code", None)  # only OpenSSL's own verification errors have a code
+            remedy = explain_rejection(verify_code, self._chain)
             raise CertificateError(
                 self._files.certificate, f"peers would reject this certificate ({reason}); {remedy}"
             ) from None
@@ -133,13 +166,14 @@ class NodeIdentity:
         return self._key.sign(content, ECDSA(SHA256()))
 
     def days_until_expiry(self, now: datetime | None = None) -> list[tuple[str, Path, float, float]]:
-        """Return (owner, path, days until expiry, warning period) for the node's certificate and for the CA's."""
+        """Return (owner, path, days until expiry, warning period in days) for the node's and the CA's certificate."""
         now = now or datetime.now(UTC)
-        expiries = (
-            ("this node's", self._files.certificate, self.expires_at, warning_days(self.lifetime_days)),
-            ("the authority's", self._files.ca, self.ca_expires_at, warning_days(self.ca_lifetime_days)),
-        )
-        return [(owner, path, (end - now) / timedelta(days=1), period) for owner, path, end, period in expiries]
+        node_days = (self.expires_at - now) / timedelta(days=1)
+        ca_days = (self.ca_expires_at - now) / timedelta(days=1)
+        return [
+            ("this node's", self._files.certificate, node_days, warning_days(self.lifetime_days)),
+            ("the authority's", self._files.ca, ca_days, warning_days(self.ca_lifetime_days)),
+        ]
 
     def use_trust_store(self, trust: TrustStore, path: Path) -> None:
         """Use ``trust`` for all TLS contexts created from now on.
@@ -148,7 +182,8 @@ class NodeIdentity:
         """
         if trust.authorities:
             write_atomically(path, trust.pem, 0o600)
-        self._ca_file, self.peer_trust = path, trust
+        self._ca_file = path
+        self.peer_trust = trust
 
     def server_context(self, *, allow_revoked: bool = False) -> ssl.SSLContext:
         """Return the mesh's server-side TLS context: TLS 1.3, requiring the certificate of a node."""
@@ -162,21 +197,26 @@ class NodeIdentity:
     def client_context(self, peer: NodeName = "", *, allow_revoked: bool = False) -> ssl.SSLContext:
         """Return the mesh's client-side TLS context: TLS 1.3, requiring the certificate of one node.
 
-        That node is ``peer`` or, without it, the one that a connection's ``server_hostname`` names.
+        That node is ``peer`` or, if ``peer`` is empty, the node that a connection's ``server_hostname`` names.
         """
         context = MeshContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.peer, context.check_hostname = peer, not peer and not self.peer_trust.anchors
+        context.peer = peer
+        context.check_hostname = not peer and not self.peer_trust.anchors
         return self._configure(context, allow_revoked=allow_revoked)
 
     def _configure(self, context: MeshContext, *, allow_revoked: bool) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.trust = trust = self.peer_trust
+        trust = self.peer_trust
+        context.trust = trust
         context.allow_revoked = allow_revoked
+
         if trust.authorities:
             context.load_verify_locations(cafile=self._ca_file)
         for name, anchor in trust.anchors.items():
-            if context.peer in {"", name} and parse_authorities(anchor):
+            may_be_peer = not context.peer or context.peer == name
+            if may_be_peer and parse_authorities(anchor):
                 context.load_verify_locations(cadata=anchor.root)  # each peer presents its current intermediates
+
         # OpenSSL tells a peer why it is rejected, but demands an unexpired CRL of each CA, which anchors need not have.
         if not allow_revoked and not trust.anchors:
             context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
@@ -185,9 +225,11 @@ class NodeIdentity:
 
     def _load_cert_chain(self, context: ssl.SSLContext) -> None:
         """Load this node's certificate, intermediate CAs and key into a TLS context. Raises ssl.SSLError."""
-        chain = b"".join(map(certificate_pem, (self._certificate, *self._chain[:-1])))
-        with _as_file(chain) as certificate, _as_file(key_pem(self._key)) as key:
-            context.load_cert_chain(certificate, key)
+        intermediates = self._chain[:-1]  # the last CA is the root
+        chain = [self._certificate, *intermediates]
+        chain_pem = b"".join(map(certificate_pem, chain))
+        with _as_file(chain_pem) as chain_path, _as_file(key_pem(self._key)) as key_path:
+            context.load_cert_chain(chain_path, key_path)
 
 
 @contextmanager
@@ -215,7 +257,7 @@ def read_certificate(path: Path) -> x509.Certificate:
 def _read_private_key(path: Path) -> EllipticCurvePrivateKey:
     content = read_secret(path)
     try:
-        key = load_pem_private_key(content, None)
+        key = load_pem_private_key(content, password=None)
     except X509_ERRORS:
         raise OperatorError(f"{path}: is not an unencrypted PEM private key; install this node's key") from None
     if not isinstance(key, EllipticCurvePrivateKey):
@@ -225,7 +267,8 @@ def _read_private_key(path: Path) -> EllipticCurvePrivateKey:
 
 def _check_validity_period(path: Path, certificate: x509.Certificate, now: datetime) -> None:
     if now > certificate.not_valid_after_utc:
-        end, hint = certificate.not_valid_after_utc, "p2pfl-node pki renew"
+        end = certificate.not_valid_after_utc
+        hint = "p2pfl-node pki renew"
         raise CertificateError(path, f"this certificate expired on {end:%Y-%m-%d}; have a new one issued", hint)
     if now < certificate.not_valid_before_utc:
         begin = certificate.not_valid_before_utc

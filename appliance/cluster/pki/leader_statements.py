@@ -69,6 +69,7 @@ class StatementVerifier:
                 or the statement is for another cluster or names a leader other than its signer.
         """
         name = self.verify_signature(signed.certificate, signed.signature, signed_content(signed.payload))
+
         statement = decode_statement(signed.payload)
         if statement.cluster != self._cluster:
             raise RemoteError(f"statement: {name} signed it for another cluster")
@@ -86,17 +87,22 @@ class StatementVerifier:
         return name
 
     def _verify_certificate(self, der: bytes) -> tuple[NodeName, x509.Certificate]:
-        """Return the node name and parsed certificate. Only valid ones are cached, so invalid ones can't evict them."""
+        """Return the member that a certificate stands for, and the parsed certificate. Raises RemoteError.
+
+        Only accepted certificates are cached, so rejected certificates can't evict them.
+        """
         cached = self._cache.get(der)
         if cached is not None:
             self._cache.move_to_end(der)
             return cached
+
         certificate = parse_peer_certificate(der, "statement: its certificate is not valid DER")
         if self._trust.is_revoked(certificate):
             raise RemoteError("statement: its certificate is revoked")
         name = self._trust.identify(certificate)
         if name is None or name not in self._members:
             raise RemoteError("statement: its certificate was not issued to a member by this cluster's CA")
+
         self._cache[der] = name, certificate
         if len(self._cache) > _CACHE_SIZE:
             self._cache.popitem(last=False)

@@ -19,7 +19,12 @@ _LABEL = b"p2pfl-node/demand/1\x00"
 def sign_request(request: SiteRequest, identity: NodeIdentity, cluster: str) -> SignedRequest:
     """Sign a request with this node's key."""
     content = msgspec.msgpack.encode(request)
-    return SignedRequest(0.0, content, identity.certificate_der, identity.sign_raw(_signed_content(cluster, content)))
+    return SignedRequest(
+        at=0.0,
+        content=content,
+        certificate=identity.certificate_der,
+        signature=identity.sign_raw(_signed_content(cluster, content)),
+    )
 
 
 def verify_request(signed: SignedRequest, trust: TrustStore | Anchor | None, cluster: str) -> SiteRequest:
@@ -30,12 +35,17 @@ def verify_request(signed: SignedRequest, trust: TrustStore | Anchor | None, clu
     """
     request = decode_site_request(signed)
     certificate = parse_peer_certificate(signed.certificate, "a request with a malformed certificate")
-    if isinstance(trust, TrustStore):
-        is_certified = get_node_name(certificate) == request.by and trust.find_issuer(certificate) is not None
+
+    if trust is None:
+        is_certified = True
+    elif isinstance(trust, TrustStore):
+        names_requester = get_node_name(certificate) == request.by
+        is_certified = names_requester and trust.find_issuer(certificate) is not None
     else:
-        is_certified = trust is None or bool(find_chain(trust, certificate))
+        is_certified = bool(find_chain(trust, certificate))
     if not is_certified:
         raise RemoteError("a request with another node's certificate")
+
     if not verify_signature(certificate, signed.signature, _signed_content(cluster, signed.content)):
         raise RemoteError("a request with an invalid signature")
     return request
@@ -45,9 +55,15 @@ def has_current_certificate(signed: SignedRequest, trust: TrustStore, now: datet
     """Return whether the certificate of a request that passed ``verify_request`` is neither revoked nor expired."""
     certificate = x509.load_der_x509_certificate(signed.certificate)
     change = decode_site_request(signed).change
-    anchor = change.record.anchor if isinstance(change, UpdateMember) else None
-    stores = trust, trust.with_intermediates(anchor.intermediates if anchor else ())
-    return not any(each.is_revoked(certificate) for each in stores) and now <= certificate.not_valid_after_utc
+
+    # A member's update may be signed with a certificate from the new intermediate CAs that the update introduces.
+    updated_trust = trust
+    if isinstance(change, UpdateMember) and change.record.anchor is not None:
+        updated_trust = trust.with_intermediates(change.record.anchor.intermediates)
+
+    if trust.is_revoked(certificate) or updated_trust.is_revoked(certificate):
+        return False
+    return now <= certificate.not_valid_after_utc
 
 
 def _signed_content(cluster: str, content: bytes) -> bytes:

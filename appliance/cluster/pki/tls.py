@@ -22,7 +22,8 @@ class AuthenticatedPeer:
     """The other end of a connection, and the certificate (DER) that it presented.
 
     Attributes:
-        intermediates: its chain below the root, as in an ``Anchor``, if the member's anchor lacks it; otherwise empty.
+        intermediates: the peer's intermediate CAs (DER), ordered as in an ``Anchor``; empty if the trust store
+            identifies the certificate without them.
     """
 
     name: NodeName
@@ -34,11 +35,12 @@ class AuthenticatedPeer:
         return x509.load_der_x509_certificate(self.certificate).not_valid_after_utc
 
     def is_trusted_by(self, trust: TrustStore) -> bool:
-        """Return whether a new handshake with this certificate would pass, if it has not expired."""
+        """Return whether a new handshake with this certificate would pass. Expiry is not considered."""
         try:
-            return trust.with_intermediates(self.intermediates).authenticate(self.certificate) == self.name
+            name = trust.with_intermediates(self.intermediates).authenticate(self.certificate)
         except RemoteError:
             return False
+        return name == self.name
 
 
 class _AuthenticatingSSLObject(ssl.SSLObject):
@@ -46,29 +48,37 @@ class _AuthenticatingSSLObject(ssl.SSLObject):
 
     def do_handshake(self) -> None:
         super().do_handshake()
-        context, certificate = self.context, self.getpeercert(binary_form=True) or b""
+        context = self.context
+        certificate = self.getpeercert(binary_form=True) or b""
         assert isinstance(context, MeshContext)  # noqa: S101 - only it creates these objects
+
         try:
-            is_known = context.trust.identify(parse_peer_certificate(certificate, "malformed certificate"))
-            intermediates = () if is_known else self._verified_intermediates()
+            parsed = parse_peer_certificate(certificate, "malformed certificate")
+            known_name = context.trust.identify(parsed)
+            intermediates = () if known_name else self._verified_intermediates()
             trust = context.trust.with_intermediates(intermediates)
             name = trust.authenticate(certificate, allow_revoked=context.allow_revoked)
         except RemoteError as error:
             raise _verification_error(error.reason) from None
-        if not self.server_side and name != (context.peer or self.server_hostname):
-            raise _verification_error(f"it is the certificate of {name}")
-        self.peer = AuthenticatedPeer(name, certificate, intermediates)
+
+        if not self.server_side:
+            expected_name = context.peer or self.server_hostname
+            if name != expected_name:
+                raise _verification_error(f"it is the certificate of {name}")
+        self.peer = AuthenticatedPeer(name=name, certificate=certificate, intermediates=intermediates)
 
     def _verified_intermediates(self) -> tuple[bytes, ...]:
+        """Return the intermediate CAs (DER) of the chain that OpenSSL has verified, from the root downwards."""
         chain = self._sslobj.get_verified_chain()  # type: ignore[attr-defined]  # public only from Python 3.13
-        return tuple(ssl.PEM_cert_to_DER_cert(ca.public_bytes()) for ca in reversed(chain[1:-1]))
+        intermediates = chain[1:-1]  # between the peer's certificate and the root
+        return tuple(ssl.PEM_cert_to_DER_cert(ca.public_bytes()) for ca in reversed(intermediates))
 
 
 class MeshContext(ssl.SSLContext):
     """A TLS context for asyncio and ``wrap_bio``. ``wrap_socket`` does not check the peer's name.
 
     Attributes:
-        peer: the member that a client expects; if empty, the one that ``server_hostname`` names.
+        peer: the member that a client expects; if empty, the member that ``server_hostname`` names.
     """
 
     sslobject_class = _AuthenticatingSSLObject
@@ -85,8 +95,12 @@ def get_peer(transport: asyncio.BaseTransport) -> AuthenticatedPeer:
 
 def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
     """Run a handshake between two contexts in memory. Raises ssl.SSLError if either side rejects the other."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    pending = [client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)]
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    client_side = client.wrap_bio(incoming=to_client, outgoing=to_server)
+    server_side = server.wrap_bio(incoming=to_server, outgoing=to_client, server_side=True)
+
+    pending = [client_side, server_side]
     while pending:
         side = pending.pop(0)
         try:
@@ -97,5 +111,6 @@ def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext) -> None:
 
 def _verification_error(reason: str) -> ssl.SSLCertVerificationError:
     error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"certificate verify failed: {reason}")
-    error.verify_message, error.reason = reason, "CERTIFICATE_VERIFY_FAILED"
+    error.verify_message = reason
+    error.reason = "CERTIFICATE_VERIFY_FAILED"
     return error

@@ -12,6 +12,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from pathlib import Path
 
 from cryptography import x509
@@ -70,25 +71,35 @@ def parse_crl(content: bytes, ca: x509.Certificate) -> RevocationList:
         RemoteError: the CRL is malformed or not signed by this CA. The reason does not quote the input.
     """
     try:
-        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as PowerShell saves text
-            content = content.decode("utf-16").encode()
-        is_pem = _CRL_PEM_HEADER in content  # an editor may have inserted text before it
-        crl = x509.load_pem_x509_crl(content) if is_pem else x509.load_der_x509_crl(content)
+        crl = _load_crl(content)
         number = crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
         key = ca.public_key()
         # Check the signature first: unsigned names need not be parsed, and the library warns about malformed ones.
         is_trusted = crl.is_signature_valid(key) and crl.issuer == ca.subject  # type: ignore[arg-type]  # a signing key
-        serials = frozenset(revoked.serial_number for revoked in crl if is_trusted)
+        serials: frozenset[int] = frozenset()
+        if is_trusted:
+            serials = frozenset(revoked.serial_number for revoked in crl)
         is_delta = any(isinstance(extension.value, x509.DeltaCRLIndicator) for extension in crl.extensions)
     except x509.ExtensionNotFound:
         raise RemoteError("revocation list: has no CRL number; have the CA add that extension") from None
     except X509_ERRORS:
         raise RemoteError("revocation list: not a valid CRL") from None
+
     if not is_trusted:
         raise _ForeignCrlError
     if is_delta:
         raise RemoteError("revocation list: is a delta CRL; use the CA's complete one")
-    return RevocationList(number, serials, crl.public_bytes(Encoding.DER), crl.next_update_utc)
+    return RevocationList(
+        number=number, serials=serials, der=crl.public_bytes(Encoding.DER), next_update=crl.next_update_utc
+    )
+
+
+def _load_crl(content: bytes) -> x509.CertificateRevocationList:
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as PowerShell saves text
+        content = content.decode("utf-16").encode()
+    if _CRL_PEM_HEADER in content:  # an editor may have inserted text before the header
+        return x509.load_pem_x509_crl(content)
+    return x509.load_der_x509_crl(content)
 
 
 def revoke(
@@ -97,23 +108,28 @@ def revoke(
     previous: RevocationList | None = None,
     now: datetime | None = None,
 ) -> RevocationList:
-    """Issue the CA's next CRL, which revokes ``serials`` in addition to those in ``previous``."""
+    """Issue the CA's next CRL, which revokes ``serials`` in addition to the serial numbers in ``previous``."""
     now = now or datetime.now(UTC)
-    number, already_revoked = (previous.number, previous.serials) if previous else (0, frozenset[int]())
+    issued_at = now - _CLOCK_SKEW
+    number = 1
+    all_serials = set(serials)
+    if previous is not None:
+        number = previous.number + 1
+        all_serials |= previous.serials
+
+    issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     builder = (
         x509.CertificateRevocationListBuilder()
         .issuer_name(authority.certificate.subject)
-        .last_update(now - _CLOCK_SKEW)
+        .last_update(issued_at)
         .next_update(authority.certificate.not_valid_after_utc)
-        .add_extension(x509.CRLNumber(number + 1), critical=False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
-            critical=False,
-        )
+        .add_extension(x509.CRLNumber(number), critical=False)
+        .add_extension(issuer_key_id, critical=False)
     )
-    for serial in sorted(already_revoked | set(serials)):
-        revoked = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now - _CLOCK_SKEW).build()
-        builder = builder.add_revoked_certificate(revoked)
+    for serial in sorted(all_serials):
+        entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(issued_at)
+        builder = builder.add_revoked_certificate(entry.build())
+
     crl = builder.sign(authority.key, SHA256())
     return parse_crl(crl.public_bytes(Encoding.DER), authority.certificate)
 
@@ -128,7 +144,7 @@ class TrustStore:
     Attributes:
         authorities, crls: the shared CAs, and their CRLs in the same order.
         anchors: each member's own trust anchor.
-        anchor_crls: the CRLs of those CAs in ``anchors`` that have issued one. They never expire here.
+        anchor_crls: the CRL of each CA in ``anchors`` that has issued a CRL. The trust store ignores their expiry.
         shared_names: the only names that the shared CAs may certify; None for any name.
     """
 
@@ -141,18 +157,20 @@ class TrustStore:
     @classmethod
     def from_authority(cls, authority: Authority) -> "TrustStore":
         """Return a trust store for a new CA, with an empty CRL."""
-        return cls((authority.certificate,), (revoke(authority, ()),))
+        empty_crl = revoke(authority, serials=())
+        return cls(authorities=(authority.certificate,), crls=(empty_crl,))
 
     @classmethod
     def read(cls, path: Path) -> "TrustStore":
         """Read a PEM bundle of CA certificates and their CRLs, as produced by ``pem``. Raises OperatorError."""
         content = read_file(path)
         authorities = _parse_bundle(content, path)
+        crl_blocks = split_crls(content)
         try:
-            crls = [_latest_crl(split_crls(content), each) for each in authorities]
+            crls = [_latest_crl(crl_blocks, ca) for ca in authorities]
         except RemoteError as error:
             raise OperatorError(f"{path}: {error.reason}; install the CA's ca.pem unmodified") from None
-        return cls(authorities, tuple(crls))
+        return cls(authorities=authorities, crls=tuple(crls))
 
     @classmethod
     def read_anchor(cls, path: Path, node: NodeName, certificate: x509.Certificate) -> "TrustStore":
@@ -163,48 +181,73 @@ class TrustStore:
             anchor = build_anchor(certificate, authorities)
         except OperatorError as error:
             raise CertificateError(path, str(error)) from None
-        return cls((), (), {node: anchor}).with_crls(split_crls(content))
+
+        trust = cls(authorities=(), crls=(), anchors={node: anchor})
+        return trust.with_crls(split_crls(content))
 
     @property
     def pem(self) -> bytes:
         """The shared CAs' certificates and CRLs as one PEM bundle, which OpenSSL can also read."""
-        return b"".join([*map(certificate_pem, self.authorities), *(each.pem for each in self.crls)])
+        certificate_blocks = [certificate_pem(ca) for ca in self.authorities]
+        crl_blocks = [crl.pem for crl in self.crls]
+        return b"".join(certificate_blocks + crl_blocks)
 
     @property
     def revoked(self) -> frozenset[int]:
         """The serial numbers of the certificates that the shared CAs have revoked."""
-        return frozenset().union(*(each.serials for each in self.crls))
+        serials: frozenset[int] = frozenset()
+        for crl in self.crls:
+            serials |= crl.serials
+        return serials
 
     def find_issuer(self, certificate: x509.Certificate) -> x509.Certificate | None:
         """Return the shared CA that issued this node certificate, or None."""
-        return next((each for each in self.authorities if is_issued_by(certificate, each)), None)
+        for ca in self.authorities:
+            if is_issued_by(certificate, ca):
+                return ca
+        return None
 
     def identify(self, certificate: x509.Certificate) -> NodeName | None:
         """Return the node that a certificate stands for, or None. Expiry and revocation are not considered."""
         for name, anchor in self.anchors.items():
             if find_chain(anchor, certificate):
                 return name
+
         shared_name = get_node_name(certificate)
         may_certify = self.shared_names is None or shared_name in self.shared_names
-        return shared_name if may_certify and self.find_issuer(certificate) is not None else None
+        if may_certify and self.find_issuer(certificate) is not None:
+            return shared_name
+        return None
 
     def with_intermediates(self, intermediates: tuple[bytes, ...]) -> "TrustStore":
         """Return a trust store in which these CAs are the intermediates of the anchor whose root has issued them."""
-        if not 0 < len(intermediates) <= MAX_INTERMEDIATES:
+        if not intermediates or len(intermediates) > MAX_INTERMEDIATES:
             return self
-        renewed = {name: Anchor(each.subject, each.root, intermediates) for name, each in self.anchors.items()}
-        return replace(self, anchors={**self.anchors, **{n: a for n, a in renewed.items() if parse_authorities(a)}})
+
+        anchors = dict(self.anchors)
+        for name, anchor in self.anchors.items():
+            renewed = Anchor(subject=anchor.subject, root=anchor.root, intermediates=intermediates)
+            is_valid_chain = bool(parse_authorities(renewed))
+            if is_valid_chain:
+                anchors[name] = renewed
+        return replace(self, anchors=anchors)
 
     def is_revoked(self, certificate: x509.Certificate) -> bool:
-        """Return whether its issuer has revoked a certificate, or a CA in its chain. No other CA can."""
+        """Return whether a certificate, or a CA in its chain, is revoked. Only its own issuer can revoke each."""
         for anchor in self.anchors.values():
-            chain = find_chain(anchor, certificate)
-            for issued, issuer in zip([certificate, *chain], chain, strict=False):
-                # A CA may have several certificates, so its key identifies it.
-                revokers = (ca for ca, crl in self.anchor_crls.items() if issued.serial_number in crl.serials)
-                if any(ca.public_key() == issuer.public_key() for ca in revokers):
+            chain = [certificate, *find_chain(anchor, certificate)]
+            for issued, issuer in pairwise(chain):
+                if self._has_anchor_ca_revoked(issuer, issued):
                     return True
+
         return certificate.serial_number in self.revoked and self.find_issuer(certificate) is not None
+
+    def _has_anchor_ca_revoked(self, issuer: x509.Certificate, issued: x509.Certificate) -> bool:
+        for ca, crl in self.anchor_crls.items():
+            # A CA may have several certificates, so its key identifies it.
+            if issued.serial_number in crl.serials and ca.public_key() == issuer.public_key():
+                return True
+        return False
 
     def authenticate(self, der: bytes, *, allow_revoked: bool = False) -> NodeName:
         """Return the node that a peer's certificate stands for. Raises RemoteError if it is untrusted or revoked."""
@@ -222,26 +265,40 @@ class TrustStore:
         return [*self.crls, *self.anchor_crls.values()]
 
     def with_crl(self, content: bytes) -> "TrustStore":
-        """Return a trust store with this CRL (PEM or DER), if it is newer than the current one.
+        """Return a trust store with this CRL (PEM or DER), if it is newer than its CA's current CRL.
 
         Raises:
             RemoteError: the content is not a CRL from a trusted CA.
         """
+        all_authorities = list(self.authorities)
+        for anchor in self.anchors.values():
+            all_authorities += parse_authorities(anchor)
+
         last_error: RemoteError = _ForeignCrlError()
-        for ca in (*self.authorities, *(ca for anchor in self.anchors.values() for ca in parse_authorities(anchor))):
+        for ca in all_authorities:
             try:
                 crl = parse_crl(content, ca)
-            except RemoteError as error:
-                last_error = last_error if isinstance(error, _ForeignCrlError) else error
+            except _ForeignCrlError:
                 continue
-            if ca in self.authorities:
-                return self._with_newer_crls({self.authorities.index(ca): crl})
-            is_newer = ca not in self.anchor_crls or crl.number > self.anchor_crls[ca].number
-            return replace(self, anchor_crls={**self.anchor_crls, ca: crl}) if is_newer else self
+            except RemoteError as error:
+                last_error = error
+            else:
+                return self._with_verified_crl(ca, crl)
         raise last_error
 
+    def _with_verified_crl(self, ca: x509.Certificate, crl: RevocationList) -> "TrustStore":
+        """Return a trust store with this CRL of a shared CA or an anchor's CA, if it is newer than the current CRL."""
+        if ca in self.authorities:
+            index = self.authorities.index(ca)
+            return self._with_newer_crls({index: crl})
+
+        is_newer = ca not in self.anchor_crls or crl.number > self.anchor_crls[ca].number
+        if not is_newer:
+            return self
+        return replace(self, anchor_crls={**self.anchor_crls, ca: crl})
+
     def with_crls(self, contents: Iterable[bytes]) -> "TrustStore":
-        """Return a trust store with those of these CRLs that a trusted CA has signed."""
+        """Return a trust store with these CRLs. A CRL that is invalid, or that no trusted CA has signed, is ignored."""
         trust = self
         for content in contents:
             with contextlib.suppress(RemoteError):  # its CA is no longer trusted
@@ -251,12 +308,18 @@ class TrustStore:
     def merged(self, other: "TrustStore") -> "TrustStore":
         """Return a trust store with this store's CAs and, for each, the newer CRL of the two stores."""
         other_crls = dict(zip(other.authorities, other.crls, strict=True))
-        return self._with_newer_crls(
-            {index: other_crls[each] for index, each in enumerate(self.authorities) if each in other_crls}
-        )
+        candidates = {}
+        for index, ca in enumerate(self.authorities):
+            if ca in other_crls:
+                candidates[index] = other_crls[ca]
+        return self._with_newer_crls(candidates)
 
     def _with_newer_crls(self, crls: dict[int, RevocationList]) -> "TrustStore":
-        newest = (max(each, crls.get(index, each), key=lambda crl: crl.number) for index, each in enumerate(self.crls))
+        """Return a trust store in which these CRLs replace older CRLs. Each key is an index into ``authorities``."""
+        newest = list(self.crls)
+        for index, current in enumerate(self.crls):
+            if index in crls and crls[index].number > current.number:
+                newest[index] = crls[index]
         return replace(self, crls=tuple(newest))
 
 
@@ -268,8 +331,8 @@ def split_crls(content: bytes) -> list[bytes]:
 def _parse_bundle(content: bytes, path: Path) -> tuple[x509.Certificate, ...]:
     try:
         authorities = tuple(x509.load_pem_x509_certificates(content))
-        for each in authorities:
-            each.public_key()  # force parsing, which is lazy
+        for ca in authorities:
+            ca.public_key()  # force parsing, which is lazy
     except X509_ERRORS:
         raise CertificateError(path, "is not a PEM certificate; install the CA's ca.pem") from None
     return authorities
@@ -278,9 +341,10 @@ def _parse_bundle(content: bytes, path: Path) -> tuple[x509.Certificate, ...]:
 def _latest_crl(crls: Iterable[bytes], authority: x509.Certificate) -> RevocationList:
     """Return the latest of the CRLs that this CA signed. Raises RemoteError if it signed none."""
     parsed = []
-    for each in crls:
+    for content in crls:
         with contextlib.suppress(RemoteError):  # signed by the other CA
-            parsed.append(parse_crl(each, authority))
+            parsed.append(parse_crl(content, authority))
+
     if not parsed:
         raise RemoteError("the CA's revocation list is missing")
-    return max(parsed, key=lambda each: each.number)
+    return max(parsed, key=lambda crl: crl.number)
