@@ -1,6 +1,7 @@
 """Encrypts a pulled model inside TLS under an ML-KEM-768 secret, against a future quantum computer.
 
-TLS authenticates both sides and the model's digest its content, so AES-256-CTR suffices. Each response has its own key.
+TLS authenticates both sides, and the model's digest authenticates the content, so AES-256-CTR suffices. Each response
+has its own key.
 """
 
 from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey, MLKEM768PublicKey
@@ -30,5 +31,8 @@ def decapsulate(key: MLKEM768PrivateKey, ciphertext: bytes) -> CipherContext:
 
 
 def _cipher(secret: bytes) -> CipherContext:
-    key = HKDF(SHA256(), 32, salt=None, info=b"p2pfl-node/blob/1").derive(secret)
-    return Cipher(AES(key), CTR(bytes(16))).encryptor()
+    """Return the AES-256-CTR cipher for an ML-KEM secret. In this mode, decrypting is the same as encrypting."""
+    hkdf = HKDF(SHA256(), length=32, salt=None, info=b"p2pfl-node/blob/1")
+    key = hkdf.derive(secret)
+    zero_nonce = bytes(16)  # the key is used for one response only
+    return Cipher(AES(key), CTR(zero_nonce)).encryptor()

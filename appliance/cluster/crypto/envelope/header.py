@@ -82,6 +82,7 @@ def format_header(header: Header) -> bytes:
     problem = _validation_error(header)
     if problem:
         raise ValueError(problem)
+
     fixed = _FIXED.pack(
         MAGIC,
         FORMAT_VERSION,
@@ -105,19 +106,22 @@ def parse_header(envelope: BytesLike) -> Header:
     """
     if len(envelope) < _FIXED.size:
         raise RemoteError("envelope: truncated header")
-    magic, version, kind, wrapped_length, term, round_, key_id, salt = _FIXED.unpack_from(envelope)
+
+    magic, version, kind_number, wrapped_length, term, round_, key_id, salt = _FIXED.unpack_from(envelope)
     if magic != MAGIC:
         raise RemoteError("envelope: not an envelope (wrong magic)")
     if version != FORMAT_VERSION:
         raise RemoteError(f"envelope: format version {version} is unknown")
     try:
-        kind = EnvelopeKind(kind)
+        kind = EnvelopeKind(kind_number)
     except ValueError:
-        raise RemoteError(f"envelope: kind {kind} is unknown") from None
+        raise RemoteError(f"envelope: kind {kind_number} is unknown") from None
+
     wrapped = bytes(envelope[_FIXED.size : _FIXED.size + wrapped_length])
     if len(wrapped) < wrapped_length:
         raise RemoteError("envelope: truncated header")
-    header = Header(kind, term, round_, key_id, salt, wrapped)
+
+    header = Header(kind=kind, term=term, round=round_, key_id=key_id, salt=salt, wrapped=wrapped)
     problem = _validation_error(header)
     if problem:
         raise RemoteError(f"envelope: {problem}")
@@ -126,11 +130,12 @@ def parse_header(envelope: BytesLike) -> Header:
 
 def _validation_error(header: Header) -> str:
     """Describe the first invalid field, or return an empty string if the header is valid."""
-    allowed = (0,) if header.kind is EnvelopeKind.PROPOSED else WRAPPED_LENGTHS
-    if len(header.wrapped) not in allowed:
+    allowed_lengths = (0,) if header.kind is EnvelopeKind.PROPOSED else WRAPPED_LENGTHS
+    if len(header.wrapped) not in allowed_lengths:
         return f"a wrapped key of {len(header.wrapped)} bytes is not allowed for this kind"
-    if not (0 <= header.term < _COUNTER_LIMIT and 0 <= header.round < _COUNTER_LIMIT):
-        return "the term or the round is out of range"
+    for counter in (header.term, header.round):
+        if not 0 <= counter < _COUNTER_LIMIT:
+            return "the term or the round is out of range"
     if len(header.key_id) != KEY_ID_BYTES or len(header.salt) != SALT_BYTES:
         return "the key id or the salt has a wrong length"
     return ""

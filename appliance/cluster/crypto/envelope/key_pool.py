@@ -61,6 +61,7 @@ class RsaKeyPool:
         self._suite = suite
         self._sizes = {LONG: _LONG_KEYS, SHORT: size}
         self._keys: dict[bytes, deque[RSAPrivateKey]] = {kind: deque() for kind in self._sizes}
+
         self._lock = threading.Lock()
         self._filled = threading.Condition(self._lock)
         self._closed = threading.Event()
@@ -89,16 +90,22 @@ class RsaKeyPool:
 
     def acquire_reply_key(self) -> PrivateKey:
         """Like ``acquire_long_key``, but return a short key for one reply, with a fresh reply secret."""
-        return build_private_key(self._acquire(SHORT), self._suite, os.urandom(REPLY_SECRET_BYTES))
+        rsa_key = self._acquire(SHORT)
+        return build_private_key(rsa_key, self._suite, secret=os.urandom(REPLY_SECRET_BYTES))
 
     def acquire_token_key(self) -> RSAPrivateKey:
         """Like ``acquire_long_key``, but return a short key for signing one round's tokens."""
         return self._acquire(SHORT)
 
     def _acquire(self, kind: bytes) -> RSAPrivateKey:
+        """Request a replacement, and remove and return a key of this kind (``LONG`` or ``SHORT``). Blocks."""
         keys = self._keys[kind]
         with self._filled:
-            self._request_keys(kind.upper() if len(keys) <= _LOW_WATERMARK[kind] else kind)
+            if len(keys) <= _LOW_WATERMARK[kind]:
+                self._request_keys(kind.upper())  # upper case marks an urgent request
+            else:
+                self._request_keys(kind)
+
             is_ready = self._filled.wait_for(lambda: keys or self._closed.is_set(), ACQUIRE_TIMEOUT_S)
             if not is_ready or not keys:
                 reason = self.fault or "this machine is too busy; give the node more CPU time"
@@ -123,6 +130,7 @@ class RsaKeyPool:
                 reason = "it exited"
             except OSError as error:
                 reason = error.strerror or str(error)
+
             if not self._closed.is_set():
                 self._set_fault(f"the key generation process is not running ({reason}); {_REMEDY}")
                 self._closed.wait(_RESTART_DELAY_S)
@@ -140,20 +148,25 @@ class RsaKeyPool:
         with self._lock:
             if self._closed.is_set():
                 return
-            child = self._child = _start_child(self._bits)
+            child = _start_child(self._bits)
+            self._child = child
             for kind, size in self._sizes.items():
-                self._request_keys(kind.upper() * (size - len(self._keys[kind])))
+                missing_count = size - len(self._keys[kind])
+                urgent_request = kind.upper()
+                self._request_keys(urgent_request * missing_count)
+
         with child:
             assert child.stdout is not None  # noqa: S101 - for the type checker: it was started with a pipe
-            while (generated := _read_key(child.stdout)) is not None:
+            while generated := _read_key(child.stdout):
                 kind, der = generated
                 # Our own child just generated this key. Validating its primes would cost as much as many seals.
-                key = load_der_private_key(der, None, unsafe_skip_rsa_key_validation=True)
+                key = load_der_private_key(der, password=None, unsafe_skip_rsa_key_validation=True)
                 self._set_fault("")
                 with self._lock:
                     if isinstance(key, RSAPrivateKey) and not self._closed.is_set():
                         self._keys[kind].append(key)
                         self._filled.notify_all()  # callers that need the other kind keep waiting
+
         with self._lock:
             self._child = None
 
@@ -172,18 +185,26 @@ class RsaKeyPool:
 def _start_child(bits: int) -> subprocess.Popen[bytes]:
     # Run it by path and with -P, so that it imports nothing from this package or the working directory.
     command = [sys.executable, "-P", keygen.__file__, str(bits)]
-    # The command is this interpreter with our own script.
-    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)  # noqa: S603
+    return subprocess.Popen(  # noqa: S603 - the command is this interpreter with our own script
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+    )
 
 
 def _read_key(source: IO[bytes]) -> tuple[bytes, bytes] | None:
     """Read one key's kind and DER encoding, or return None if the child has exited."""
-    kind, length = _read_exactly(source, 1), _read_exactly(source, 4)
-    der = None if length is None else _read_exactly(source, int.from_bytes(length, "big"))
-    return None if kind is None or der is None else (kind, der)
+    kind = _read_exactly(source, count=1)
+    length = _read_exactly(source, count=4)
+    if kind is None or length is None:
+        return None
+
+    der = _read_exactly(source, count=int.from_bytes(length, "big"))
+    if der is None:
+        return None
+    return kind, der
 
 
 def _read_exactly(source: IO[bytes], count: int) -> bytes | None:
+    """Read ``count`` bytes, or return None if the input ends first."""
     content = b""
     while len(content) < count:
         part = source.read(count - len(content))

@@ -20,7 +20,8 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 NICENESS = 5
 """The same niceness as the trainer's: heartbeats take priority, but a round still gets its key in time (see
 ``key_pool``)."""
-LONG, SHORT = b"l", b"s"
+LONG = b"l"
+SHORT = b"s"
 SHORT_BITS = 2048
 IDLE_DELAY_S = 1.0
 _READ_SIZE = 4096
@@ -32,17 +33,21 @@ def main() -> None:
     os.nice(NICENESS)
     # Ctrl-C signals the whole process group, but only the parent should end this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+
     pending: deque[bytes] = deque()
     delay_s = 0.0
     while True:
-        readable, _, _ = select.select([sys.stdin], [], [], delay_s if pending else None)
+        timeout_s = delay_s if pending else None
+        readable, _, _ = select.select([sys.stdin], [], [], timeout_s)
         if readable:
             requests = os.read(sys.stdin.fileno(), _READ_SIZE)
             if not requests:
                 return
             pending.extend(bytes([kind]) for kind in requests.lower())
-            delay_s = IDLE_DELAY_S if requests.islower() else 0.0
+            is_urgent = not requests.islower()
+            delay_s = 0.0 if is_urgent else IDLE_DELAY_S
             continue
+
         kind = pending.popleft()
         try:
             _generate_key(kind, bits[kind])
@@ -52,10 +57,11 @@ def main() -> None:
 
 
 def _generate_key(kind: bytes, bits: int) -> None:
-    der = rsa.generate_private_key(public_exponent=65537, key_size=bits).private_bytes(
-        serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    os.write(sys.stdout.fileno(), kind + len(der).to_bytes(4, "big") + der)
+    """Generate an RSA key, and write it to stdout."""
+    key = rsa.generate_private_key(public_exponent=65537, key_size=bits)
+    der = key.private_bytes(serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    length = len(der).to_bytes(4, "big")
+    os.write(sys.stdout.fileno(), kind + length + der)
 
 
 if __name__ == "__main__":

@@ -55,7 +55,10 @@ class RecipientKey:
     @cached_property
     def encoding(self) -> bytes:
         """The key's wire encoding."""
-        return public_der(self.rsa) + (b"" if self.kem is None else self.kem.public_bytes_raw())
+        encoding = public_der(self.rsa)
+        if self.kem is not None:
+            encoding += self.kem.public_bytes_raw()
+        return encoding
 
     @cached_property
     def id(self) -> bytes:
@@ -74,12 +77,15 @@ class PrivateKey:
     @cached_property
     def recipient(self) -> RecipientKey:
         """The corresponding public key."""
-        return RecipientKey(self.rsa.public_key(), None if self.kem is None else self.kem.public_key(), self.secret)
+        rsa = self.rsa.public_key()
+        kem = None if self.kem is None else self.kem.public_key()
+        return RecipientKey(rsa=rsa, kem=kem, secret=self.secret)
 
 
 def build_private_key(rsa: RSAPrivateKey, suite: Suite, secret: bytes = b"") -> PrivateKey:
     """Build a private key from a fresh RSA key and an optional reply secret. The hybrid suite adds an ML-KEM key."""
-    return PrivateKey(rsa, MLKEM768PrivateKey.generate() if suite == "rsa+mlkem768" else None, secret)
+    kem = MLKEM768PrivateKey.generate() if suite == "rsa+mlkem768" else None
+    return PrivateKey(rsa=rsa, kem=kem, secret=secret)
 
 
 def public_der(key: RSAPrivateKey | RSAPublicKey) -> bytes:
@@ -94,14 +100,19 @@ def load_recipient(encoding: bytes, suite: Suite, secret: bytes = b"") -> Recipi
     Raises:
         RemoteError: the key is invalid or does not use the cluster's suite. This check prevents downgrade attacks.
     """
-    end = _DER_HEADER_BYTES + int.from_bytes(encoding[2:_DER_HEADER_BYTES], "big")
-    der, kem_key = encoding[:end], encoding[end:]
-    if bool(kem_key) != (suite == "rsa+mlkem768"):
+    sequence_length = int.from_bytes(encoding[2:_DER_HEADER_BYTES], "big")  # the header's last two bytes
+    der_end = _DER_HEADER_BYTES + sequence_length
+    der = encoding[:der_end]
+    kem_key = encoding[der_end:]
+
+    key_suite = "rsa+mlkem768" if kem_key else "rsa"
+    if key_suite != suite:
         raise RemoteError(f"public key: does not use this cluster's suite {suite}")
+
     try:
-        return RecipientKey(
-            load_rsa_public_key(der), MLKEM768PublicKey.from_public_bytes(kem_key) if kem_key else None, secret
-        )
+        rsa = load_rsa_public_key(der)
+        kem = MLKEM768PublicKey.from_public_bytes(kem_key) if kem_key else None
+        return RecipientKey(rsa=rsa, kem=kem, secret=secret)
     except ValueError:
         raise RemoteError("public key: its ML-KEM part is not valid") from None
 
@@ -119,6 +130,7 @@ def load_rsa_public_key(der: bytes) -> RSAPublicKey:
         raise RemoteError("public key: is not valid DER") from None
     if not isinstance(key, RSAPublicKey) or key.key_size not in RSA_SIZES:
         raise RemoteError("public key: is not RSA of 2048, 3072 or 4096 bits")
+
     numbers = key.public_numbers()
     if numbers.e != _PUBLIC_EXPONENT:
         raise RemoteError("public key: its exponent is not 65537")
@@ -146,12 +158,16 @@ _OAEP = OAEP(mgf=MGF1(hashes.SHA256()), algorithm=hashes.SHA256(), label=OAEP_LA
 
 def wrap(recipient: RecipientKey) -> tuple[bytes, bytes]:
     """Generate a content key. Return it and its wrapped form, which only the recipient can unwrap."""
-    secret, kem_secret = os.urandom(CONTENT_KEY_BYTES), b""
+    secret = os.urandom(CONTENT_KEY_BYTES)
     wrapped = recipient.rsa.encrypt(secret, _OAEP)
+
+    kem_secret = b""
     if recipient.kem is not None:
         kem_secret, kem_ciphertext = recipient.kem.encapsulate()
         wrapped += kem_ciphertext
-    return _derive_content_key(secret, kem_secret, recipient, wrapped), wrapped
+
+    content_key = _derive_content_key(secret, kem_secret, recipient, wrapped)
+    return content_key, wrapped
 
 
 def unwrap(wrapped: bytes, key: PrivateKey) -> bytes:
@@ -160,27 +176,37 @@ def unwrap(wrapped: bytes, key: PrivateKey) -> bytes:
     Raises:
         RemoteError: it was wrapped with another suite, or fails to decrypt.
     """
-    size = len(wrapped) - (0 if key.kem is None else KEM_BYTES)
-    if size != key.rsa.key_size // 8:
+    rsa_bytes = len(wrapped)
+    if key.kem is not None:
+        rsa_bytes -= KEM_BYTES
+    if rsa_bytes != key.rsa.key_size // 8:
         raise RemoteError("envelope: its wrapped key has the wrong length for this key")
+
     try:
-        secret = key.rsa.decrypt(wrapped[:size], _OAEP)
+        secret = key.rsa.decrypt(wrapped[:rsa_bytes], _OAEP)
     except ValueError:
         raise RemoteError("envelope: its wrapped key is not authentic") from None
     if len(secret) != CONTENT_KEY_BYTES:
         raise RemoteError("envelope: its content key has a wrong length")
+
     # ML-KEM rejects implicitly: a modified ciphertext yields a different secret, and the chunks fail authentication.
-    kem_secret = b"" if key.kem is None else key.kem.decapsulate(wrapped[size:])
+    kem_secret = b""
+    if key.kem is not None:
+        kem_secret = key.kem.decapsulate(wrapped[rsa_bytes:])
     return _derive_content_key(secret, kem_secret, key.recipient, wrapped)
 
 
 def _derive_content_key(secret: bytes, kem_secret: bytes, recipient: RecipientKey, wrapped: bytes) -> bytes:
     """Derive the content key by mixing in the ML-KEM secret and then the reply secret, where present."""
     transcript_hash = hashlib.sha256(recipient.encoding + wrapped).digest()
-    for label, extra_secret in ((HYBRID_LABEL, kem_secret), (REPLY_LABEL, recipient.secret)):
-        if extra_secret:
-            derive = HKDF(
-                algorithm=hashes.SHA256(), length=CONTENT_KEY_BYTES, salt=None, info=label + transcript_hash
-            ).derive
-            secret = derive(secret + extra_secret)
-    return secret
+    key = secret
+    if kem_secret:
+        key = _hkdf(key + kem_secret, info=HYBRID_LABEL + transcript_hash)
+    if recipient.secret:
+        key = _hkdf(key + recipient.secret, info=REPLY_LABEL + transcript_hash)
+    return key
+
+
+def _hkdf(key_material: bytes, info: bytes) -> bytes:
+    hkdf = HKDF(algorithm=hashes.SHA256(), length=CONTENT_KEY_BYTES, salt=None, info=info)
+    return hkdf.derive(key_material)

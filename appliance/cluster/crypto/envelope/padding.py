@@ -15,7 +15,8 @@ BLOCK_BYTES = 4096
 
 def padded_length(weights_bytes: int) -> int:
     """Return the padded length of an update whose weights take ``weights_bytes`` bytes."""
-    return -(-weights_bytes // BLOCK_BYTES) * BLOCK_BYTES + BLOCK_BYTES
+    weight_blocks = (weights_bytes + BLOCK_BYTES - 1) // BLOCK_BYTES  # rounded up
+    return (weight_blocks + 1) * BLOCK_BYTES  # one more block for the update's other fields
 
 
 def pad(length: int, *message: BytesLike) -> list[BytesLike]:
@@ -27,7 +28,10 @@ def pad(length: int, *message: BytesLike) -> list[BytesLike]:
     size = sum(map(len, message))
     if size + LENGTH_BYTES > length:
         raise ValueError(f"a message of {size} bytes can't be padded to {length}")
-    return [size.to_bytes(LENGTH_BYTES, "big"), *message, bytes(length - LENGTH_BYTES - size)]
+
+    size_prefix = size.to_bytes(LENGTH_BYTES, "big")
+    zeros = bytes(length - LENGTH_BYTES - size)
+    return [size_prefix, *message, zeros]
 
 
 def unpad(content: BytesLike) -> memoryview:
@@ -37,9 +41,12 @@ def unpad(content: BytesLike) -> memoryview:
         RemoteError: the content is truncated, or the padding is not all zeros, as the canonical encoding requires.
     """
     view = memoryview(content)
-    end = LENGTH_BYTES + int.from_bytes(view[:LENGTH_BYTES], "big")
+    size = int.from_bytes(view[:LENGTH_BYTES], "big")
+    end = LENGTH_BYTES + size
     if len(view) < LENGTH_BYTES or end > len(view):
         raise RemoteError("envelope: its content is truncated")
-    if bytes(view[end:]).strip(b"\0"):
+
+    padding = bytes(view[end:])
+    if padding.strip(b"\0"):
         raise RemoteError("envelope: its padding is not all zeros")
     return view[LENGTH_BYTES:end]

@@ -48,7 +48,8 @@ def open_envelope(envelope: BytesLike, private_key: PrivateKey) -> bytes:
         RemoteError: it is sealed to another key, is malformed, or fails authentication.
     """
     header = parse_header(envelope)
-    return open_content(envelope, unwrap_content_key(header, private_key), header)
+    content_key = unwrap_content_key(header, private_key)
+    return open_content(envelope, content_key, header)
 
 
 def unwrap_content_key(header: Header, private_key: PrivateKey) -> bytes:
@@ -58,11 +59,17 @@ def unwrap_content_key(header: Header, private_key: PrivateKey) -> bytes:
     return unwrap(header.wrapped, private_key)
 
 
-# The parameter is named after the header field.
-def seal_under_key(payload: BytesLike, key: bytes, *, term: Term, round: Round) -> bytes:  # noqa: A002
+def seal_under_key(
+    payload: BytesLike,
+    key: bytes,
+    *,
+    term: Term,
+    round: Round,  # noqa: A002 - the protocol's field name
+) -> bytes:
     """Encrypt a proposed model under the symmetric round key (32 bytes), and return the envelope."""
     if len(key) != ROUND_KEY_BYTES:
         raise ValueError(f"a round key has {ROUND_KEY_BYTES} bytes")
+
     salt = os.urandom(SALT_BYTES)
     header = Header(
         kind=EnvelopeKind.PROPOSED, term=term, round=round, key_id=round_key_id(key), salt=salt, wrapped=b""
@@ -93,6 +100,7 @@ def seal_content(parts: Sequence[BytesLike], content_key: bytes, header: Header)
     """
     length = sum(map(len, parts))
     cipher = ChunkCipher(content_key, header, length)
+
     buffer = allocate_buffer(header.size + sealed_length(length))
     buffer.write(format_header(header))
     for index, chunk in enumerate(split_into_chunks(parts)):
@@ -105,7 +113,10 @@ def open_content(envelope: BytesLike, content_key: bytes, header: Header) -> byt
     sealed = memoryview(envelope)[header.size :]
     length = payload_length(len(sealed))
     cipher = ChunkCipher(content_key, header, length)
+
     buffer = allocate_buffer(length)
-    for index, start in enumerate(range(0, len(sealed), SEALED_CHUNK_BYTES)):
-        buffer.write(cipher.open(index, sealed[start : start + SEALED_CHUNK_BYTES]))
+    chunk_starts = range(0, len(sealed), SEALED_CHUNK_BYTES)
+    for index, start in enumerate(chunk_starts):
+        sealed_chunk = sealed[start : start + SEALED_CHUNK_BYTES]
+        buffer.write(cipher.open(index, sealed_chunk))
     return buffer.getvalue()

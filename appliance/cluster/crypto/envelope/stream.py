@@ -26,9 +26,15 @@ _STREAM_LABEL = b"p2pfl-node/stream/1"
 _MAX_CHUNKS = 2**32
 
 
+def _count_chunks(length: int, chunk_bytes: int) -> int:
+    """Return the number of chunks in a stream of ``length`` bytes. An empty stream has one chunk."""
+    rounded_up = (length + chunk_bytes - 1) // chunk_bytes
+    return max(1, rounded_up)
+
+
 def sealed_length(payload_length: int) -> int:
     """Return the ciphertext length for a payload length."""
-    return payload_length + TAG_BYTES * max(1, -(-payload_length // CHUNK_BYTES))
+    return payload_length + TAG_BYTES * _count_chunks(payload_length, CHUNK_BYTES)
 
 
 def payload_length(sealed: int) -> int:
@@ -37,10 +43,13 @@ def payload_length(sealed: int) -> int:
     Raises:
         RemoteError: no payload has this ciphertext length.
     """
-    chunks = max(1, -(-sealed // SEALED_CHUNK_BYTES))
+    chunks = _count_chunks(sealed, SEALED_CHUNK_BYTES)
     length = sealed - TAG_BYTES * chunks
-    # Reject a stream without a complete tag, and one whose last chunk is empty or shorter than a tag.
-    if length < 0 or (chunks > 1 and length <= (chunks - 1) * CHUNK_BYTES) or chunks > _MAX_CHUNKS:
+
+    last_chunk_length = length - (chunks - 1) * CHUNK_BYTES
+    has_truncated_tag = last_chunk_length < 0
+    has_needless_chunk = last_chunk_length == 0 and chunks > 1
+    if has_truncated_tag or has_needless_chunk or chunks > _MAX_CHUNKS:
         raise RemoteError("envelope: truncated, or its last chunk is empty")
     return length
 
@@ -57,9 +66,11 @@ class ChunkCipher:
     def __init__(self, content_key: bytes, header: Header, length: int) -> None:
         hkdf = HKDF(algorithm=SHA256(), length=_KEY_BYTES + _PREFIX_BYTES, salt=header.salt, info=_STREAM_LABEL)
         derived = hkdf.derive(content_key)
-        self._cipher, self._prefix = AESGCM(derived[:_KEY_BYTES]), derived[_KEY_BYTES:]
+        self._cipher = AESGCM(derived[:_KEY_BYTES])
+        self._prefix = derived[_KEY_BYTES:]
         self._associated_data = format_header(header)
-        self._last_index = max(1, -(-length // CHUNK_BYTES)) - 1
+
+        self._last_index = _count_chunks(length, CHUNK_BYTES) - 1
         if self._last_index >= _MAX_CHUNKS:
             raise ValueError("the payload is too long for one envelope")
 
@@ -75,7 +86,8 @@ class ChunkCipher:
             raise RemoteError("envelope: its content is not authentic") from None
 
     def _nonce(self, index: int) -> bytes:
-        return self._prefix + index.to_bytes(4, "big") + (b"\x01" if index == self._last_index else b"\x00")
+        last_chunk_flag = b"\x01" if index == self._last_index else b"\x00"
+        return self._prefix + index.to_bytes(4, "big") + last_chunk_flag
 
 
 def split_into_chunks(parts: Iterable[BytesLike]) -> Iterator[BytesLike]:
@@ -85,8 +97,12 @@ def split_into_chunks(parts: Iterable[BytesLike]) -> Iterator[BytesLike]:
         view = memoryview(part)
         while len(pending) + len(view) > CHUNK_BYTES:
             missing = CHUNK_BYTES - len(pending)
-            yield pending + view[:missing] if pending else view[:missing]
-            pending, view = bytearray(), view[missing:]
+            if pending:
+                yield pending + view[:missing]
+            else:
+                yield view[:missing]
+            pending = bytearray()
+            view = view[missing:]
         pending += view
     yield pending
 
@@ -108,7 +124,8 @@ class PayloadReader:
         self._start = header.size
         self._size = size
         self._cipher = ChunkCipher(content_key, header, payload_length(size - header.size))
-        self._cached_index, self._cached_chunk = -1, b""
+        self._cached_index = -1
+        self._cached_chunk = b""
 
     def read(self, start: int, stop: int) -> bytes:
         """Return the payload from ``start`` to ``stop``. The range must lie within the payload.
@@ -116,16 +133,23 @@ class PayloadReader:
         Raises:
             RemoteError: a chunk fails authentication.
         """
-        indices = range(start // CHUNK_BYTES, -(-stop // CHUNK_BYTES))
-        return b"".join(
-            self._decrypt_chunk(index)[max(0, start - index * CHUNK_BYTES) : stop - index * CHUNK_BYTES]
-            for index in indices
-        )
+        first_index = start // CHUNK_BYTES
+        stop_index = (stop + CHUNK_BYTES - 1) // CHUNK_BYTES  # rounded up
+
+        pieces = []
+        for index in range(first_index, stop_index):
+            chunk = self._decrypt_chunk(index)
+            chunk_offset = index * CHUNK_BYTES
+            start_in_chunk = max(0, start - chunk_offset)
+            stop_in_chunk = stop - chunk_offset
+            pieces.append(chunk[start_in_chunk:stop_in_chunk])
+        return b"".join(pieces)
 
     def _decrypt_chunk(self, index: int) -> bytes:
         if index != self._cached_index:
             begin = self._start + index * SEALED_CHUNK_BYTES
-            sealed = self._read(begin, min(begin + SEALED_CHUNK_BYTES, self._size))
+            end = min(begin + SEALED_CHUNK_BYTES, self._size)
+            sealed = self._read(begin, end)
             self._cached_chunk = self._cipher.open(index, sealed)
             self._cached_index = index
         return self._cached_chunk
