@@ -29,22 +29,31 @@ def main_output(outputs: Nested) -> Nested:
     if isinstance(outputs, Tensor):
         return outputs
     if isinstance(outputs, Mapping):
-        return next((outputs[name] for name in ("logits", "out") if name in outputs), outputs)
+        for name in ("logits", "out"):
+            if name in outputs:
+                return outputs[name]
+        return outputs
     if hasattr(outputs, "logits"):
         return outputs.logits
-    return outputs[0] if isinstance(outputs, tuple | list) and outputs else outputs
+    if isinstance(outputs, tuple | list) and outputs:
+        return outputs[0]
+    return outputs
 
 
 def require_logits(outputs: Nested) -> Tensor:
     """Like ``main_output``, but raise OperatorError if there are no logits."""
     logits = main_output(outputs)
-    if not isinstance(logits, Tensor):
-        fields = f" with {', '.join(map(str, outputs))}" if isinstance(outputs, Mapping) else ""
-        raise OperatorError(
-            f"the network returns {type(outputs).__name__}{fields}, but no logits; add a classification head, or "
-            "set classes = 0 and override Task.loss"
-        )
-    return logits
+    if isinstance(logits, Tensor):
+        return logits
+
+    returned = type(outputs).__name__
+    if isinstance(outputs, Mapping):
+        fields = ", ".join(map(str, outputs))
+        returned += f" with {fields}"
+    raise OperatorError(
+        f"the network returns {returned}, but no logits; add a classification head, or "
+        "set classes = 0 and override Task.loss"
+    )
 
 
 def cross_entropy(outputs: Nested, targets: Nested, *, has_classes: bool, is_class_last: Callable[[], bool]) -> Tensor:
@@ -57,60 +66,81 @@ def cross_entropy(outputs: Nested, targets: Nested, *, has_classes: bool, is_cla
     logits = require_logits(outputs)
     if not isinstance(targets, Tensor):
         raise OperatorError(f"the targets are a {type(targets).__name__}, not a tensor; override Task.loss")
-    if logits.ndim == 3 and targets.shape == logits.shape[:2]:
+
+    has_label_per_token = logits.ndim == 3 and targets.shape == logits.shape[:2]
+    if has_label_per_token:
         # Language models put the class last, and PyTorch second. A sequence as long as the classes fits both.
-        is_last = logits.shape[1] != logits.shape[2] or hasattr(outputs, "logits") or is_class_last()
-        logits = logits.transpose(1, 2) if is_last else logits
+        is_ambiguous = logits.shape[1] == logits.shape[2] and not hasattr(outputs, "logits")
+        if not is_ambiguous or is_class_last():
+            logits = logits.transpose(1, 2)
     if logits.ndim < 2 or logits.shape[1] < 2:
         raise OperatorError(
             f"the network's outputs have shape {tuple(logits.shape)}, but the default loss needs one logit for each of "
             "at least two classes; for regression or a single logit, override Task.loss"
         )
-    if targets.shape == logits.shape:
-        if targets.ndim > 2 and _sums_to_one(targets, -1) and not _sums_to_one(targets, 1):
-            raise OperatorError(
-                f"the targets of shape {tuple(targets.shape)} have the classes last, but the default loss needs class "
-                "probabilities in dimension 1; use class indices, or override Task.loss"
-            )
-        if has_classes or not targets.is_floating_point():
-            _require_one_class(targets)
-        elif bool((targets < 0).any()):
-            raise LabelError("a class probability is negative")
-        return functional.cross_entropy(logits, targets if targets.is_floating_point() else targets.to(logits.dtype))
-    return functional.cross_entropy(logits, class_indices(logits, targets))
+
+    if targets.shape != logits.shape:
+        return functional.cross_entropy(logits, class_indices(logits, targets))
+
+    _validate_probabilities(targets, has_classes=has_classes)
+    if not targets.is_floating_point():
+        targets = targets.to(logits.dtype)
+    return functional.cross_entropy(logits, targets)
+
+
+def _validate_probabilities(targets: Tensor, *, has_classes: bool) -> None:
+    """Check targets that have a value for each class. Raises OperatorError or LabelError."""
+    may_have_classes_last = targets.ndim > 2 and _sums_to_one(targets, axis=-1)
+    if may_have_classes_last and not _sums_to_one(targets, axis=1):
+        raise OperatorError(
+            f"the targets of shape {tuple(targets.shape)} have the classes last, but the default loss needs class "
+            "probabilities in dimension 1; use class indices, or override Task.loss"
+        )
+
+    if has_classes or not targets.is_floating_point():
+        _require_one_class(targets)
+    elif (targets < 0).any():
+        raise LabelError("a class probability is negative")
 
 
 def class_indices(logits: Tensor, targets: Tensor) -> Tensor:
-    """Return the targets as int64 indices into dimension 1 of the logits; of probabilities, the most likely class.
+    """Return the targets as int64 indices into dimension 1 of the logits. Probabilities give their most likely class.
 
-    Raises LabelError if one is out of range, and OperatorError if the shapes don't match.
+    Raises LabelError if a label is out of range, and OperatorError if the shapes don't match.
     """
     if targets.shape == logits.shape:
         _require_one_class(targets)
-        return targets.float().argmax(1)
-    shape = (*logits.shape[:1], *logits.shape[2:])
-    if targets.shape not in (shape, (shape[0], 1, *shape[1:])):
+        return targets.float().argmax(dim=1)
+
+    shape = (*logits.shape[:1], *logits.shape[2:])  # without the class axis
+    unsqueezed_shape = (shape[0], 1, *shape[1:])
+    if targets.shape not in (shape, unsqueezed_shape):
         raise OperatorError(
             f"the network's outputs have shape {tuple(logits.shape)}, so the targets must have shape {shape}, but they "
             f"have shape {tuple(targets.shape)}; reshape them, or override Task.loss"
         )
+
     labels = targets.reshape(shape).long()
     # Checked here, because a label out of range makes a CUDA device unusable for the rest of the process.
-    is_valid = ((labels >= 0) & (labels < logits.shape[1])) | (labels == IGNORE_INDEX)
+    is_in_range = (labels >= 0) & (labels < logits.shape[1])
+    is_valid = is_in_range | (labels == IGNORE_INDEX)
     if targets.is_floating_point():
-        is_valid &= labels == targets.reshape(shape)
-    if not bool(is_valid.all()):
+        is_whole_number = labels == targets.reshape(shape)
+        is_valid &= is_whole_number
+    if not is_valid.all():
         raise LabelError("a label is not a class index")
     return labels
 
 
 def _require_one_class(targets: Tensor) -> None:
-    if bool((targets < 0).any()) or not _sums_to_one(targets, 1):
+    if (targets < 0).any() or not _sums_to_one(targets, axis=1):
         raise LabelError("a target is neither one-hot nor class probabilities that sum to 1")
 
 
 def _sums_to_one(targets: Tensor, axis: int) -> bool:
-    return bool(((targets.float().sum(axis) - 1).abs() <= _SUM_TOLERANCE).all())
+    sums = targets.float().sum(axis)
+    is_close = (sums - 1).abs() <= _SUM_TOLERANCE
+    return bool(is_close.all())
 
 
 def binary_cross_entropy(outputs: Nested, targets: Tensor) -> Tensor:
@@ -121,14 +151,17 @@ def binary_cross_entropy(outputs: Nested, targets: Tensor) -> Tensor:
             f"multi_label needs outputs and targets of shape [samples, classes], but they have shapes "
             f"{tuple(logits.shape)} and {tuple(targets.shape)}"
         )
-    if bool(((targets < 0) | (targets > _MAX_PROBABILITY)).any()):
+
+    is_out_of_range = (targets < 0) | (targets > _MAX_PROBABILITY)
+    if is_out_of_range.any():
         raise LabelError("a label is not between 0 and 1")
     return functional.binary_cross_entropy_with_logits(logits, targets.to(logits.dtype))
 
 
 def binary_labels(targets: Tensor) -> Tensor:
     """Return multi-label targets as booleans. Raises LabelError unless all are 0 or 1."""
-    if not bool(((targets == 0) | (targets == 1)).all()):
+    is_binary = (targets == 0) | (targets == 1)
+    if not is_binary.all():
         raise LabelError("a label is neither 0 nor 1")
     return targets.bool()
 
@@ -136,12 +169,23 @@ def binary_labels(targets: Tensor) -> Tensor:
 def count_correct(outputs: Nested, targets: Nested, *, has_classes: bool, multi_label: bool) -> int:
     """Return the number of correctly classified samples; 0 unless there is a logit for each sample and class."""
     logits = main_output(outputs)
-    if not isinstance(logits, Tensor) or not isinstance(targets, Tensor) or logits.ndim != 2 or logits.shape[1] < 2:
+    if not isinstance(logits, Tensor) or not isinstance(targets, Tensor):
         return 0
+    if logits.ndim != 2 or logits.shape[1] < 2:
+        return 0
+
     if multi_label:
-        return int(((logits > 0) == (targets > 0.5)).all(1).sum())
+        predicted = logits > 0
+        actual = targets > 0.5
+        is_correct = (predicted == actual).all(dim=1)
+        return int(is_correct.sum())
+
+    is_regression = targets.is_floating_point() and not has_classes
     if has_classes and targets.shape == logits.shape:
-        targets = targets.to(torch.float32).argmax(1)
-    elif targets.numel() != len(logits) or (targets.is_floating_point() and not has_classes):
+        labels = targets.to(torch.float32).argmax(dim=1)
+    elif targets.numel() == len(logits) and not is_regression:
+        labels = targets.reshape(-1)
+    else:
         return 0
-    return int((logits.argmax(1) == targets.reshape(-1)).sum())
+    is_correct = logits.argmax(dim=1) == labels
+    return int(is_correct.sum())

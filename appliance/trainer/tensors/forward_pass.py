@@ -36,35 +36,50 @@ def run_network(task: "Task", network: nn.Module, features: Nested) -> Any:
 
 @functools.cache
 def _arguments(forward: Callable[..., Any]) -> list[inspect.Parameter]:
-    return list(inspect.signature(forward).parameters.values())[1:]
+    """Return the arguments that a ``forward`` method declares after ``self``."""
+    arguments = inspect.signature(forward).parameters.values()
+    return list(arguments)[1:]
 
 
 def _takes_keywords(module_type: type[nn.Module], keys: tuple[object, ...]) -> bool:
+    """Return whether ``forward`` expects a mapping with these keys as keyword arguments."""
     arguments = _arguments(module_type.forward)
-    named = [each for each in arguments if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in arguments)
-    if not named:  # a wrapper, such as peft's
-        return takes_any
-    matches = sum(each.name in keys for each in named)
+    variadic_kinds = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    names = [argument.name for argument in arguments if argument.kind not in variadic_kinds]
+    if not names:  # a wrapper, such as peft's
+        return any(argument.kind is argument.VAR_KEYWORD for argument in arguments)
+
     # ``forward(self, image)`` may also mean a mapping with the keys "image" and "age".
-    return len(named) > 1 and matches > 0 if matches < len(keys) else matches > 0
+    if len(names) == 1 and len(keys) > 1:
+        return False
+    return any(name in keys for name in names)
 
 
 def _takes_several(module_type: type[nn.Module], count: int) -> bool:
-    positional = [each for each in _arguments(module_type.forward) if each.kind is each.POSITIONAL_OR_KEYWORD]
-    return 1 < count <= len(positional) and (
-        positional[1].default is inspect.Parameter.empty or module_type.__module__.startswith("torch.")
-    )
+    """Return whether ``forward`` expects a tuple of ``count`` inputs as separate arguments."""
+    arguments = _arguments(module_type.forward)
+    positional = [argument for argument in arguments if argument.kind is argument.POSITIONAL_OR_KEYWORD]
+    if not 1 < count <= len(positional):
+        return False
+
+    requires_second_argument = positional[1].default is inspect.Parameter.empty
+    return requires_second_argument or module_type.__module__.startswith("torch.")
 
 
 def _find_dtype_mismatch(network: nn.Module, inputs: Nested, error: Exception) -> str:
-    weights = {parameter.dtype for parameter in network.parameters()}
-    given = {tensor.dtype for tensor in tensors_in(inputs)}
-    if len(weights) != 1 or len(given) != 1 or weights == given or "type" not in str(error).lower():
+    """Return an explanation if ``error`` comes from inputs of another dtype than the weights; otherwise ""."""
+    weight_dtypes = {parameter.dtype for parameter in network.parameters()}
+    input_dtypes = {tensor.dtype for tensor in tensors_in(inputs)}
+    if len(weight_dtypes) != 1 or len(input_dtypes) != 1:
+        return ""
+
+    weight_dtype = weight_dtypes.pop()
+    input_dtype = input_dtypes.pop()
+    if weight_dtype == input_dtype or "type" not in str(error).lower():
         return ""
     if "indices" in str(error):  # an embedding wants integers, whatever its weights are
         return ""
-    return f"its inputs are {given.pop()}, but its weights are {weights.pop()}; convert the inputs in Task.inputs"
+    return f"its inputs are {input_dtype}, but its weights are {weight_dtype}; convert the inputs in Task.inputs"
 
 
 def compute_loss(task: "Task", outputs: Nested, targets: Nested) -> Tensor:
@@ -73,15 +88,17 @@ def compute_loss(task: "Task", outputs: Nested, targets: Nested) -> Tensor:
         loss: object = task.loss(outputs, targets)
     except (RuntimeError, ValueError):
         logits = main_output(outputs)
-        if not isinstance(logits, Tensor) or not logits.isnan().any():
-            raise
-        return logits.sum()  # NaN, like the losses that don't reject it
-    if not isinstance(loss, Tensor) or loss.numel() != 1:
-        found = f"shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__
-        raise OperatorError(
-            f"the task {task.name}: its loss returns {found}; it must return the batch's mean, a tensor"
-        )
-    return loss
+        if isinstance(logits, Tensor) and logits.isnan().any():
+            return logits.sum()  # NaN, like the losses that don't reject it
+        raise
+
+    if not isinstance(loss, Tensor):
+        returned = type(loss).__name__
+    elif loss.numel() != 1:
+        returned = f"shape {tuple(loss.shape)}"
+    else:
+        return loss
+    raise OperatorError(f"the task {task.name}: its loss returns {returned}; it must return the batch's mean, a tensor")
 
 
 def ignores_all_targets(task: "Task", outputs: Nested, targets: Nested) -> bool:
@@ -91,11 +108,19 @@ def ignores_all_targets(task: "Task", outputs: Nested, targets: Nested) -> bool:
     """
 
     def is_finite_with(label: int) -> bool:
-        extended = map_tensors(lambda tensor: torch.cat([tensor, torch.full_like(tensor, label)]), targets)
-        return bool(task.loss(repeat_twice(outputs), extended).isfinite())
+        extended_targets = map_tensors(functools.partial(_append_labels, label=label), targets)
+        loss = task.loss(repeat_twice(outputs), extended_targets)
+        return bool(loss.isfinite())
 
     try:
         with torch.no_grad():
-            return bool(task.loss(outputs, targets).isnan()) and any(map(is_finite_with, (0, 1)))
+            if not task.loss(outputs, targets).isnan():
+                return False
+            return is_finite_with(label=0) or is_finite_with(label=1)
     except Exception:  # a plug-in may raise anything for the made-up batch
         return False
+
+
+def _append_labels(targets: Tensor, label: int) -> Tensor:
+    """Return the targets, followed by as many targets again that all equal ``label``."""
+    return torch.cat([targets, torch.full_like(targets, label)])

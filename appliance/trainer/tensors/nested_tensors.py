@@ -15,7 +15,8 @@ CPU = torch.device("cpu")
 def leaves(value: Nested) -> Iterator[Any]:
     """Yield everything in a nested value that is no mapping, tuple or list."""
     if isinstance(value, Mapping | tuple | list):
-        for item in value.values() if isinstance(value, Mapping) else value:
+        items = value.values() if isinstance(value, Mapping) else value
+        for item in items:
             yield from leaves(item)
     else:
         yield value
@@ -32,14 +33,18 @@ def map_tensors(function: Callable[[Tensor], Any], value: Nested) -> Any:
         return function(value)
     if isinstance(value, PackedSequence):  # its other fields describe the layout of the data
         return value._replace(data=function(value.data))
+
     if isinstance(value, Mapping):
         mapped = copy.copy(value) if isinstance(value, MutableMapping) else {}
         for key, item in value.items():
             mapped[key] = map_tensors(function, item)
         return mapped
+
     if isinstance(value, tuple | list):
         items = [map_tensors(function, item) for item in value]
-        return type(value)(*items) if hasattr(value, "_fields") else type(value)(items)
+        if hasattr(value, "_fields"):  # a named tuple
+            return type(value)(*items)
+        return type(value)(items)
     return value
 
 
@@ -51,13 +56,21 @@ def to_device(value: Nested, device: torch.device) -> Any:
 
 
 def select(value: Nested, samples: slice | Tensor) -> Any:
-    """Index the first dimension of each tensor that has one."""
-    return map_tensors(lambda tensor: tensor[samples] if tensor.ndim else tensor, value)
+    """Index the first dimension of each tensor. Scalars stay as they are."""
+
+    def take(tensor: Tensor) -> Tensor:
+        return tensor[samples] if tensor.ndim else tensor
+
+    return map_tensors(take, value)
 
 
 def repeat_twice(value: Nested) -> Any:
     """Return a batch followed by a copy of itself."""
-    return map_tensors(lambda tensor: torch.cat([tensor, tensor]) if tensor.ndim else tensor, value)
+
+    def repeat(tensor: Tensor) -> Tensor:
+        return torch.cat([tensor, tensor]) if tensor.ndim else tensor
+
+    return map_tensors(repeat, value)
 
 
 def is_stacked(value: Nested, count: int) -> bool:
@@ -66,5 +79,7 @@ def is_stacked(value: Nested, count: int) -> bool:
 
 
 def batch_length(value: Nested) -> int:
-    """Return the length of the first tensor."""
-    return len(next(iter(tensors_in(value)), value))
+    """Return the length of a batch's first dense tensor; without a dense tensor, the length of the batch itself."""
+    if tensors := tensors_in(value):
+        return len(tensors[0])
+    return len(value)

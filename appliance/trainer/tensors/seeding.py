@@ -16,11 +16,12 @@ _T = TypeVar("_T")
 
 def derive_seed(*entropy: int) -> int:
     """Derive one seed from several integers."""
-    return int(np.random.SeedSequence(entropy).generate_state(1)[0])
+    state = np.random.SeedSequence(entropy).generate_state(n_words=1)
+    return int(state[0])
 
 
 def secret_seed() -> int:
-    """Return a seed for a private study. With a known one, a sample would predictably shift the others' dropout."""
+    """Return a seed for a private study. With a known seed, a sample would predictably shift other samples' dropout."""
     return secrets.randbits(62)
 
 
@@ -33,7 +34,8 @@ def seed_all(seed: int, device: torch.device = CPU) -> None:
 @contextmanager
 def seeded(seed: int) -> Iterator[None]:
     """Seed the CPU's generators, and restore their states afterwards."""
-    numpy_state, python_state = np.random.get_state(), random.getstate()
+    numpy_state = np.random.get_state()
+    python_state = random.getstate()
     try:
         with torch.random.fork_rng(devices=[]):
             seed_all(seed)
