@@ -45,8 +45,11 @@ def load(data: Data, cache: Path) -> Shard:
         raise OperatorError("data.source is table, but image tasks need digits or mnist; use task.name tabular")
     if data.source == "images":
         raise OperatorError(f"data.source is images, but this task needs digits or mnist; use task.name {IMAGE_TASK}")
+
     if data.source == "digits":
-        return Shard(data.shard, *cut_shard(*read_shard(_DIGITS), data))
+        all_training, all_held_out = read_shard(_DIGITS)
+        training, held_out = cut_shard(all_training, all_held_out, data)
+        return Shard(number=data.shard, training=training, held_out=held_out)
     return _load_mnist(data, cache)
 
 
@@ -61,12 +64,13 @@ def prepare_all(sites: Iterable[tuple[Data, Path]]) -> None:
 
 
 def find_data(study: Study, datasets: Mapping[DataName, Data]) -> Data:
-    """Return the one of this site's datasets that a study names. Raises OperatorError."""
+    """Return the settings of the dataset that a study names. Raises OperatorError if this site lacks the dataset."""
     name = study.task.data
     if name not in datasets:
+        known = ", ".join(sorted(datasets)) or "none"
         raise OperatorError(
             f"this site has no data called {name}, which the study {study.name} needs (known here: "
-            f"{', '.join(sorted(datasets)) or 'none'}): configure it in node.toml, under [data.{name}]"
+            f"{known}): configure it in node.toml, under [data.{name}]"
         )
     return datasets[name]
 
@@ -80,12 +84,16 @@ def describe(data: Data) -> str:
         return data.source
     if not data.path.is_file():
         return str(data.path)
+
     size = data.path.stat().st_size
     if size > _MAX_HASHED_BYTES:
         return f"{data.path}, {size} bytes"
+
     with data.path.open("rb") as file:
-        # A hash of the file's hash, so that it can be compared with the logs of earlier releases.
-        return f"{data.path}, {size} bytes, {compute_digest(hashlib.file_digest(file, 'sha256').digest())}"
+        file_hash = hashlib.file_digest(file, "sha256").digest()
+    # A hash of the file's hash, so that it can be compared with the logs of earlier releases.
+    digest = compute_digest(file_hash)
+    return f"{data.path}, {size} bytes, {digest}"
 
 
 def require(data: Data) -> None:
@@ -105,25 +113,36 @@ def cut_shard(training: Examples, held_out: Examples, data: Data) -> tuple[Examp
                 f"data.shards is {data.shards}, "
                 f"but {data.source} has only {len(images)} {split_name} images to partition"
             )
-    indices = partition(training.labels, data.shards, data.alpha, data.seed)[data.shard]
+
+    shards = partition(training.labels, data.shards, data.alpha, data.seed)
+    training_indices = shards[data.shard]
     # Strided, not contiguous: MNIST's first test images are easier than its last ones.
-    return training.take(indices), held_out.take(np.arange(data.shard, len(held_out), data.shards))
+    validation_indices = np.arange(data.shard, len(held_out), data.shards)
+    return training.take(training_indices), held_out.take(validation_indices)
 
 
 def _load_mnist(data: Data, cache: Path) -> Shard:
     path = _cache_path(data, cache)
     with contextlib.suppress(OSError, ValueError):  # missing or corrupt: prepare it again
-        return Shard(data.shard, *read_shard(path))
+        return _read_cached(path, data.shard)
+
     _run_prepare([(data, path)])
-    for stale in find_own_files(cache, r"shard-[0-9a-f]{32}\.safetensors"):
-        if stale != path:
-            remove_durably(stale)
-    return Shard(data.shard, *read_shard(path))
+    for cached in find_own_files(cache, r"shard-[0-9a-f]{32}\.safetensors"):
+        if cached != path:
+            remove_durably(cached)
+    return _read_cached(path, data.shard)
+
+
+def _read_cached(path: Path, number: int) -> Shard:
+    training, held_out = read_shard(path)
+    return Shard(number=number, training=training, held_out=held_out)
 
 
 def _cache_path(data: Data, cache: Path) -> Path:
     """Return the path of a shard's cache file, creating the cache directory if needed."""
-    key = hashlib.sha256(msgspec.json.encode(data, enc_hook=str) + _source_fingerprint(data.path)).hexdigest()
+    settings = msgspec.json.encode(data, enc_hook=str)
+    key = hashlib.sha256(settings + _source_fingerprint(data.path)).hexdigest()
+
     with state_errors("make", cache):
         cache.mkdir(mode=0o700, parents=True, exist_ok=True)
     return cache / f"shard-{key[:32]}.safetensors"
@@ -136,6 +155,7 @@ def _source_fingerprint(directory: Path | None) -> bytes:
     """
     if directory is None:
         raise OperatorError("data.path is missing; source mnist needs the directory that contains MNIST/raw")
+
     raw = directory / "MNIST" / "raw"
     entries = []
     for name in _MNIST_FILES:
@@ -152,20 +172,24 @@ def _source_fingerprint(directory: Path | None) -> bytes:
 
 def _run_prepare(shards: Sequence[tuple[Data, Path]]) -> None:
     """Run the module ``prepare`` in a subprocess, so that the full dataset's memory is released afterwards."""
-    arguments = [
-        part for data, path in shards for part in (msgspec.json.encode(data, enc_hook=str).decode(), str(path))
-    ]
     # -P: never import from the daemon's working directory.
-    command = [sys.executable, "-P", "-m", "appliance.trainer.datasets.prepare", *arguments]
+    command = [sys.executable, "-P", "-m", "appliance.trainer.datasets.prepare"]
+    for data, path in shards:
+        settings = msgspec.json.encode(data, enc_hook=str).decode()
+        command += [settings, str(path)]
+
     try:
         child = subprocess.run(  # noqa: S603 - runs this interpreter, without a shell
             command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_PREPARE_TIMEOUT_S, check=False
         )
     except subprocess.TimeoutExpired:
+        first_data, _ = shards[0]
         raise OperatorError(
-            f"data.path: preparing {shards[0][0].path} took over {_PREPARE_TIMEOUT_S:.0f} s and was stopped; copy the "
+            f"data.path: preparing {first_data.path} took over {_PREPARE_TIMEOUT_S:.0f} s and was stopped; copy the "
             "data to a faster disk"
         ) from None
+
     if child.returncode:
-        lines = child.stderr.strip().splitlines() or [f"exit status {child.returncode}"]
-        raise OperatorError(lines[-1])
+        if lines := child.stderr.strip().splitlines():
+            raise OperatorError(lines[-1])
+        raise OperatorError(f"exit status {child.returncode}")

@@ -4,7 +4,7 @@ import contextlib
 import functools
 import hashlib
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 Batch = tuple[Nested, Nested]
 """Features for ``Task.inputs`` and targets for ``Task.loss``."""
 
+_INTEGER_DTYPE_BY_SIZE = {1: torch.uint8, 2: torch.int16}
+
 
 class UnevenSamplesError(OperatorError):
     """Samples of different shapes can't be stacked into a batch."""
@@ -40,7 +42,10 @@ def split_indices(indices: Tensor, size: int) -> list[Tensor]:
 
 
 def batch_to(batch: Batch, device: torch.device) -> Batch:
-    return to_device(batch[0], device), to_device(batch[1], device)
+    """Return a batch with its features and its targets on a device."""
+    features = to_device(batch[0], device)
+    targets = to_device(batch[1], device)
+    return features, targets
 
 
 class Rows(Protocol):
@@ -78,8 +83,12 @@ class Samples:
                 raise TypeError(f"Samples needs tensors, not {type(leaf).__name__}; convert with torch.as_tensor")
             if len(leaf) != len(self):
                 raise ValueError(f"{len(leaf)} features and {len(self)} targets")
-        for name in ("features", "targets"):
-            object.__setattr__(self, name, map_tensors(lambda tensor: tensor.to(CPU), getattr(self, name)))
+
+        features = map_tensors(lambda tensor: tensor.to(CPU), self.features)
+        targets = map_tensors(lambda tensor: tensor.to(CPU), self.targets)
+        # The dataclass is frozen.
+        object.__setattr__(self, "features", features)
+        object.__setattr__(self, "targets", targets)
 
     def __len__(self) -> int:
         return batch_length(self.targets)
@@ -95,8 +104,9 @@ class Samples:
         hasher = hashlib.sha256()
         for tensor in tensors_in((self.features, self.targets)):
             # As integers of the same size, because NumPy has neither bfloat16 nor the 8-bit floats.
-            bits = tensor.detach().view({1: torch.uint8, 2: torch.int16}.get(tensor.itemsize, tensor.dtype))
-            hasher.update(np.ascontiguousarray(bits.numpy()).data)
+            dtype = _INTEGER_DTYPE_BY_SIZE.get(tensor.itemsize, tensor.dtype)
+            bits = tensor.detach().view(dtype).numpy()
+            hasher.update(np.ascontiguousarray(bits).data)
         return hasher.digest()
 
 
@@ -132,34 +142,41 @@ class Stored:
         sampler = [(batch_seed, indices.tolist()) for batch_seed, indices in enumerate(places, start=seed)]
         workers = self._workers if len(sampler) > 1 else 0
         # Python 3.14's default, forkserver, would pickle the dataset and import PyTorch again in every worker.
-        start = "fork" if workers else None
+        start_method = "fork" if workers else None
         loader = DataLoader(
-            batches, sampler=sampler, batch_size=None, num_workers=workers, multiprocessing_context=start
+            batches, sampler=sampler, batch_size=None, num_workers=workers, multiprocessing_context=start_method
         )
+
         for batch in loader:
             if isinstance(batch, OperatorError):
                 raise batch
             features, targets = batch
-            is_numbers = all(isinstance(leaf, int | float) for leaf in leaves(targets))
-            yield features, torch.as_tensor(targets) if is_numbers and not isinstance(targets, Mapping) else targets
+            are_plain_numbers = all(isinstance(leaf, int | float) for leaf in leaves(targets))
+            if are_plain_numbers and not isinstance(targets, Mapping):
+                targets = torch.as_tensor(targets)
+            yield features, targets
 
     def digest(self) -> bytes:
         """Return a digest of the dataset's class name and length only, since reading all samples may take hours."""
-        return hashlib.sha256(f"{type(self._dataset).__qualname__} {len(self)}".encode()).digest()
+        identity = f"{type(self._dataset).__qualname__} {len(self)}"
+        return hashlib.sha256(identity.encode()).digest()
 
 
 class _SeededBatches:
     """A view of a dataset whose items are batches, keyed by (seed, indices)."""
 
     def __init__(self, stored: Stored) -> None:
-        self._dataset, self._collate_fn, self._loading = stored._dataset, stored.collate_fn, stored._loading
+        self._dataset = stored._dataset
+        self._collate_fn = stored.collate_fn
+        self._loading = stored._loading
 
-    def __getitem__(self, key: tuple[int, list[int]]) -> Any:
+    def __getitem__(self, key: tuple[int, list[int]]) -> Sequence[Nested] | OperatorError:
+        seed, indices = key
         with self._loading():
-            return self._load(*key)
+            return self._load(seed, indices)
 
-    def _load(self, seed: int, indices: list[int]) -> Any:
-        """Return a batch or an OperatorError. A worker that raised it would add a traceback to its message."""
+    def _load(self, seed: int, indices: list[int]) -> Sequence[Nested] | OperatorError:
+        """Return (features, targets), or an error. A worker that raised the error would add a traceback to its text."""
         from torch.utils.data import default_collate  # noqa: PLC0415 - few tasks need it
 
         seed_all(seed)
@@ -178,19 +195,37 @@ class _SeededBatches:
                     f"bad data: sample {index} of the dataset {type(self._dataset).__name__} can't be read "
                     f"({type(error).__name__}; this site's log has the details); correct or remove the sample"
                 )
+
+        collate = self._collate_fn or default_collate
         try:
-            batch = (self._collate_fn or default_collate)(samples)
+            batch = collate(samples)
         except RuntimeError:
-            shapes = [[getattr(leaf, "shape", ()) for leaf in leaves(sample)] for sample in samples]
-            other = next((index for index, shape in zip(indices, shapes, strict=True) if shape != shapes[0]), None)
+            other = _find_other_shape(indices, samples)
             if other is None or self._collate_fn is not None:
                 raise
             return UnevenSamplesError(
                 f"the samples {indices[0]} and {other} have different shapes, so they can't form a batch; give them "
                 "one shape, pass a collate_fn to Stored, or set training.batch_size = 1"
             )
-        if not isinstance(batch, tuple | list) or len(batch) != 2:
-            source = "the dataset" if self._collate_fn is None else "collate_fn"
-            found = f"{len(batch)} values" if isinstance(batch, tuple | list) else f"a {type(batch).__name__}"
-            return OperatorError(f"{source} returns {found}; it must return the pair (features, target)")
-        return batch
+
+        if not isinstance(batch, tuple | list):
+            returned = f"a {type(batch).__name__}"
+        elif len(batch) != 2:
+            returned = f"{len(batch)} values"
+        else:
+            return batch
+        source = "the dataset" if self._collate_fn is None else "collate_fn"
+        return OperatorError(f"{source} returns {returned}; it must return the pair (features, target)")
+
+
+def _find_other_shape(indices: list[int], samples: list[Nested]) -> int | None:
+    """Return the index of the first sample whose shapes differ from the first sample's; None if all agree."""
+    for index, sample in zip(indices, samples, strict=True):
+        if _shapes(sample) != _shapes(samples[0]):
+            return index
+    return None
+
+
+def _shapes(sample: Nested) -> list[tuple[int, ...]]:
+    """Return the shape of each value in a sample; () for a value that is no array."""
+    return [getattr(leaf, "shape", ()) for leaf in leaves(sample)]

@@ -28,8 +28,12 @@ def partition(labels: NDArray[np.uint8], shards: int, alpha: float | None, seed:
     """
     if not 1 <= shards <= labels.size:
         raise ValueError(f"{labels.size} samples can't be divided among {shards} shards")
+
     rng = np.random.default_rng(seed)
-    parts = _iid(labels.size, shards, rng) if alpha is None else _dirichlet(labels, shards, alpha, rng)
+    if alpha is None:
+        parts = _iid(labels.size, shards, rng)
+    else:
+        parts = _dirichlet(labels, shards, alpha, rng)
     return [np.sort(part) for part in parts]
 
 
@@ -47,16 +51,21 @@ def _dirichlet(labels: NDArray[np.uint8], shards: int, alpha: float, rng: np.ran
     pieces: list[list[Indices]] = [[] for _ in range(shards)]
     for label in np.unique(labels):
         members = rng.permutation(np.flatnonzero(labels == label))
-        cuts = np.round(np.cumsum(_proportions(shards, alpha, rng))[:-1] * members.size).astype(np.int64)
+        proportions = _proportions(shards, alpha, rng)
+        cut_fractions = np.cumsum(proportions)[:-1]
+        cuts = np.round(cut_fractions * members.size).astype(np.int64)
         for shard, piece in enumerate(np.split(members, cuts)):
             pieces[shard].append(piece)
+
     return _fill_empty([np.concatenate(shard_pieces) for shard_pieces in pieces])
 
 
 def _proportions(shards: int, alpha: float, rng: np.random.Generator) -> NDArray[np.float64]:
+    """Draw the fraction of one class that each shard gets."""
     proportions: NDArray[np.float64] = rng.dirichlet(np.full(shards, alpha))
     if np.isfinite(proportions).all():
         return proportions
+
     # For a tiny alpha, NumPy's draw underflows to 0/0. In that limit one shard gets the whole label.
     one_hot = np.zeros(shards)
     one_hot[rng.integers(shards)] = 1.0
@@ -65,9 +74,12 @@ def _proportions(shards: int, alpha: float, rng: np.random.Generator) -> NDArray
 
 def _fill_empty(parts: list[Indices]) -> list[Indices]:
     """Move one sample from the largest shard to each empty one, since a site without data can't join a round."""
-    for empty in (shard for shard, part in enumerate(parts) if part.size == 0):
-        largest = max(range(len(parts)), key=lambda shard: parts[shard].size)
-        parts[empty], parts[largest] = parts[largest][:1], parts[largest][1:]
+    for shard in range(len(parts)):
+        if parts[shard].size == 0:
+            sizes = [part.size for part in parts]
+            largest = sizes.index(max(sizes))
+            parts[shard] = parts[largest][:1]
+            parts[largest] = parts[largest][1:]
     return parts
 
 
@@ -85,17 +97,22 @@ class Examples:
     labels: NDArray[np.uint8]
 
     def __post_init__(self) -> None:
-        valid_dtypes = self.images.dtype == self.labels.dtype == np.uint8
-        valid_shapes = self.labels.ndim == 1 and self.images.shape == (self.labels.size, 28, 28)
-        if not valid_dtypes or not valid_shapes or self.labels.size == 0 or self.labels.max() > 9:
+        if not self._is_valid():
             raise ValueError("expected uint8 images of 28x28 pixels with labels from 0 to 9")
+
+    def _is_valid(self) -> bool:
+        if self.images.dtype != np.uint8 or self.labels.dtype != np.uint8:
+            return False
+        if self.labels.ndim != 1 or self.images.shape != (self.labels.size, 28, 28):
+            return False
+        return self.labels.size > 0 and int(self.labels.max()) <= 9
 
     def __len__(self) -> int:
         return int(self.labels.size)
 
     def take(self, indices: NDArray[np.int64]) -> "Examples":
         """Return a copy of the examples at these indices, in this order."""
-        return Examples(self.images[indices], self.labels[indices])
+        return Examples(images=self.images[indices], labels=self.labels[indices])
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,8 +152,8 @@ def read_shard(path: Path) -> tuple[Examples, Examples]:
     try:
         tensors = safetensors.numpy.load(path.read_bytes())
         return (
-            Examples(tensors["training.images"], tensors["training.labels"]),
-            Examples(tensors["held_out.images"], tensors["held_out.labels"]),
+            Examples(images=tensors["training.images"], labels=tensors["training.labels"]),
+            Examples(images=tensors["held_out.images"], labels=tensors["held_out.labels"]),
         )
     except (SafetensorError, KeyError) as error:
         raise ValueError(f"{path} is not a shard file: {error}") from None
