@@ -16,9 +16,10 @@ _COMPILED = "CompiledFunctionBackward"
 def compute_gradients(loss: Tensor, parameters: Sequence[Tensor]) -> Gradients:
     """Return each parameter's gradient, or None if the loss does not depend on it."""
     functions = _custom_functions(loss)
-    if not functions - {_COMPILED}:
+    if all(function == _COMPILED for function in functions):
         # Unlike backward(), this skips the graphs of other tensors, such as a teacher's or precomputed features'.
         return torch.autograd.grad(loss, parameters, allow_unused=True)
+
     _clear_gradients(parameters)
     try:
         # Later batches may share the graph of precomputed tensors. A compiled backward pass can't retain its graph.
@@ -36,9 +37,10 @@ def _clear_gradients(parameters: Sequence[Tensor]) -> None:
 def _custom_functions(loss: Tensor) -> set[str]:
     """Return the names of the graph's ``autograd.Function`` nodes, whose backward pass may reach further parameters."""
     pending: list[Any] = [loss.grad_fn]
-    seen: set[Any] = {None}
+    seen = set()
     while pending:
-        if (node := pending.pop()) not in seen:
+        node = pending.pop()
+        if node is not None and node not in seen:
             seen.add(node)
             pending += [child for child, _ in node.next_functions]
     return {type(node).__name__ for node in seen if isinstance(node, BackwardCFunction)}

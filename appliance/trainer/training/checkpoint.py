@@ -54,25 +54,29 @@ class StateView(Struct, frozen=True):
 
     def copy(self) -> TrainingState:
         """Return a snapshot that stays valid."""
-        return TrainingState(self.epoch, self.batches, join(self.tensors, sum(map(len, self.tensors))))
+        size = sum(len(part) for part in self.tensors)
+        return TrainingState(epoch=self.epoch, batches=self.batches, tensors=join(self.tensors, size))
 
 
-_MODEL_PREFIX, _OPTIMIZER_PREFIX = "model.", "steps."
+_MODEL_PREFIX = "model."
+_OPTIMIZER_PREFIX = "steps."
 _SEPARATOR = "\0"
 """Separates name, dtype and shape of a packed tensor. It does not occur in PyTorch's tensor names."""
+_FLOAT32_BYTES = 4
 
 CheckpointCallback = Callable[[Callable[[], StateView]], None]
-"""Called on the training thread after each mini-batch. Its argument is a function that returns the run's state. Both
-may be used only during the call."""
+"""Called on the training thread after each mini-batch. Its argument is a function that returns the run's state. That
+function and the state may be used only during the call."""
 
 
 def view_state(network: Network, optimizer: LocalOptimizer, epoch: int, batches: int) -> StateView:
     """Return the state of the network and the optimizer, without copying the tensors that are on the CPU."""
-    tensors = {
-        **{f"{_MODEL_PREFIX}{name}": tensor for name, tensor in network.state_dict().items()},
-        **{f"{_OPTIMIZER_PREFIX}{name}": tensor for name, tensor in optimizer.state_dict().items()},
-    }
-    return StateView(epoch, batches, _serialize_parts(tensors))
+    tensors = {}
+    for name, tensor in network.state_dict().items():
+        tensors[_MODEL_PREFIX + name] = tensor
+    for name, tensor in optimizer.state_dict().items():
+        tensors[_OPTIMIZER_PREFIX + name] = tensor
+    return StateView(epoch=epoch, batches=batches, tensors=_serialize_parts(tensors))
 
 
 def serialize_tensors(tensors: Mapping[str, Tensor]) -> bytes:
@@ -82,50 +86,71 @@ def serialize_tensors(tensors: Mapping[str, Tensor]) -> bytes:
 
 def parse_tensors(content: bytes) -> Mapping[str, Tensor]:
     """Reverse ``serialize_tensors``. Raises RemoteError."""
-    return _LazyTensors(parse(content, read_layout(content)), "")
+    arrays = parse(content, read_layout(content))
+    return _LazyTensors(arrays, prefix="")
 
 
 def _serialize_parts(tensors: Mapping[str, Tensor]) -> Parts:
-    arrays = dict(_pack_tensor(name, tensor.detach().cpu()) for name, tensor in tensors.items())
-    return serialize_parts(arrays, tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays)))
+    arrays = {}
+    for name, tensor in tensors.items():
+        packed_name, array = _pack_tensor(name, tensor.detach().cpu())
+        arrays[packed_name] = array
+
+    layout = tuple(TensorLayout(name=name, dtype="F32", shape=arrays[name].shape) for name in sorted(arrays))
+    return serialize_parts(arrays, layout)
 
 
 def _pack_tensor(name: str, tensor: Tensor) -> tuple[str, Array]:
-    """Return a tensor as a float32 array. Other dtypes are reinterpreted, with dtype and shape appended to the name."""
+    """Return the name and the float32 array under which a tensor is stored.
+
+    The bytes of any other dtype are reinterpreted as float32, and the dtype and the shape are appended to the name.
+    """
     if tensor.dtype == torch.float32:
         return name, tensor.numpy()
-    content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+
+    flat = tensor.contiguous().reshape(-1)
+    content = flat.view(torch.uint8).numpy().tobytes()
+    padding = bytes(-len(content) % _FLOAT32_BYTES)
+    array = np.frombuffer(content + padding, np.float32)
+
     shape = "x".join(map(str, tensor.shape))
     dtype_name = str(tensor.dtype).removeprefix("torch.")
-    return f"{name}{_SEPARATOR}{dtype_name}{_SEPARATOR}{shape}", np.frombuffer(
-        content + bytes(-len(content) % 4), np.float32
-    )
+    packed_name = _SEPARATOR.join([name, dtype_name, shape])
+    return packed_name, array
 
 
-def _unpack_tensor(name: str, array: Array) -> Tensor:
-    _, is_packed, suffix = name.partition(_SEPARATOR)
-    if not is_packed:
+def _unpack_tensor(packed_name: str, array: Array) -> Tensor:
+    """Return a copy of the tensor that ``_pack_tensor`` has packed."""
+    if _SEPARATOR not in packed_name:
         return torch.tensor(array)
+
+    _, _, suffix = packed_name.partition(_SEPARATOR)
     dtype_name, _, shape_text = suffix.partition(_SEPARATOR)
-    dtype, shape = getattr(torch, dtype_name), [int(size) for size in shape_text.split("x") if size]
+    dtype = getattr(torch, dtype_name)
+    shape = [int(size) for size in shape_text.split("x") if size]
     if not isinstance(dtype, torch.dtype):
         raise TypeError(f"{dtype_name} is not a tensor's dtype")
-    content = bytearray(array.tobytes()[: math.prod(shape) * dtype.itemsize])
-    return torch.frombuffer(content, dtype=dtype).reshape(shape) if content else torch.empty(shape, dtype=dtype)
+
+    unpadded_size = math.prod(shape) * dtype.itemsize
+    content = bytearray(array.tobytes()[:unpadded_size])
+    if not content:
+        return torch.empty(shape, dtype=dtype)
+    return torch.frombuffer(content, dtype=dtype).reshape(shape)
 
 
 class _LazyTensors(Mapping[str, Tensor]):
     """A snapshot's tensors whose names have a prefix. Each is unpacked on access, so they are never all copied."""
 
     def __init__(self, arrays: Mapping[str, Array], prefix: str) -> None:
-        self._packed = {
-            name.partition(_SEPARATOR)[0].removeprefix(prefix): (name, array)
-            for name, array in arrays.items()
-            if name.startswith(prefix)
-        }
+        self._packed: dict[str, tuple[str, Array]] = {}
+        for packed_name, array in arrays.items():
+            if packed_name.startswith(prefix):
+                name, _, _ = packed_name.partition(_SEPARATOR)
+                self._packed[name.removeprefix(prefix)] = (packed_name, array)
 
     def __getitem__(self, name: str) -> Tensor:
-        return _unpack_tensor(*self._packed[name])
+        packed_name, array = self._packed[name]
+        return _unpack_tensor(packed_name, array)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._packed)
@@ -199,22 +224,35 @@ class CheckpointStore:
     """
 
     def __init__(self, directory: Path, private_study: str = "") -> None:
-        """Studies share one file. One with a privacy budget has its own, since repeating a round would spend more."""
-        self._path = directory / (f"{_PRIVATE_PREFIX}{private_study}" if private_study else "checkpoint")
+        """Open the file that all studies share, or the separate file of a study with a privacy budget.
+
+        Args:
+            private_study: the hex digest of a study with a privacy budget, which would spend more of its budget if it
+                had to repeat a round; "" for any other study.
+        """
+        name = _PRIVATE_PREFIX + private_study if private_study else "checkpoint"
+        self._path = directory / name
         prepare_directory(directory)
-        with contextlib.suppress(OSError):  # of studies that were deleted, or have ended without this site
-            others = set(find_own_files(directory, _PRIVATE_PREFIX + "[0-9a-f]{64}")) - {self._path}
-            for path in sorted(others, key=lambda path: path.stat().st_mtime)[:-MAX_PRIVATE_CHECKPOINTS]:
+
+        # Limit the checkpoints of studies that were deleted, or have ended without this site.
+        with contextlib.suppress(OSError):
+            private_files = find_own_files(directory, _PRIVATE_PREFIX + "[0-9a-f]{64}")
+            others = set(private_files) - {self._path}
+            oldest_first = sorted(others, key=lambda path: path.stat().st_mtime)
+            for path in oldest_first[:-MAX_PRIVATE_CHECKPOINTS]:
                 path.unlink()
 
     def save(self, header: CheckpointHeader, *tensors: bytes | memoryview) -> None:
         """Durably replace the checkpoint. ``tensors`` are the parts of its safetensors bytes; they are not copied."""
         encoded = msgspec.msgpack.encode(header)
-        write_checksummed(self._path, _MAGIC, len(encoded).to_bytes(_LENGTH_BYTES, "little") + encoded, *tensors)
+        length = len(encoded).to_bytes(_LENGTH_BYTES, "little")
+        write_checksummed(self._path, _MAGIC, length + encoded, *tensors)
 
     def load(self) -> Checkpoint | Absent:
         """Return the checkpoint. A corrupt file is quarantined and reported as absent, so training starts over."""
-        return self._map() or read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
+        if mapped := self._map():
+            return mapped
+        return read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
 
     def _map(self) -> Checkpoint | None:
         """Return an intact checkpoint from a memory map, or None to leave the diagnosis to ``read_checksummed``.
@@ -223,10 +261,15 @@ class CheckpointStore:
         """
         try:
             with self._path.open("rb") as file:
-                content = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
-            start = len(_MAGIC) + hashlib.sha256().digest_size
-            is_intact = content[:start] == _MAGIC + hashlib.sha256(content[start:]).digest()
-            return _decode(content[start:]) if is_intact else None
+                mapping = mmap.mmap(file.fileno(), length=0, access=mmap.ACCESS_READ)
+            content = memoryview(mapping)
+
+            payload_start = len(_MAGIC) + hashlib.sha256().digest_size
+            payload = content[payload_start:]
+            checksum = hashlib.sha256(payload).digest()
+            if content[:payload_start] != _MAGIC + checksum:
+                return None
+            return _decode(payload)
         except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
             return None
 
@@ -236,5 +279,7 @@ class CheckpointStore:
 
 
 def _decode(content: memoryview) -> Checkpoint:
-    end = _LENGTH_BYTES + int.from_bytes(content[:_LENGTH_BYTES], "little")
-    return Checkpoint(_header_decoder.decode(content[_LENGTH_BYTES:end]), content[end:])
+    header_length = int.from_bytes(content[:_LENGTH_BYTES], "little")
+    header_end = _LENGTH_BYTES + header_length
+    header = _header_decoder.decode(content[_LENGTH_BYTES:header_end])
+    return Checkpoint(header=header, tensors=content[header_end:])

@@ -16,6 +16,9 @@ _SCHED_ATTR = struct.Struct("=IIQiIQQQ")
 """``struct sched_attr``, sched_setattr(2): size, policy, flags, nice, priority, runtime, deadline, period."""
 _KEEP_POLICY = 8
 """SCHED_FLAG_KEEP_POLICY: preserves the policy that the operator chose (``CPUSchedulingPolicy=`` in the unit)."""
+_MAX_NICE = 19
+_CALLING_THREAD = 0
+_NO_FLAGS = 0
 
 
 def set_background_priority(niceness: int) -> None:
@@ -33,12 +36,25 @@ def set_background_priority(niceness: int) -> None:
     thread_id = threading.get_native_id()
     nice = os.getpriority(os.PRIO_PROCESS, thread_id) + niceness
     os.setpriority(os.PRIO_PROCESS, thread_id, nice)
-    _set_time_slice(min(nice, 19))
+    _set_time_slice(min(nice, _MAX_NICE))
 
 
 def _set_time_slice(nice: int) -> None:
     """Request long time slices through sched_setattr(2), which ``os`` does not wrap. Errors are ignored."""
     syscall_number = _SCHED_SETATTR.get(platform.machine())
-    if syscall_number is not None:
-        attributes = _SCHED_ATTR.pack(_SCHED_ATTR.size, 0, _KEEP_POLICY, nice, 0, round(TIME_SLICE_S * 1e9), 0, 0)
-        ctypes.CDLL(None).syscall(syscall_number, 0, attributes, 0)
+    if syscall_number is None:
+        return
+
+    runtime_ns = round(TIME_SLICE_S * 1e9)
+    attributes = _SCHED_ATTR.pack(
+        _SCHED_ATTR.size,
+        0,  # policy
+        _KEEP_POLICY,
+        nice,
+        0,  # priority
+        runtime_ns,
+        0,  # deadline
+        0,  # period
+    )
+    libc = ctypes.CDLL(None)
+    libc.syscall(syscall_number, _CALLING_THREAD, attributes, _NO_FLAGS)

@@ -12,7 +12,9 @@ log = logging.getLogger(__name__)
 
 
 class LocalLayerState:
-    """Moves local layers between a network and a store. Does nothing without either. Methods raise StateError.
+    """Moves local layers between a network and a store. Methods raise StateError.
+
+    Nothing is moved if the network has no local layers, or if there is no store.
 
     Attributes:
         fit_model: whether the layers belong to the loaded model. Otherwise an evaluation would blame the model for this
@@ -38,29 +40,40 @@ class LocalLayerState:
         """Load the layers for a round's base model (``LocalLayerStore.assign``)."""
         if self._store is None:
             return
+
+        origin = ""
         description = read_description(model)
-        origin = model_key(model, description.unfrozen) if description and description.unfrozen else ""
+        if description and description.unfrozen:
+            origin = model_key(model, without=description.unfrozen)
         self._restore(self._store.assign(model_key(model), origin))
-        self.fit_model |= is_first_round and not self._store.has_initial_model  # the whole network is untrained
+
+        if is_first_round and not self._store.has_initial_model:
+            self.fit_model = True  # the whole network is untrained
         if not self.fit_model:
             log.warning("this site has no trained local layers for this model, so it shares no metrics for it")
 
     def load(self, model: bytes) -> None:
         """Load the layers that belong to a model, or untrained ones, and leave the store unchanged."""
         if self._store is not None:
-            self._restore(self._store.get(model_key(model)))
+            layers = self._store.get(model_key(model))
+            self._restore(layers)
 
     def save(self) -> None:
         """Store the layers after a round's training."""
         if self._store is not None:
-            self._store.save(serialize_tensors(self._network.local_tensors()))
+            layers = serialize_tensors(self._network.local_tensors())
+            self._store.save(layers)
 
     def _restore(self, content: bytes | None) -> None:
-        stored, current = parse_tensors(content or self._untrained), self._network.local_tensors()
-        if {name: each.shape for name, each in stored.items()} != {name: each.shape for name, each in current.items()}:
+        """Load serialized layers into the network; for None, the untrained layers. Raises OperatorError."""
+        stored = parse_tensors(content or self._untrained)
+        current_shapes = {name: tensor.shape for name, tensor in self._network.local_tensors().items()}
+        stored_shapes = {name: tensor.shape for name, tensor in stored.items()}
+        if stored_shapes != current_shapes:
             raise OperatorError(
                 "the local layers that this site has trained for this model don't match the task's network; use the "
                 "task and the local_layers of the study that trained the model"
             )
+
         self._network.load_local_tensors(stored)
         self.fit_model = content is not None

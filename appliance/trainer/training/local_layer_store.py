@@ -26,10 +26,12 @@ from appliance.system.own_files import find_own_files, remove_own_files
 
 LOCAL_LAYERS_DIR = "local-layers"
 """Relative to the trainer's state directory."""
-MIN_VERSIONS, MAX_VERSIONS, MAX_BYTES = 3, 1000, 2**30
+MIN_VERSIONS = 3
+MAX_VERSIONS = 1000
+MAX_BYTES = 2**30
 """A study keeps the layers of its most recently used models: as many as fit in ``MAX_BYTES``, within these bounds."""
 DELETION_GRACE_S = 60.0
-"""Time for which a study must be absent from the node's list. A node that has lost its disk recovers the list in it."""
+"""How long a study must be absent from the node's list. A node that has lost its disk recovers the list meanwhile."""
 
 _MAGIC = b"p2pfl-node local layers 1\n"
 _UNTRAINED = ""
@@ -40,12 +42,14 @@ log = logging.getLogger(__name__)
 
 
 class _Index(Struct, forbid_unknown_fields=True):
-    """
+    """Records which layers belong to which global model.
+
     Attributes:
         data: the name of the dataset on which the layers were trained.
         models: the digest of the layers by ``model_key``, most recently used last.
         base: the key of the model that was used last.
-        latest: the layers that were trained from it, or else its own. The next new model gets them.
+        latest: the digest of the layers that were trained from ``base``; until then, of the layers that belong to
+            ``base``. The next new model gets these layers.
     """
 
     data: str
@@ -77,25 +81,37 @@ class LocalLayerStore:
         self.has_initial_model = study.initial is not None
 
     def get(self, model: str) -> bytes | None:
-        """Return the trained layers that belong to a model, or None."""
-        return _read_layers(self._directory, self._read_index(self._directory).models.get(model, _UNTRAINED))
+        """Return the trained layers that belong to the model with this ``model_key``; None if there are none."""
+        index = self._read_index(self._directory)
+        digest = index.models.get(model, _UNTRAINED)
+        return _read_layers(self._directory, digest)
 
     def assign(self, model: str, origin: str = "") -> bytes | None:
-        """Like ``get``, for a round's base model. A new model gets the latest layers.
+        """Record a round's base model, and return its trained layers or None. A new model gets the latest layers.
 
-        ``origin`` is the key that the model would have in the study of ``initial``, if that is another one.
+        Args:
+            model: the base model's ``model_key``.
+            origin: the key that the model has in the study that ``initial`` names; "" if the key is the same.
         """
         index = self._read_index(self._directory)
         digest = index.models.pop(model, index.latest)
         content = _read_layers(self._directory, digest)
         if content is None and digest != _UNTRAINED:
             log.warning("the local layers of this model are missing or corrupt; training them again")
-        if content is None and self.has_initial_model and (content := self._find_in_other_studies(origin or model)):
-            digest = self._write_layers(content)
-        index.models[model] = digest = _UNTRAINED if content is None else digest
+
+        if content is None and self.has_initial_model:
+            content = self._find_in_other_studies(origin or model)
+            if content:
+                digest = self._write_layers(content)
+        if content is None:
+            digest = _UNTRAINED
+
+        index.models[model] = digest
         if index.base != model:
-            index.base, index.latest = model, digest
-        self._write_index(index, len(content or b""))
+            index.base = model
+            index.latest = digest
+        layer_bytes = 0 if content is None else len(content)
+        self._write_index(index, layer_bytes)
         return content
 
     def save(self, content: bytes) -> None:
@@ -105,9 +121,13 @@ class LocalLayerStore:
         self._write_index(index, len(content))
 
     def _find_in_other_studies(self, model: str) -> bytes | None:
+        """Return the layers that any study on the same dataset has for a model; None if no study has them."""
         for directory in _study_directories(self._directory.parent):
             index = self._read_index(directory)
-            if index.data == self._data and (content := _read_layers(directory, index.models.get(model, _UNTRAINED))):
+            if index.data != self._data:
+                continue
+            digest = index.models.get(model, _UNTRAINED)
+            if content := _read_layers(directory, digest):
                 return content
         return None
 
@@ -116,13 +136,18 @@ class LocalLayerStore:
         index = read_checksummed(directory / "index", _MAGIC, decode, related=directory.glob("*.layers"))
         if isinstance(index, Absent):
             log.warning("%s", index.reason)
-        return index if isinstance(index, _Index) else _Index(self._data)
+        return index if isinstance(index, _Index) else _Index(data=self._data)
 
     def _write_index(self, index: _Index, layer_bytes: int) -> None:
-        limit = min(max(MAX_BYTES // max(layer_bytes, 1), MIN_VERSIONS), MAX_VERSIONS)
-        index.models = dict([*index.models.items()][-limit:])
+        """Store the index without its oldest models, and remove unused layers. One version takes ``layer_bytes``."""
+        fitting_versions = MAX_BYTES // max(layer_bytes, 1)
+        limit = min(max(fitting_versions, MIN_VERSIONS), MAX_VERSIONS)
+        oldest_first = list(index.models.items())
+        index.models = dict(oldest_first[-limit:])
+
         self._prepare()
         write_checksummed(self._directory / "index", _MAGIC, msgspec.msgpack.encode(index))
+
         in_use = {_hex(digest) for digest in (*index.models.values(), index.latest)}
         for path in find_own_files(self._directory, _LAYERS_FILE):
             if path.stem not in in_use:
@@ -140,8 +165,12 @@ class LocalLayerStore:
 
 
 def _read_layers(directory: Path, digest: str) -> bytes | None:
+    """Return the layers with this digest; None if they are untrained, missing or corrupt."""
+    if digest == _UNTRAINED:
+        return None
+
     path = directory / f"{_hex(digest)}.layers"
-    content = None if digest == _UNTRAINED else read_if_exists(path)
+    content = read_if_exists(path)
     if content is not None and compute_digest(content) != digest:
         quarantine(path)
         return None
@@ -168,7 +197,11 @@ class LocalLayerPruner:
         known = set(map(_hex, studies))
         deleted = [path for path in _study_directories(self._directory) if path.name not in known]
         self._missing_since = {path: self._missing_since.get(path, now) for path in deleted}
+
         for path, since in self._missing_since.items():
+            if now < since + DELETION_GRACE_S:
+                continue
             with contextlib.suppress(OSError):  # the next call tries again
-                if now >= since + DELETION_GRACE_S and remove_own_files(path, f"index|{_LAYERS_FILE}"):
+                has_removed = remove_own_files(path, f"index|{_LAYERS_FILE}")
+                if has_removed:
                     log.info("removed the local layers of a deleted study (sha256:%s)", path.name)

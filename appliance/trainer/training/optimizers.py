@@ -6,7 +6,7 @@ bit. It exists because creating a ``torch.optim`` optimizer imports the compiler
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -48,7 +48,11 @@ class Adam:
     def state_dict(self) -> dict[str, Tensor]:
         """Return each parameter's step count (``count.N``) and moment estimates (``first.N``, ``second.N``)."""
         groups = {"count": self._step_counts, "first": self._exp_avgs, "second": self._exp_avg_sqs}
-        return {f"{name}.{index}": tensor for name, tensors in groups.items() for index, tensor in enumerate(tensors)}
+        state = {}
+        for name, tensors in groups.items():
+            for index, tensor in enumerate(tensors):
+                state[f"{name}.{index}"] = tensor
+        return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """See ``LocalOptimizer.load_state_dict``."""
@@ -61,22 +65,26 @@ class Adam:
         groups: dict[tuple[torch.device, torch.dtype], dict[int, Tensor]] = {}
         for index, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
             if gradient is not None:
-                groups.setdefault((parameter.device, parameter.dtype), {})[index] = gradient
+                group = groups.setdefault((parameter.device, parameter.dtype), {})
+                group[index] = gradient
+
         for group in groups.values():
             self._step_group(group, lr_factor)
 
     def _step_group(self, gradients: Mapping[int, Tensor], lr_factor: float) -> None:
-        parameters, exp_avgs, exp_avg_sqs, step_counts = (
-            [tensors[index] for index in gradients]
-            for tensors in (self._parameters, self._exp_avgs, self._exp_avg_sqs, self._step_counts)
-        )
+        """Update parameters of one device and dtype. ``gradients`` are keyed by the parameter's index."""
+        parameters = [self._parameters[index] for index in gradients]
+        exp_avgs = [self._exp_avgs[index] for index in gradients]
+        exp_avg_sqs = [self._exp_avg_sqs[index] for index in gradients]
+        step_counts = [self._step_counts[index] for index in gradients]
+
         torch._foreach_add_(step_counts, 1.0)
         torch._fused_adam_(
             parameters,
             list(gradients.values()),
             exp_avgs,
             exp_avg_sqs,
-            [],
+            [],  # max_exp_avg_sqs, which only AMSGrad uses
             step_counts,
             lr=self._learning_rate * lr_factor,
             beta1=0.9,
@@ -100,28 +108,36 @@ class TorchOptimizer:
         """See ``LocalOptimizer.step``."""
         for group, learning_rate in zip(self._optimizer.param_groups, self._base_lrs, strict=True):
             group["lr"] = learning_rate * lr_factor
+
         needs_sparse = isinstance(self._optimizer, torch.optim.SparseAdam)
         for parameter, gradient in zip(self._parameters, gradients, strict=True):
-            parameter.grad = gradient.to_sparse(1) if needs_sparse and gradient is not None else gradient
+            if needs_sparse and gradient is not None:
+                parameter.grad = gradient.to_sparse(sparse_dim=1)
+            else:
+                parameter.grad = gradient
+
         self._optimizer.step()
         self._optimizer.zero_grad(set_to_none=True)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the numeric and tensor entries of the optimizer's per-parameter state."""
         per_parameter = self._optimizer.state_dict()["state"]
-        return {
-            f"{index}.{name}": torch.as_tensor(value, dtype=None if isinstance(value, Tensor) else torch.float64)
-            for index, entries in per_parameter.items()
-            for name, value in entries.items()
-            if isinstance(value, Tensor | int | float)
-        }
+        state = {}
+        for index, entries in per_parameter.items():
+            for name, value in entries.items():
+                if isinstance(value, Tensor | int | float):
+                    dtype = None if isinstance(value, Tensor) else torch.float64
+                    state[f"{index}.{name}"] = torch.as_tensor(value, dtype=dtype)
+        return state
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """See ``LocalOptimizer.load_state_dict``."""
-        per_parameter: dict[int, dict[str, Any]] = {}
+        per_parameter: dict[int, dict[str, Tensor]] = {}
         for key, tensor in state.items():
             index, _, name = key.partition(".")
-            per_parameter.setdefault(int(index), {})[name] = tensor
+            entries = per_parameter.setdefault(int(index), {})
+            entries[name] = tensor
+
         self._optimizer.load_state_dict({**self._optimizer.state_dict(), "state": per_parameter})
 
 
@@ -135,14 +151,20 @@ class ProximalTerm:
     def __init__(self, parameters: Sequence[Tensor], mu: float) -> None:
         self._mu = mu
         self._parameters = [parameter.detach() for parameter in parameters]
-        self._base = [parameter.clone() for parameter in self._parameters] if mu else []
+        self._base: list[Tensor] = []
+        if mu:
+            self._base = [parameter.clone() for parameter in self._parameters]
 
     def add_to(self, gradients: Gradients) -> Gradients:
         """Return the gradients plus the proximal term's. Not in place, because two gradients may be the same tensor."""
         if not self._mu:
             return gradients
+
         deltas = torch._foreach_sub(self._parameters, self._base)
-        return [
-            None if gradient is None else torch.add(gradient, delta, alpha=self._mu, out=delta)
-            for gradient, delta in zip(gradients, deltas, strict=True)
-        ]
+        totals: list[Tensor | None] = []
+        for gradient, delta in zip(gradients, deltas, strict=True):
+            if gradient is None:
+                totals.append(None)
+            else:
+                totals.append(torch.add(gradient, delta, alpha=self._mu, out=delta))
+        return totals

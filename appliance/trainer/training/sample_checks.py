@@ -3,6 +3,8 @@
 A sample is bad if even a newly initialized network fails on it. NaN that the network or the loss handles, such as a
 missing value in a table, is therefore valid. Rounds come here only after a failure. Samples are examined on the CPU:
 after an index out of range, a CUDA device is unusable for the rest of the process.
+
+A *gap* is a value that is NaN, infinite, or so large that it probably stands for a missing value.
 """
 
 import contextlib
@@ -49,6 +51,8 @@ _EXTREME = 1e15
 """Larger values are typically placeholders for missing ones, such as 9.97e36 in NetCDF. Their squares overflow."""
 _SCAN_VALUES = 2**20
 """The number of values that a search loads at a time."""
+_MAX_SCAN_SAMPLES = 256
+"""The most samples that a search loads at a time."""
 
 _Outcome = Literal["passes", "too large", "not finite", "raises"]
 _UNEXPLAINED = (
@@ -67,7 +71,9 @@ class BadSampleError(OperatorError):
 class SampleChecker:
     """Examines the samples of a task's training set or validation set.
 
-    ``network`` is the one in use. Unless it ``is_untrained`` and on the CPU, a second one is built when it is needed.
+    ``network`` is the network in use. Samples run on an untrained network on the CPU: ``network`` itself if it
+    ``is_untrained`` and on the CPU, and otherwise a second network that is built when it is needed.
+
     Create the checker before the device may fail, and give it batches that are on the CPU.
     """
 
@@ -81,16 +87,23 @@ class SampleChecker:
 
     def __post_init__(self) -> None:
         self._dataset = self.task.training if self.is_training else self.task.held_out
-        buffers = self.network.named_buffers()
-        self._pooled = {name: each.to(CPU) for name, each in buffers if name.rpartition(".")[2] == POOLED_BUFFER}
+        self._pooled: dict[str, Tensor] = {}
+        for name, buffer in self.network.named_buffers():
+            _, _, attribute = name.rpartition(".")
+            if attribute == POOLED_BUFFER:
+                self._pooled[name] = buffer.to(CPU)
 
     @functools.cached_property
     def _reference(self) -> nn.Module:
+        """An untrained network on the CPU, with the column statistics of the network in use."""
         if self.is_untrained and self.device == CPU:
             return self.network
-        reference = Network(self.task, 0, is_private=self.is_private).module
-        if any(parameter.device != CPU for parameter in reference.parameters()):  # they may be the ones in use
+
+        reference = Network(self.task, seed=0, is_private=self.is_private).module
+        if any(parameter.device != CPU for parameter in reference.parameters()):
+            # A copy, because these parameters may also belong to the network in use.
             reference = copy.deepcopy(reference).to(CPU)
+
         for name, buffer in reference.named_buffers():
             if name in self._pooled and self._pooled[name].isfinite().all():
                 buffer.copy_(self._pooled[name])
@@ -108,19 +121,26 @@ class SampleChecker:
     def may_break_device(self, sample: Batch) -> bool:
         """Return whether a batch of one sample raises an exception that would be a device-side assert on a GPU.
 
-        That is an index out of range, or any exception that zeros in place of its values avoid. Others, as from a
-        kernel that only a GPU has, say nothing about the sample.
+        Such an exception is an IndexError, or any exception that a sample of zeros does not raise. Other exceptions,
+        as from a kernel that only a GPU has, say nothing about the sample.
         """
         error = self._find_exception(sample)
-        return isinstance(error, IndexError) or bool(
-            error and not self._find_exception(map_tensors(torch.zeros_like, sample))
-        )
+        if not error:
+            return False
+        if isinstance(error, IndexError):
+            return True
+
+        zeros = map_tensors(torch.zeros_like, sample)
+        return not self._find_exception(zeros)
 
     def _find_exception(self, sample: Batch) -> Exception | None:
+        """Return what the untrained network or the loss raises for a sample; None if both succeed."""
+        features, targets = sample
         with self._isolated(), torch.no_grad():
             reference = self._reference.train(self.is_training)
             try:
-                self.task.loss(run_network(self.task, reference, sample[0]), sample[1])
+                outputs = run_network(self.task, reference, features)
+                self.task.loss(outputs, targets)
             except OUT_OF_MEMORY:
                 raise
             except Exception as error:  # a plug-in may raise anything
@@ -129,6 +149,7 @@ class SampleChecker:
 
     @contextlib.contextmanager
     def _isolated(self) -> Iterator[None]:
+        """Run the task on the CPU, and afterwards undo what a sample has written to the untrained network."""
         with on_cpu(self.task):
             snapshot = self._snapshot
             try:
@@ -142,32 +163,54 @@ class SampleChecker:
             self._check_batch(batch, indices)
 
     def _check_batch(self, batch: Batch, indices: Tensor) -> None:
-        outcome, found = self._run(batch), None
+        outcome = self._run(batch)
+        if outcome == "passes":
+            return
         if outcome == "too large" and not _has_gaps(batch):
             self._check_outliers(batch, indices)
             return
-        if outcome == "passes":
-            return
-        self._check_head(batch[0])
+
+        features, _ = batch
+        self._check_head(features)
+        self._check_single_samples(batch, indices)
+        self._check_gaps(batch, indices)
+
+    def _check_single_samples(self, batch: Batch, indices: Tensor) -> None:
+        """Reject the first sample with a known defect, or else the first sample that fails without an explanation."""
+        unexplained = []
         for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
             defect = self.find_defect(sample)
-            if defect and (found is None or defect != _UNEXPLAINED):
-                found = index, defect
-                if defect != _UNEXPLAINED:  # a loss that compares samples fails on each one alone
-                    break
-        if found is not None:
-            self._reject(*found)
-        if _has_gaps(batch) and self._run(map_tensors(_without_gaps, batch)) == "passes":
-            # The network or the loss fails on any single sample.
-            for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
-                if _has_gaps(sample):
-                    self._reject(index, f"bad data: {{sample}} has {_describe_gaps(sample)}; {_REMEDY}")
+            if defect == _UNEXPLAINED:  # a loss that compares samples fails on each one alone
+                unexplained.append(index)
+            elif defect:
+                self._reject(index, defect)
+
+        if unexplained:
+            self._reject(unexplained[0], _UNEXPLAINED)
+
+    def _check_gaps(self, batch: Batch, indices: Tensor) -> None:
+        """Reject the first sample with gaps if the batch passes without them.
+
+        This finds the bad sample even if the network or the loss fails on any single sample.
+        """
+        if not _has_gaps(batch):
+            return
+        clean_batch = map_tensors(_without_gaps, batch)
+        if self._run(clean_batch) != "passes":
+            return
+
+        for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
+            if _has_gaps(sample):
+                self._reject(index, f"bad data: {{sample}} has {_describe_gaps(sample)}; {_REMEDY}")
 
     def _check_head(self, features: Nested) -> None:
         """Raise OperatorError if the network has the wrong number of logits, so that no label is blamed for it."""
-        task, shape = self.task, torch.Size()
+        task = self.task
+        shape = torch.Size()
         with contextlib.suppress(Exception), torch.no_grad():
-            shape = require_logits(run_network(task, self._reference, features)).shape
+            outputs = run_network(task, self._reference, features)
+            shape = require_logits(outputs).shape
+
         if task.classes and len(shape) == 2 and shape[1] != task.classes:
             raise OperatorError(
                 f"the task {task.name} has {task.classes} classes, but its outputs have shape {tuple(shape)}; it must "
@@ -175,20 +218,30 @@ class SampleChecker:
             )
 
     def _as_batch(self, sample: Batch) -> tuple[Batch, _Outcome]:
-        """Run a sample, twice in one batch if it fails alone: ``squeeze()`` removes a batch dimension of 1."""
+        """Run a sample, and return the batch that ran last and its outcome.
+
+        A sample that raises alone runs again, twice in one batch: ``squeeze()`` removes a batch dimension of 1.
+        """
         outcome = self._run(sample)
-        if outcome == "raises" and is_stacked(sample, 1):
+        if outcome == "raises" and is_stacked(sample, count=1):
             sample = repeat_twice(sample)
             outcome = self._run(sample)
         return sample, outcome
 
     def _check_outliers(self, batch: Batch, indices: Tensor) -> None:
         """Reject a validation sample that alone would raise the loss to that of a diverged model."""
-        if not self.is_training:
-            outcomes = [self._as_batch(sample)[1] for sample in self.split(batch, indices)]
-            outliers = indices[torch.tensor([outcome != "passes" for outcome in outcomes])]
-            if 0 < 2 * len(outliers) < len(indices):
-                self._reject(int(outliers[0]), _OUTLIER)
+        if self.is_training:
+            return
+
+        outliers = []
+        for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
+            _, outcome = self._as_batch(sample)
+            if outcome != "passes":
+                outliers.append(index)
+
+        are_minority = 2 * len(outliers) < len(indices)
+        if outliers and are_minority:
+            self._reject(outliers[0], _OUTLIER)
 
     def _reject(self, index: int, defect: str) -> NoReturn:
         name = "training" if self.is_training else "validation"
@@ -199,7 +252,8 @@ class SampleChecker:
         """Yield each sample of a batch as a batch of its own."""
         if is_stacked(batch, len(indices)):
             return (select(batch, slice(index, index + 1)) for index in range(len(indices)))
-        return (batch_to(sample, CPU) for sample in self._dataset.batches(split_indices(indices, 1)))
+        samples = self._dataset.batches(split_indices(indices, size=1))
+        return (batch_to(sample, CPU) for sample in samples)
 
     def find_defect(self, sample: Batch) -> str:
         """Return what is wrong with a batch of one sample, with the placeholder {sample}; empty if nothing is."""
@@ -207,11 +261,16 @@ class SampleChecker:
         features, targets = sample
         if outcome == "passes":
             return ""
+
         clean_features, clean_targets = map_tensors(_without_gaps, sample)
         if _has_gaps(features) and self._run((clean_features, targets)) == "passes":
             return f"bad data: {{sample}} has {_describe_gaps(features)} in its features; {_REMEDY}"
-        if _has_gaps(targets) and (outcome != "raises" or self._run((clean_features, clean_targets)) == "passes"):
-            return f"bad data: {{sample}} has {_describe_gaps(targets)} in its target; {_REMEDY}{self._unlabelled_hint}"
+        if _has_gaps(targets):
+            are_gaps_the_cause = outcome != "raises" or self._run((clean_features, clean_targets)) == "passes"
+            if are_gaps_the_cause:
+                gaps = _describe_gaps(targets)
+                return f"bad data: {{sample}} has {gaps} in its target; {_REMEDY}{self._unlabelled_hint}"
+
         if outcome == "raises":
             return self._explain_exception(clean_features, targets)
         if _has_gaps(features):
@@ -222,45 +281,58 @@ class SampleChecker:
     def _unlabelled_hint(self) -> str:
         if self.task.multi_label:
             return "; a loss that masks missing labels needs classes = 0, without multi_label"
-        return f"; mark an unlabelled sample with {IGNORE_INDEX}, or set classes = 0" if self.task.classes else ""
+        if self.task.classes:
+            return f"; mark an unlabelled sample with {IGNORE_INDEX}, or set classes = 0"
+        return ""
 
     def _explain_exception(self, features: Nested, targets: Nested) -> str:
-        task, no_targets = self.task, map_tensors(torch.zeros_like, targets)
-        if self._run((features, no_targets)) == "passes":
-            expected = (
-                "multi_label needs labels of 0 or 1, but "
-                if task.multi_label
-                else f"the task has {task.classes} classes (from 0), but "
-                if task.classes
-                else ""
-            )
+        """Return why a sample raises, found by replacing its values with valid ones; "" if no replacement helps."""
+        task = self.task
+        zero_targets = map_tensors(torch.zeros_like, targets)
+        if self._run((features, zero_targets)) == "passes":
+            if task.multi_label:
+                expected = "multi_label needs labels of 0 or 1, but "
+            elif task.classes:
+                expected = f"the task has {task.classes} classes (from 0), but "
+            else:
+                expected = ""
             return f"bad data: {expected}{{sample}} has a label that is out of range; {_REMEDY}{self._unlabelled_hint}"
-        if self._run((features, map_tensors(_first_class, targets))) == "passes":
+
+        one_hot_targets = map_tensors(_first_class, targets)
+        if self._run((features, one_hot_targets)) == "passes":
             return (
                 f"bad data: the target of {{sample}} does not mark exactly one class (its values must sum to 1); "
                 f"{_REMEDY}, or set multi_label = True and classes in the task"
             )
-        clamped = map_tensors(lambda tensor: tensor if tensor.is_floating_point() else tensor.clamp(0, 1), features)
-        if self._run((clamped, no_targets)) == "passes":
+
+        clamped_features = map_tensors(_clamp_integers, features)
+        if self._run((clamped_features, zero_targets)) == "passes":
             return f"bad data: {{sample}} has a token or category that is out of range for the network; {_REMEDY}"
         return ""
 
     def _run(self, batch: Batch) -> _Outcome:
-        task, (features, targets) = self.task, batch
+        """Run a batch through the untrained network and the loss, and return how that ends."""
+        task = self.task
+        features, targets = batch
         reference = self._reference.train(mode=False)
         # NaN may reach the gradients although the loss is finite.
         needs_gradients = self.is_training and _has_gaps(batch)
+
         try:
             with torch.set_grad_enabled(needs_gradients):
-                with _watch_running_statistics(reference if needs_gradients else nn.Identity()) as overflows:
+                # ``Identity`` has no layers to watch.
+                watched = reference if needs_gradients else nn.Identity()
+                with _watch_running_statistics(watched) as overflows:
                     outputs = run_network(task, reference, features)
                 if any(overflows):
                     return "not finite"
+
                 if task.classes and not self.is_training:
                     logits = main_output(outputs)
-                    _ = binary_labels(targets) if task.multi_label else class_indices(logits, targets)
+                    self._validate_labels(logits, targets)
                     if logits.isnan().any():
                         return "not finite"
+
                 loss = task.loss(outputs, targets)
                 if not loss.isfinite():
                     return "passes" if ignores_all_targets(task, outputs, targets) else "not finite"
@@ -269,6 +341,13 @@ class SampleChecker:
         except Exception:  # a plug-in may raise anything
             return "raises"
         return "passes" if loss.abs().item() < MAX_LOSS else "too large"
+
+    def _validate_labels(self, logits: Tensor, targets: Tensor) -> None:
+        """Raise LabelError or OperatorError for targets that the evaluation can't convert to labels."""
+        if self.task.multi_label:
+            binary_labels(targets)
+        else:
+            class_indices(logits, targets)
 
     def scan(
         self,
@@ -284,33 +363,58 @@ class SampleChecker:
 
         Raises BadSampleError, and UnevenSamplesError if it ``needs_one_shape``.
         """
-        deadline, seen, start = clock() + SCAN_TIMEOUT_S, _ValueKinds(), 0
-        step, first_shapes = 1, None
+        deadline = clock() + SCAN_TIMEOUT_S
+        seen = _ValueKinds()
+        start = 0
+        step = 1
+        first_shapes = None
+
         while start < len(self._dataset) and clock() < deadline:
-            indices = torch.arange(start, min(start + step, len(self._dataset)))
+            end = min(start + step, len(self._dataset))
+            indices = torch.arange(start, end)
             try:
-                features, targets = batch_to(next(iter(self._dataset.batches([indices]))), CPU)
+                features, targets = batch_to(self._load(indices), CPU)
             except UnevenSamplesError:
                 if needs_one_shape:
                     raise
-                step = batch_size = 1
+                step = 1
+                batch_size = 1
                 continue
+
             shapes = [tensor.shape[1:] for tensor in tensors_in((features, targets))]
-            first_shapes = first_shapes or shapes
+            if not first_shapes:
+                first_shapes = shapes
             if needs_one_shape and shapes != first_shapes:
-                next(iter(self._dataset.batches([torch.tensor([0, start])])))  # raises, unless the dataset pads them
-            if seen.add(features, targets):
-                parts = split_indices(indices, batch_size)
-                for part, batch in zip(parts, self._dataset.batches(parts), strict=True):
-                    self.check_batch(batch_to(batch, CPU), part)
-                    if heartbeat is not None:
-                        heartbeat()
-            if not start:
-                step = min(max(1, _SCAN_VALUES // max(1, sum(map(Tensor.numel, tensors_in(features))))), 256)
-            start += len(indices)
+                self._load(torch.tensor([0, start]))  # raises, unless the dataset pads the two samples
+
+            has_new_values = seen.add(features, targets)
+            if has_new_values:
+                self._check_in_batches(indices, batch_size, heartbeat)
+
+            if start == 0:
+                step = _scan_step(features)
+            start = end
             if heartbeat is not None:
                 heartbeat()
         return start
+
+    def _load(self, indices: Tensor) -> Batch:
+        batches = self._dataset.batches([indices])
+        return next(iter(batches))
+
+    def _check_in_batches(self, indices: Tensor, batch_size: int, heartbeat: Callable[[], object] | None) -> None:
+        parts = split_indices(indices, batch_size)
+        for part, batch in zip(parts, self._dataset.batches(parts), strict=True):
+            self.check_batch(batch_to(batch, CPU), part)
+            if heartbeat is not None:
+                heartbeat()
+
+
+def _scan_step(features: Nested) -> int:
+    """Return how many samples a search loads at a time, given the features of one sample."""
+    values_per_sample = sum(tensor.numel() for tensor in tensors_in(features))
+    fitting_samples = _SCAN_VALUES // max(1, values_per_sample)
+    return min(max(1, fitting_samples), _MAX_SCAN_SAMPLES)
 
 
 class _ValueKinds:
@@ -322,27 +426,42 @@ class _ValueKinds:
 
     def add(self, features: Nested, targets: Nested) -> bool:
         """Record a batch, and return whether anything in it is new."""
-        before = len(self._kinds), dict(self._ranges)
-        for is_target, value in enumerate((features, targets)):
-            for position, tensor in enumerate(tensors_in(value)):
-                if tensor.numel() and not tensor.is_complex():
-                    self._add_tensor((is_target, position), tensor, is_target=bool(is_target))
-        return before != (len(self._kinds), self._ranges)
+        kinds_before = len(self._kinds)
+        ranges_before = dict(self._ranges)
+
+        for position, tensor in enumerate(tensors_in(features)):
+            self._add_tensor(("features", position), tensor, is_target=False)
+        for position, tensor in enumerate(tensors_in(targets)):
+            self._add_tensor(("targets", position), tensor, is_target=True)
+        return len(self._kinds) != kinds_before or self._ranges != ranges_before
 
     def _add_tensor(self, key: Hashable, tensor: Tensor, *, is_target: bool) -> None:
+        if not tensor.numel() or tensor.is_complex():
+            return
+
         values = tensor.float()
         is_finite = values.isfinite()
         if not is_finite.all():
-            for kind, mask in enumerate((values.isnan(), values.isinf())):
-                columns = mask.any(0) if mask.ndim == 2 else mask.any().reshape(1)
-                self._kinds.update((key, kind, column) for column in columns.nonzero()[:, 0].tolist())
+            self._add_gaps(key, "NaN", values.isnan())
+            self._add_gaps(key, "infinity", values.isinf())
             values = values[is_finite]
+
         if values.numel():
-            low, high = (bound.item() for bound in torch.aminmax(values))
+            extremes = torch.aminmax(values)
+            low = extremes.min.item()
+            high = extremes.max.item()
             old_low, old_high = self._ranges.get(key, (low, high))
             self._ranges[key] = min(low, old_low), max(high, old_high)
+
         if is_target and not tensor.is_floating_point():
             self._kinds.update((key, label) for label in torch.unique(values).tolist())
+
+    def _add_gaps(self, key: Hashable, kind: str, is_gap: Tensor) -> None:
+        """Record the columns that have a gap of this kind. A tensor that is no matrix counts as one column."""
+        if is_gap.ndim != 2:
+            is_gap = is_gap.reshape(-1, 1)
+        columns = is_gap.any(dim=0).nonzero().flatten()
+        self._kinds.update((key, kind, column) for column in columns.tolist())
 
 
 @contextlib.contextmanager
@@ -351,30 +470,43 @@ def _watch_running_statistics(network: nn.Module) -> Iterator[list[bool]]:
     overflows: list[bool] = []
 
     def record(_: nn.Module, inputs: Nested) -> None:
-        overflows.extend(not each.detach().float().square().isfinite().all() for each in tensors_in(inputs))
+        for tensor in tensors_in(inputs):
+            squares = tensor.detach().float().square()
+            overflows.append(not squares.isfinite().all())
 
     with contextlib.ExitStack() as hooks:
         for layer in network.modules():
-            if getattr(layer, "running_var", None) is not None and not isinstance(layer, torch.jit.ScriptModule):
+            tracks_variance = getattr(layer, "running_var", None) is not None
+            if tracks_variance and not isinstance(layer, torch.jit.ScriptModule):
                 hooks.enter_context(layer.register_forward_pre_hook(record))
         yield overflows
 
 
 def _first_class(targets: Tensor) -> Tensor:
-    one_hot = torch.zeros_like(targets)
-    return (
-        one_hot.index_fill(1, torch.zeros(1, dtype=torch.int64, device=targets.device), 1)
-        if targets.ndim > 1
-        else one_hot
-    )
+    """Return targets of the same shape that all mark class 0: one-hot, or as class indices for one dimension."""
+    zeros = torch.zeros_like(targets)
+    if targets.ndim <= 1:
+        return zeros
+    first_column = torch.zeros(1, dtype=torch.int64, device=targets.device)
+    return zeros.index_fill(dim=1, index=first_column, value=1)
+
+
+def _clamp_integers(tensor: Tensor) -> Tensor:
+    """Limit tokens and categories to 0 and 1. Floats stay as they are."""
+    return tensor if tensor.is_floating_point() else tensor.clamp(0, 1)
 
 
 def _is_gap(tensor: Tensor) -> Tensor:
-    return ~((tensor.abs() if tensor.is_complex() else tensor.float().abs()) < _EXTREME)
+    """Return a mask of the values that are NaN, infinite or extreme."""
+    values = tensor if tensor.is_complex() else tensor.float()
+    is_ordinary = values.abs() < _EXTREME  # false for NaN
+    return ~is_ordinary
 
 
 def _may_have_gaps(tensor: Tensor) -> bool:
-    return tensor.layout is torch.strided and (tensor.is_floating_point() or tensor.is_complex())
+    if tensor.layout is not torch.strided:
+        return False
+    return tensor.is_floating_point() or tensor.is_complex()
 
 
 def _has_gaps(value: Nested) -> bool:
@@ -383,20 +515,26 @@ def _has_gaps(value: Nested) -> bool:
 
 
 def _without_gaps(tensor: Tensor) -> Tensor:
-    return tensor.masked_fill(_is_gap(tensor), 0) if _may_have_gaps(tensor) else tensor
+    if not _may_have_gaps(tensor):
+        return tensor
+    return tensor.masked_fill(_is_gap(tensor), 0)
 
 
 def _describe_gaps(value: Nested) -> str:
     tensors = tensors_in(value)
-    kinds = {
-        "NaN": any(tensor.isnan().any() for tensor in tensors),
-        "infinity": any(tensor.isinf().any() for tensor in tensors),
-        f"a value beyond {_EXTREME:g}": any((_is_gap(tensor) & tensor.isfinite()).any() for tensor in tensors),
-    }
-    return " and ".join(kind for kind, is_present in kinds.items() if is_present)
+    kinds = []
+    if any(tensor.isnan().any() for tensor in tensors):
+        kinds.append("NaN")
+    if any(tensor.isinf().any() for tensor in tensors):
+        kinds.append("infinity")
+    extreme_masks = (_is_gap(tensor) & tensor.isfinite() for tensor in tensors)
+    if any(mask.any() for mask in extreme_masks):
+        kinds.append(f"a value beyond {_EXTREME:g}")
+    return " and ".join(kinds)
 
 
 def _has_finite_gradients(loss: Tensor, network: nn.Module) -> bool:
     parameters = [parameter for parameter in network.parameters() if parameter.requires_grad]
     gradients = compute_gradients(loss, parameters)
-    return all(gradient.to_dense().isfinite().all() for gradient in gradients if gradient is not None)
+    dense_gradients = (gradient.to_dense() for gradient in gradients if gradient is not None)
+    return all(gradient.isfinite().all() for gradient in dense_gradients)

@@ -3,10 +3,11 @@
 import contextlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Samples
@@ -29,11 +30,12 @@ def is_builtin_mlp(task: Task) -> bool:
     Such a network keeps no state and mixes no samples. Each parameter is trainable, and belongs to an ``nn.Linear``
     with a bias that is called once, on [samples, features].
     """
-    return (
-        f"{type(task).__module__}.{type(task).__qualname__}" in _MLP_TASKS
-        and not any(map(callable, vars(task).values()))
-        and type(task.training) is type(task.held_out) is Samples
-    )
+    class_path = f"{type(task).__module__}.{type(task).__qualname__}"
+    if class_path not in _MLP_TASKS:
+        return False
+    if any(callable(value) for value in vars(task).values()):  # such an attribute may replace a method
+        return False
+    return type(task.training) is Samples and type(task.held_out) is Samples
 
 
 def read_batches(dataset: Rows, places: Sequence[Tensor], seed: int) -> Iterator[Batch | None]:
@@ -43,13 +45,42 @@ def read_batches(dataset: Rows, places: Sequence[Tensor], seed: int) -> Iterator
         for batch in dataset.batches(places, seed):
             yield batch
             done += 1
+
+    # An exception has ended that iterator, so read each remaining batch on its own.
     for index in range(done, len(places)):
         try:
-            yield next(iter(dataset.batches([places[index]], seed + index)))
+            batches = dataset.batches([places[index]], seed + index)
+            yield next(iter(batches))
         except OUT_OF_MEMORY:
             raise
         except Exception:
             yield None
+
+
+class _SavedTensor(NamedTuple):
+    """What is needed to restore a tensor in its original storage.
+
+    Attributes:
+        tensor: the object that the module holds.
+        data: ``tensor.data`` when it was saved.
+        elements: a writable view of ``data``.
+        values: a copy of ``elements``.
+    """
+
+    tensor: Tensor
+    data: Tensor
+    elements: Tensor
+    values: Tensor
+
+
+def _save_tensor(tensor: Tensor) -> _SavedTensor:
+    data = tensor.data
+    elements = data
+    if data.layout is torch.strided and 0 in data.stride():
+        # An expanded tensor can't be written to, so keep only the first element along each expanded axis.
+        slices = [slice(0, 1) if stride == 0 else slice(None) for stride in data.stride()]
+        elements = data[tuple(slices)]
+    return _SavedTensor(tensor=tensor, data=data, elements=elements, values=elements.clone())
 
 
 class ModuleSnapshot:
@@ -60,36 +91,44 @@ class ModuleSnapshot:
     """
 
     def __init__(self, task: Task, network: nn.Module) -> None:
-        self._roots = (network, *(each for each in vars(task).values() if isinstance(each, nn.Module)))
+        task_modules = [value for value in vars(task).values() if isinstance(value, nn.Module)]
+        self._roots = (network, *task_modules)
         self.save()
 
     def save(self) -> None:
         """Replace the copy with the current state."""
         self._containers: list[tuple[Any, Any]] = []
-        self._tensors: list[tuple[Tensor, Tensor, Tensor, Tensor]] = []
-        self._arrays: list[tuple[Any, Any]] = []
+        self._tensors: list[_SavedTensor] = []
+        self._arrays: list[tuple[NDArray[Any], NDArray[Any]]] = []
         self._scripted: list[tuple[nn.Module, str, Tensor]] = []
-        pending: list[Any] = [*self._roots]
-        seen: dict[int, Any] = {}
+
+        pending: list[object] = list(self._roots)
+        seen: dict[int, object] = {}  # holds the values, so that their ids stay unique
         while pending:
-            if id(value := pending.pop()) not in seen:
+            value = pending.pop()
+            if id(value) not in seen:
                 seen[id(value)] = value
                 pending += self._save_value(value)
 
     def _save_value(self, value: Any) -> Sequence[Any]:
-        """Copy one value, and return those that it contains."""
+        """Copy one value, and return the values that it contains."""
         if isinstance(value, nn.Module):
             if isinstance(value, torch.jit.ScriptModule):  # its tensors are not in ``vars``
-                self._scripted += [(value, *each) for each in value.named_buffers(recurse=False)]
+                for name, buffer in value.named_buffers(recurse=False):
+                    self._scripted.append((value, name, buffer))
             return [vars(value), *value.children(), *value.parameters(recurse=False), *value.buffers(recurse=False)]
-        if type(value) in (dict, OrderedDict, defaultdict, Counter, list, set, deque):  # others may be immutable
-            self._containers.append((value, dict(value) if isinstance(value, dict) else list(value)))
-            return list(value.values() if isinstance(value, dict) else value)
+
+        # Only these exact types: other containers may be immutable.
+        value_type = type(value)
+        if value_type in (dict, OrderedDict, defaultdict, Counter):
+            self._containers.append((value, dict(value)))
+            return list(value.values())
+        if value_type in (list, set, deque):
+            self._containers.append((value, list(value)))
+            return list(value)
+
         if isinstance(value, Tensor) and not value.is_inference():
-            elements = data = value.data
-            if data.layout is torch.strided and 0 in data.stride():  # an expanded tensor can't be written to
-                elements = data[tuple(slice(None if stride else 1) for stride in data.stride())]
-            self._tensors.append((value, data, elements, elements.clone()))
+            self._tensors.append(_save_tensor(value))
         elif isinstance(value, np.ndarray) and value.flags.writeable:
             self._arrays.append((value, value.copy()))
         return value if isinstance(value, tuple) else ()
@@ -99,11 +138,15 @@ class ModuleSnapshot:
         for container, items in self._containers:
             if container or items:
                 container.clear()
-                (container.update if isinstance(container, dict | set) else container.extend)(items)
+                if isinstance(container, dict | set):
+                    container.update(items)
+                else:
+                    container.extend(items)
+
         for module, name, buffer in self._scripted:
             setattr(module, name, buffer)
-        for tensor, data, elements, saved in self._tensors:
-            elements.copy_(saved)
-            tensor.data = data
+        for saved in self._tensors:
+            saved.elements.copy_(saved.values)
+            saved.tensor.data = saved.data
         for array, values in self._arrays:
             array[...] = values

@@ -32,7 +32,7 @@ class SampleScreening:
     def __init__(self, task: Task, device: torch.device, network: nn.Module, *, is_training: bool) -> None:
         self._dataset = task.training if is_training else task.held_out
         self._checker: SampleChecker | None = SampleChecker(
-            task, device, network, is_training=is_training, is_private=True
+            task=task, device=device, network=network, is_training=is_training, is_private=True
         )
         self._done = 0
         self.omitted: list[int] = []
@@ -41,8 +41,10 @@ class SampleScreening:
         """Examine the samples that earlier calls have not reached. Return False if ``stop`` has interrupted that."""
         if self._checker is None:
             return True
-        places = split_indices(torch.arange(self._done, len(self._dataset)), 1)
-        for sample in seed_each(read_batches(self._dataset, places, secret_seed()), secret_seed(), CPU):
+
+        remaining = torch.arange(self._done, len(self._dataset))
+        samples = read_batches(self._dataset, split_indices(remaining, size=1), secret_seed())
+        for sample in seed_each(samples, secret_seed(), CPU):
             if stop is not None and stop.is_set():
                 return False
             if sample is not None and self._checker.may_break_device(batch_to(sample, CPU)):
@@ -50,6 +52,7 @@ class SampleScreening:
             self._done += 1
             if heartbeat is not None:
                 heartbeat()
+
         if self.omitted:
             name = "training" if self._checker.is_training else "validation"
             log.warning("rounds omit %d bad samples of the %s set; p2pfl-node check names one", len(self.omitted), name)
@@ -58,4 +61,5 @@ class SampleScreening:
 
     def select(self, indices: Tensor) -> Tensor:
         """Return the indices that are not omitted."""
-        return indices[~torch.isin(indices, torch.tensor(self.omitted, dtype=torch.int64))]
+        omitted = torch.tensor(self.omitted, dtype=torch.int64)
+        return indices[~torch.isin(indices, omitted)]

@@ -21,7 +21,7 @@ from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.forward_pass import run_network
-from appliance.trainer.tensors.nested_tensors import map_tensors, to_device
+from appliance.trainer.tensors.nested_tensors import CPU, map_tensors, to_device
 from appliance.trainer.tensors.seeding import seed_all, seeded
 from appliance.trainer.training.local_layers import find_local_tensors
 from appliance.trainer.training.sample_isolation import ModuleSnapshot
@@ -46,7 +46,7 @@ class Network:
     def __init__(self, task: Task, seed: int, device: torch.device | None = None, *, is_private: bool = False) -> None:
         """Build the network. ``seed`` makes its random initialization identical at every site.
 
-        If it ``is_private``, lazy modules see only the shape of a sample, because they could keep its values.
+        With ``is_private``, lazy modules see only the shape of a sample, because they could keep its values.
 
         Raises OperatorError if no parameter is trainable, or a tensor can't be shared.
         """
@@ -57,27 +57,30 @@ class Network:
         self.parameters = [parameter for parameter in self.module.parameters() if parameter.requires_grad]
         if not self.parameters:
             raise OperatorError(f"the task {task.name}: its network has no trainable parameter (requires_grad)")
+
         self.local_names = tuple(sorted(find_local_tensors(task, self.module)))
         shared, unshared = _partition_state(self.module, self.local_names)
         if not any(tensor.requires_grad for tensor in shared.values()):
             raise OperatorError(f"the task {task.name}: local_layers leaves no trainable parameter to share")
+
         self.layout: ModelLayout = tuple(
-            TensorLayout(name, "F32", tuple(tensor.shape)) for name, tensor in sorted(shared.items())
+            TensorLayout(name=name, dtype="F32", shape=tuple(tensor.shape)) for name, tensor in sorted(shared.items())
         )
         self._declared, self._first_names = _declare_tensors(self.module, shared)
         self._initial_buffers = {name: buffer.clone() for name, buffer in unshared.items()}
+
         for name, tensor in self.shared_tensors().items():
             if not is_finite(tensor):
                 raise OperatorError(
                     f"the task {task.name}: its network's parameter {name} is not finite before training, but sites "
                     "exchange only finite numbers; initialize it, or use a large number such as -1e4 for infinity"
                 )
+
         self._inherited: Arrays = {}
         self._own_frozen: dict[str, Tensor] = {}
         self.is_fresh = True
-        self.total_bytes = sum(
-            tensor.numel() * tensor.element_size() for tensor in (*self.module.parameters(), *self.module.buffers())
-        )
+        all_tensors = (*self.module.parameters(), *self.module.buffers())
+        self.total_bytes = sum(tensor.numel() * tensor.element_size() for tensor in all_tensors)
 
     @functools.cached_property
     def snapshot(self) -> ModuleSnapshot:
@@ -91,17 +94,19 @@ class Network:
         """
         self._declared.check(model)
         arrays = network_arrays(model)
-        self._load_frozen({name: arrays[name] for name in self._declared.frozen or () if name in arrays})
+        frozen_names = self._declared.frozen or ()
+        self._load_frozen({name: arrays[name] for name in frozen_names if name in arrays})
         self.load_state_dict(arrays)
+
         for name, buffer in self._lookup(self._initial_buffers).items():
             buffer.copy_(self._initial_buffers[name])
         return self.module
 
     def _load_frozen(self, inherited: Arrays) -> None:
-        """Give frozen parameters the values that an earlier study has trained, and all others the task's own."""
+        """Load the frozen parameters that an earlier study has trained, and reset the others to the task's values."""
         for name, tensor in self._lookup({*inherited, *self._own_frozen}).items():
             if name not in self._own_frozen:
-                _ = self._declared.digests  # of the task's own values
+                _ = self._declared.digests  # caches the digests of the task's own values, before they are overwritten
                 self._own_frozen[name] = tensor.to("cpu", copy=True)
             _copy_into(tensor, inherited.get(name, self._own_frozen[name]))
         self._inherited = {name: values.copy() for name, values in inherited.items()}
@@ -112,8 +117,12 @@ class Network:
         ``given`` may be a whole state dict, with tied tensors under any of their names, and with integer buffers.
         """
         if given is not None and read_description(given) is None:
-            arrays = {self._first_names.get(name, name): each for name, each in network_arrays(given).items()}
-            given = serialize_arrays({name: each for name, each in arrays.items() if name not in self._initial_buffers})
+            arrays = {}
+            for name, array in network_arrays(given).items():
+                first_name = self._first_names.get(name, name)
+                if first_name not in self._initial_buffers:
+                    arrays[first_name] = array
+            given = serialize_arrays(arrays)
         return self._declared.initial_model(self._arrays(), given, metadata)
 
     def to_bytes(self) -> bytes:
@@ -153,23 +162,23 @@ class Network:
         return {**self.shared_tensors(), **self.local_tensors(), **self._lookup(self._initial_buffers)}
 
     def load_state_dict(self, values: Mapping[str, Array | Tensor]) -> None:
-        """Overwrite all shared tensors, and those other tensors of ``state_dict`` that are present in ``values``."""
+        """Overwrite all shared tensors, and each other tensor of ``state_dict`` that is present in ``values``."""
         self.is_fresh = False
         with torch.no_grad():
-            names = [
-                *(tensor.name for tensor in self.layout),
-                *(name for name in (*self._initial_buffers, *self.local_names) if name in values),
-            ]
+            names = [tensor.name for tensor in self.layout]
+            optional_names = (*self._initial_buffers, *self.local_names)
+            names += [name for name in optional_names if name in values]
+
             for name, tensor in self._lookup(names).items():
                 _copy_into(tensor, values[name])
-                # Quantization may have made it negative, in a study that began before protocol 3.
+                # Quantization may have made a variance negative, in a study that began before protocol 3.
                 if name.endswith(_VARIANCE_SUFFIX) and self._declared.role(name) == "statistic":
                     tensor.clamp_(min=0.0)
 
     def _lookup(self, names: Iterable[str]) -> dict[str, Tensor]:
         """Return tensors by name, detached. Not cached, because a custom training loop may replace them."""
-        parameters = dict(self.module.named_parameters(remove_duplicate=False))
-        tensors = {**parameters, **dict(self.module.named_buffers(remove_duplicate=False))}
+        tensors: dict[str, Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
+        tensors.update(self.module.named_buffers(remove_duplicate=False))
         try:
             return {name: tensors[name].detach() for name in names}
         except KeyError as missing:
@@ -179,23 +188,35 @@ class Network:
 
 
 def _declare_tensors(module: nn.Module, shared: Mapping[str, Tensor]) -> tuple[DeclaredTensors, dict[str, str]]:
-    """Return a module's tensors, and for each entry of its state dict the name under which sites know its tensor."""
-    parameters, state = dict(module.named_parameters()), module.state_dict(keep_vars=True)
-    names = {id(tensor): name for name, tensor in (*module.named_buffers(), *parameters.items())}
-    first_names = {name: names.get(id(tensor), name) for name, tensor in state.items()}
-    frozen = {name: each for name, each in parameters.items() if not each.requires_grad}
-    others = {
-        name: first
-        for name, first in first_names.items()
-        if name not in shared and name not in frozen and role_by_name(name) != "counter"  # BatchNorm loads without it
-    }
-    exchanged = {name: shared[name] for name in (*state, *shared) if name in shared}
-    return DeclaredTensors(exchanged, shared.keys() - parameters.keys(), frozen, others), first_names
+    """Return the declaration of a module's tensors, and the first name of each entry of its state dict.
+
+    A tied tensor has several names, and sites know it only under the first.
+    """
+    parameters = dict(module.named_parameters())
+    state = module.state_dict(keep_vars=True)
+    names_by_id = {id(tensor): name for name, tensor in (*module.named_buffers(), *parameters.items())}
+    first_names = {name: names_by_id.get(id(tensor), name) for name, tensor in state.items()}
+
+    frozen = {name: parameter for name, parameter in parameters.items() if not parameter.requires_grad}
+    others = {}
+    for name, first_name in first_names.items():
+        if name in shared or name in frozen:
+            continue
+        if role_by_name(name) != "counter":  # BatchNorm loads without its counter
+            others[name] = first_name
+
+    # In the order of the state dict, followed by any shared tensor that the state dict lacks.
+    exchanged = {name: shared[name] for name in state if name in shared}
+    exchanged.update(shared)
+    shared_buffers = shared.keys() - parameters.keys()
+    declared = DeclaredTensors(exchanged=exchanged, statistics=shared_buffers, frozen=frozen, others=others)
+    return declared, first_names
 
 
 def _to_array(name: str, tensor: Tensor) -> Array:
     """Return a tensor as a float32 array. A float32 tensor skips the range check, which needs temporary arrays."""
-    if tensor.dtype == torch.float32 and tensor.layout is torch.strided and not tensor.is_meta:
+    has_dense_values = tensor.layout is torch.strided and not tensor.is_meta
+    if tensor.dtype == torch.float32 and has_dense_values:
         return tensor.numpy(force=True)
     return to_float32(name, tensor)
 
@@ -207,38 +228,53 @@ def _copy_into(tensor: Tensor, value: Array | Tensor) -> None:
     elif value.nbytes <= _COPY_CHUNK_BYTES:
         tensor.copy_(torch.tensor(value))
     else:
-        step = max(1, len(value) * _COPY_CHUNK_BYTES // value.nbytes)
-        for start in range(0, len(value), step):
-            tensor[start : start + step].copy_(torch.tensor(value[start : start + step]))
+        rows_per_chunk = max(1, len(value) * _COPY_CHUNK_BYTES // value.nbytes)
+        for start in range(0, len(value), rows_per_chunk):
+            chunk = slice(start, start + rows_per_chunk)
+            tensor[chunk].copy_(torch.tensor(value[chunk]))
 
 
 def is_finite(tensor: Tensor) -> bool:
-    """Check only the extremes, which NaN propagates to: ``isfinite`` of the whole tensor would allocate a copy."""
+    """Return whether all values of a tensor are finite."""
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor)
-    return not tensor.numel() or bool(torch.stack(torch.aminmax(tensor)).isfinite().all())
+    if not tensor.numel():
+        return True
+
+    # Check only the extremes, which NaN propagates to: ``isfinite`` of the whole tensor would allocate a copy.
+    extremes = torch.stack(torch.aminmax(tensor))
+    return bool(extremes.isfinite().all())
+
+
+def _find_uninitialized(module: nn.Module) -> str:
+    """Return the name of a module's first lazy tensor that has no shape yet; "" if there is none."""
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        if is_lazy(tensor):
+            return name
+    return ""
 
 
 def _initialize_lazy_modules(
     task: Task, module: nn.Module, seed: int, device: torch.device | None, *, is_private: bool
 ) -> None:
     """Run one sample through a network with lazy modules, which take their shapes from it."""
-
-    def uninitialized() -> str:
-        named = (*module.named_parameters(), *module.named_buffers())
-        return next((name for name, tensor in named if is_lazy(tensor)), "")
-
-    if not uninitialized():
+    if not _find_uninitialized(module):
         return
+
     dataset = task.training if len(task.training) else task.held_out
-    features, _ = next(iter(dataset.batches([torch.zeros(1, dtype=torch.int64)])))
+    first_index = torch.zeros(1, dtype=torch.int64)
+    features, _ = next(iter(dataset.batches([first_index])))
     if is_private:
         features = map_tensors(torch.ones_like, features)
+
     seed_all(seed + 1)  # loading may have drawn numbers, depending on the site's data
     with torch.no_grad():
-        run_network(task, module.train(mode=False), to_device(features, device or torch.device("cpu")))
+        evaluating = module.train(mode=False)
+        features = to_device(features, device or CPU)
+        run_network(task, evaluating, features)
     module.train()
-    if name := uninitialized():
+
+    if name := _find_uninitialized(module):
         raise OperatorError(
             f"the task {task.name}: its lazy tensor {name} is unused in evaluation mode, so its shape is unknown; "
             "create that layer with explicit sizes"
@@ -248,15 +284,25 @@ def _initialize_lazy_modules(
 def _partition_state(module: nn.Module, local: Iterable[str]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
     """Return the shared tensors, and the buffers that are reset before each run. Local layers are in neither.
 
-    Buffers are shared if float32 can hold them, like BatchNorm's running statistics, but unlike its batch counters or
-    an attention mask with -inf.
+    A buffer is shared if float32 can hold it, like BatchNorm's running statistics. BatchNorm's batch counters and an
+    attention mask with -inf are not shared.
     """
-    skipped, persistent = set(local), module.state_dict(keep_vars=True)
-    shared: dict[str, Tensor] = {
-        name: each for name, each in module.named_parameters() if each.requires_grad and name not in skipped
-    }
+    local_names = set(local)
+    persistent = module.state_dict(keep_vars=True)
+
+    shared: dict[str, Tensor] = {}
+    for name, parameter in module.named_parameters():
+        if parameter.requires_grad and name not in local_names:
+            shared[name] = parameter
+
     unshared: dict[str, Tensor] = {}
     for name, buffer in module.named_buffers():
-        if name in persistent and name not in skipped and buffer.layout is torch.strided:
-            (shared if buffer.is_floating_point() and is_finite(buffer.float()) else unshared)[name] = buffer
+        if name not in persistent or name in local_names:
+            continue
+        if buffer.layout is not torch.strided:
+            continue
+        if buffer.is_floating_point() and is_finite(buffer.float()):
+            shared[name] = buffer
+        else:
+            unshared[name] = buffer
     return shared, unshared

@@ -40,18 +40,22 @@ class TrainingLoop:
         self._settings = settings
         self._round = round_
         self._device = network.parameters[0].device
-        self.num_batches = len(_mini_batches(torch.arange(len(task.training)), settings.batch_size))
+        all_indices = torch.arange(len(task.training))
+        self.num_batches = len(_mini_batches(all_indices, settings.batch_size))
+
         custom_optimizer = task.optimizer(network.parameters, settings)
-        self._optimizer: LocalOptimizer = (
-            Adam(network.parameters, settings.learning_rate)
-            if custom_optimizer is None
-            else TorchOptimizer(custom_optimizer, network.parameters)
-        )
+        self._optimizer: LocalOptimizer
+        if custom_optimizer is None:
+            self._optimizer = Adam(network.parameters, settings.learning_rate)
+        else:
+            self._optimizer = TorchOptimizer(custom_optimizer, network.parameters)
         self._proximal = ProximalTerm(network.parameters, settings.proximal)
-        self._position = 0, 0
+
+        self._current_epoch = 0
+        self._completed_batches = 0
         self._losses: list[Tensor] = []
         self._indices = torch.arange(0)
-        self._checker = SampleChecker(task, self._device, network.module, is_training=True)
+        self._checker = SampleChecker(task=task, device=self._device, network=network.module, is_training=True)
         self._has_diverged = False
         self.with_gradient = set[int]()
 
@@ -61,20 +65,27 @@ class TrainingLoop:
         A run that continues from ``resume`` gives the same bytes as an uninterrupted one. It ends early if a weight
         is no longer finite. Raises BadSampleError.
         """
-        start_epoch, skip = 0, 0
+        start_epoch = 0
+        skip = 0
         if resume is not None:
             restore_state(resume, self._network, self._optimizer)
-            start_epoch, skip = resume.epoch, resume.batches
+            start_epoch = resume.epoch
+            skip = resume.batches
             del resume  # three times the size of the model
         yield from self._run_from(start_epoch, skip)
 
     def _run_from(self, start_epoch: int, skip: int) -> Iterator[tuple[int, float]]:
+        """Train from ``start_epoch`` on, without that epoch's first ``skip`` mini-batches. Yields like ``run``."""
         with flush_denormals():
             for epoch in range(start_epoch, self._settings.epochs):
                 for done, (features, targets) in enumerate(self._batches(epoch, skip), start=skip + 1):
-                    self._train_step(features, targets, (epoch + done / self.num_batches) / self._settings.epochs)
-                    self._position = epoch, done
-                    yield epoch, done / self.num_batches
+                    epoch_fraction = done / self.num_batches
+                    round_fraction = (epoch + epoch_fraction) / self._settings.epochs
+                    self._train_step(features, targets, round_fraction)
+
+                    self._current_epoch = epoch
+                    self._completed_batches = done
+                    yield epoch, epoch_fraction
                     if self._has_diverged:  # further steps are pointless
                         return
                 skip = 0
@@ -86,39 +97,51 @@ class TrainingLoop:
 
     def view(self) -> StateView:
         """Return the run's state, which is valid until the next mini-batch."""
-        return view_state(self._network, self._optimizer, *self._position)
+        return view_state(self._network, self._optimizer, self._current_epoch, self._completed_batches)
 
     def skip_to_last_batch(self) -> Iterator[tuple[int, float]]:
         """Like ``run``, but start at the last mini-batch of the first epoch."""
-        return self._run_from(0, self.num_batches - 1)
+        return self._run_from(start_epoch=0, skip=self.num_batches - 1)
 
     def _batches(self, epoch: int, skip: int) -> Iterator[Batch]:
         """Yield an epoch's shuffled mini-batches, omitting the first ``skip``."""
-        seeds = self._settings.seed, self._round, epoch, self._task.shard
-        order = torch.from_numpy(np.random.default_rng(seeds).permutation(len(self._task.training)))
-        seed = derive_seed(*seeds) + skip
-        indices = _mini_batches(order, self._settings.batch_size)[skip:]
-        for index, batch in enumerate(seed_each(self._task.training.batches(indices, seed), seed, self._device)):
-            self._indices = indices[index]
-            yield batch_to(batch, CPU)  # also those of a dataset on the device: ``_diagnose`` can't read them back
+        dataset = self._task.training
+        entropy = (self._settings.seed, self._round, epoch, self._task.shard)
+        order = np.random.default_rng(entropy).permutation(len(dataset))
+        mini_batches = _mini_batches(torch.from_numpy(order), self._settings.batch_size)
+        remaining = mini_batches[skip:]
+
+        seed = derive_seed(*entropy) + skip
+        batches = seed_each(dataset.batches(remaining, seed), seed, self._device)
+        for position, batch in enumerate(batches):
+            self._indices = remaining[position]
+            # Even if the dataset is on the device: after a failure, ``_diagnose`` can't read a batch back from there.
+            yield batch_to(batch, CPU)
 
     def _train_step(self, features: Nested, targets: Nested, fraction: float) -> None:
+        """Train on one mini-batch. ``fraction`` is the part of the round that is complete after this step."""
         task = self._task
-        gradients = self._proximal.add_to(self._compute_gradients(features, targets))
+        gradients = self._compute_gradients(features, targets)
+        gradients = self._proximal.add_to(gradients)
         if task.largest_gradient is not None:
             gradients = _clip_grad_norm(gradients, task.largest_gradient)
-        self._optimizer.step(gradients, task.schedule(self._round, fraction))
+
+        lr_factor = task.schedule(self._round, fraction)
+        self._optimizer.step(gradients, lr_factor)
 
     def _compute_gradients(self, features: Nested, targets: Nested) -> Gradients:
+        batch = (features, targets)
         try:
-            gradients = self._accumulate_gradients(batch_to((features, targets), self._device))
+            gradients = self._accumulate_gradients(batch_to(batch, self._device))
         except OperatorError:
             raise
         except Exception:
-            self._diagnose((features, targets))
+            self._diagnose(batch)
             raise
-        if not abs(self.loss) < MAX_LOSS:
-            self._diagnose((features, targets))
+
+        is_loss_in_range = abs(self.loss) < MAX_LOSS  # false for NaN
+        if not is_loss_in_range:
+            self._diagnose(batch)
         return gradients
 
     def _diagnose(self, batch: Batch) -> None:
@@ -130,15 +153,24 @@ class TrainingLoop:
             self._checker.check_batch(batch, self._indices)
 
     def _accumulate_gradients(self, batch: Batch) -> Gradients:
-        count, parts = len(self._indices), self._task.parts
+        """Return a mini-batch's gradients, computed in up to ``Task.parts`` micro-batches.
+
+        If BatchNorm rejects a micro-batch of one sample, the mini-batch is repeated in micro-batches of at least two.
+        """
+        count = len(self._indices)
+        parts = self._task.parts
         if parts > 1 and not is_stacked(batch, count):
             raise OperatorError(
                 f"the task {self._task.name}: parts needs batches of tensors whose first dimension is the sample; set "
                 "parts = 1"
             )
+
         sizes = [len(part) for part in self._indices.chunk(parts)]
         may_repeat = 1 in sizes and count > 1
-        buffers = [(buffer, buffer.clone()) for buffer in self._network.module.buffers() if may_repeat]
+        saved_buffers = []
+        if may_repeat:
+            saved_buffers = [(buffer, buffer.clone()) for buffer in self._network.module.buffers()]
+
         try:
             return self._sum_micro_batches(batch, sizes)
         except ValueError as error:
@@ -149,27 +181,39 @@ class TrainingLoop:
                     f"the task {self._task.name}: its network has BatchNorm, which can't train on a batch of one "
                     "sample; raise training.batch_size, or use GroupNorm"
                 ) from error
-        for buffer, before in buffers:
-            buffer.copy_(before)
-        return self._sum_micro_batches(
-            batch, [len(part) for part in self._indices.tensor_split(min(parts, count // 2))]
-        )
+
+        for buffer, saved in saved_buffers:
+            buffer.copy_(saved)
+        fewer_parts = min(parts, count // 2)
+        larger_sizes = [len(part) for part in self._indices.tensor_split(fewer_parts)]
+        return self._sum_micro_batches(batch, larger_sizes)
 
     def _sum_micro_batches(self, batch: Batch, sizes: Sequence[int]) -> Gradients:
-        task, parameters, start = self._task, self._network.parameters, 0
+        """Return the gradients of a mini-batch's mean loss, summed over micro-batches of these sizes."""
+        task = self._task
+        parameters = self._network.parameters
+        start = 0
         accumulated: Gradients = [None] * len(parameters)
         self._losses = []
+
         for size in sizes:
-            features, targets = batch if len(sizes) == 1 else select(batch, slice(start, start + size))
+            if len(sizes) == 1:
+                features, targets = batch
+            else:
+                features, targets = select(batch, slice(start, start + size))
             start += size
+
             outputs = run_network(task, self._network.module, features)
             loss = compute_loss(task, outputs, targets)
             is_ignored = bool(loss.isnan()) and ignores_all_targets(task, outputs, targets)
             del outputs
+
             if len(sizes) > 1:
                 loss = loss * (size / sum(sizes))
             if not loss.requires_grad:
-                raise OperatorError(f"the task {task.name}: {describe_missing_gradients(self._network, ())}")
+                problem = describe_missing_gradients(self._network, with_gradient=())
+                raise OperatorError(f"the task {task.name}: {problem}")
+
             gradients = compute_gradients(loss, parameters)
             self.with_gradient.update(index for index, gradient in enumerate(gradients) if gradient is not None)
             if is_ignored:
@@ -177,19 +221,23 @@ class TrainingLoop:
             else:
                 self._losses.append(loss.detach())
             del loss  # frees a retained graph before the next part
-            accumulated = [_add_optional(*pair) for pair in zip(accumulated, gradients, strict=True)]
-        return [_match_layout(*pair) for pair in zip(accumulated, parameters, strict=True)]
+            accumulated = [_add_optional(total, part) for total, part in zip(accumulated, gradients, strict=True)]
+
+        return [_match_layout(total, parameter) for total, parameter in zip(accumulated, parameters, strict=True)]
 
 
 def describe_missing_gradients(network: Network, with_gradient: Container[int]) -> str:
     """Name the trainable parameters whose indices are not in ``with_gradient``; empty if there are none."""
-    missing = {id(each) for index, each in enumerate(network.parameters) if index not in with_gradient}
-    names = [name for name, each in network.module.named_parameters() if id(each) in missing]
+    missing = {id(parameter) for index, parameter in enumerate(network.parameters) if index not in with_gradient}
+    names = [name for name, parameter in network.module.named_parameters() if id(parameter) in missing]
     if not names:
         return ""
-    rest = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+
+    listed = ", ".join(names[:_MAX_NAMES])
+    if len(names) > _MAX_NAMES:
+        listed += f" and {len(names) - _MAX_NAMES} more"
     return (
-        f"no gradient reached {', '.join(names[:_MAX_NAMES])}{rest}. Freeze parameters that are never used; with "
+        f"no gradient reached {listed}. Freeze parameters that are never used; with "
         "gradient checkpointing, pass use_reentrant=False; with privacy.epsilon, the loss must work on one sample"
     )
 
@@ -197,13 +245,19 @@ def describe_missing_gradients(network: Network, with_gradient: Container[int]) 
 def _mini_batches(indices: Tensor, size: int) -> list[Tensor]:
     """Split indices into batches. A last batch of one is merged into the previous one, since BatchNorm needs two."""
     batches = split_indices(indices, size)
-    if size > 1 and len(batches) > 1 and len(batches[-1]) == 1:
-        batches[-2:] = [indices[-size - 1 :]]
+    ends_with_single_sample = len(batches) > 1 and len(batches[-1]) == 1
+    if size > 1 and ends_with_single_sample:
+        single_sample = batches.pop()
+        batches[-1] = torch.cat([batches[-1], single_sample])
     return batches
 
 
 def _add_optional(left: Tensor | None, right: Tensor | None) -> Tensor | None:
-    return left if right is None else right if left is None else left + right
+    if right is None:
+        return left
+    if left is None:
+        return right
+    return left + right
 
 
 def _match_layout(gradient: Tensor | None, parameter: Tensor) -> Tensor | None:
@@ -211,7 +265,9 @@ def _match_layout(gradient: Tensor | None, parameter: Tensor) -> Tensor | None:
 
     Autograd returns other layouts for channels-last images, transposed weights and sums.
     """
-    if gradient is None or (not gradient.is_sparse and gradient.stride() == parameter.stride()):
+    if gradient is None:
+        return None
+    if not gradient.is_sparse and gradient.stride() == parameter.stride():
         return gradient
     return torch.zeros_like(parameter).add_(gradient)
 
@@ -219,10 +275,13 @@ def _match_layout(gradient: Tensor | None, parameter: Tensor) -> Tensor | None:
 def _clip_grad_norm(gradients: Gradients, max_norm: float) -> Gradients:
     """Return the gradients, clipped to a total L2 norm of ``max_norm``."""
     present = [gradient for gradient in gradients if gradient is not None]
-    norm = torch.linalg.vector_norm(torch.stack(torch._foreach_norm(present)))
-    if norm <= max_norm:
+    norms = torch.stack(torch._foreach_norm(present))
+    total_norm = torch.linalg.vector_norm(norms)
+    if total_norm <= max_norm:
         return gradients
-    return [None if gradient is None else gradient * (max_norm / norm) for gradient in gradients]
+
+    factor = max_norm / total_norm
+    return [None if gradient is None else gradient * factor for gradient in gradients]
 
 
 @contextmanager
