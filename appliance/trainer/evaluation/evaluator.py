@@ -96,7 +96,7 @@ class Evaluator:
         Args:
             threads: the number of PyTorch's intra-op threads.
             batch_size: the training batch size.
-            omit_bad_samples: instead of raising an error, which would reveal them despite differential privacy.
+            omit_bad_samples: skip bad samples, because an error would reveal them despite differential privacy.
 
         Raises OperatorError if the task's number of classes or its metric names are invalid.
         """
@@ -107,6 +107,7 @@ class Evaluator:
             )
         if task.multi_label and not task.classes:
             raise OperatorError(f"the task {task.name} has multi_label = True; set classes to the number of labels")
+
         try:
             names = msgspec.convert([*task.metrics], MetricNames)
         except msgspec.ValidationError:
@@ -114,19 +115,18 @@ class Evaluator:
                 f"the task {task.name}: its metrics are {[*task.metrics]}; at most {MAX_METRICS} are allowed, with "
                 "names of up to 40 letters, digits, spaces and %._/()-, starting with a letter or digit"
             ) from None
+
         self.empty = Counts.none(task.classes, names, multi_label=task.multi_label)
         self._omit_bad_samples = omit_bad_samples
         self._warnings = set[str]()
         self._task = task
         self._device = device
-        self.batch_size = min(_BATCH_SIZE_FACTOR * -(-batch_size // task.parts), _MAX_BATCH_SIZE)
+
+        micro_batch_size = math.ceil(batch_size / task.parts)
+        self.batch_size = min(_BATCH_SIZE_FACTOR * micro_batch_size, _MAX_BATCH_SIZE)
         if omit_bad_samples and type(task.held_out) is not Samples:
             self.batch_size = 1  # an unreadable sample must not take others with it
-        # Evaluate serially if PyTorch is already multithreaded or runs on a GPU. Threads share the network, and only
-        # the built-in ones are known to keep no state between calls.
-        is_serial = threads > 1 or device.type != "cpu" or not type(task).__module__.startswith("appliance.trainer.")
-        is_serial |= type(task.held_out) is not Samples  # each thread would hold the activations of large images
-        self._threads = 1 if is_serial else min(len(os.sched_getaffinity(0)), _MAX_THREADS)
+        self._threads = _evaluation_threads(task, device, threads)
 
     def evaluate(
         self,
@@ -149,154 +149,236 @@ class Evaluator:
         """
         network.train(mode=False)
         if indices is None:
-            indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
+            indices = self._all_indices()
         if self.screening is not None:
             if not self.screening.run(stop, heartbeat):
                 return self.empty
             indices = self.screening.select(indices)
+
+        evaluate_batches = functools.partial(self._evaluate_batches, network, indices, stop=stop, heartbeat=heartbeat)
         if snapshot is not None:
             snapshot.save()
-            return self._total(self._evaluate_batches(network, stop, heartbeat, indices, 1, snapshot=snapshot))
+            return self._total(evaluate_batches(size=1, snapshot=snapshot))
         try:
-            return self._total(self._evaluate_batches(network, stop, heartbeat, indices, self.batch_size))
+            return self._total(evaluate_batches(size=self.batch_size))
         except UnevenSamplesError:
             self.batch_size = 1
-            return self._total(self._evaluate_batches(network, stop, heartbeat, indices, 1))
+            return self._total(evaluate_batches(size=1))
+
+    def _all_indices(self) -> Tensor:
+        count = min(len(self._task.held_out), MAX_EVALUATED_SAMPLES)
+        return torch.arange(count)
 
     def _total(self, batches: Iterable[Scored]) -> Counts:
-        """Add up batches. Those without a loss get the mean loss of the others; if none has one, none counts."""
-        total, with_loss = self.empty, 0
+        """Add up the statistics of batches.
+
+        A batch without a loss gets the mean loss of the other batches. If no batch has a loss, the result is empty.
+        """
+        total = self.empty
+        samples_with_loss = 0
         for batch in batches:
             total += batch.counts
-            with_loss += batch.counts.cases if batch.has_loss else 0
-        if with_loss == total.cases:
+            if batch.has_loss:
+                samples_with_loss += batch.counts.cases
+
+        if samples_with_loss == total.cases:
             return total
-        return dataclasses.replace(total, loss=total.loss * total.cases // with_loss) if with_loss else self.empty
+        if samples_with_loss == 0:
+            return self.empty
+        extrapolated_loss = total.loss * total.cases // samples_with_loss
+        return dataclasses.replace(total, loss=extrapolated_loss)
 
     def find_labelled(self, network: nn.Module, heartbeat: HeartbeatCallback | None = None) -> Tensor:
-        """Return the indices of the samples that ``evaluate`` counts. Slow, because it evaluates each alone."""
-        indices = torch.arange(min(len(self._task.held_out), MAX_EVALUATED_SAMPLES))
-        results = self._evaluate_batches(network.train(mode=False), None, heartbeat, indices, 1)
-        return indices[torch.tensor([result.counts.cases > 0 for result in results])]
+        """Return the indices of the samples that ``evaluate`` counts. Slow, because it evaluates each sample alone."""
+        indices = self._all_indices()
+        network = network.train(mode=False)
+        results = self._evaluate_batches(network, indices, size=1, stop=None, heartbeat=heartbeat)
+        is_labelled = torch.tensor([result.counts.cases > 0 for result in results])
+        return indices[is_labelled]
 
     def _evaluate_batches(
         self,
         network: nn.Module,
+        indices: Tensor,
+        *,
+        size: int,
         stop: Event | None,
         heartbeat: HeartbeatCallback | None,
-        indices: Tensor,
-        size: int,
-        *,
         snapshot: ModuleSnapshot | None = None,
     ) -> Iterator[Scored]:
-        checker = SampleChecker(self._task, self._device, network, is_training=False, is_private=self._omit_bad_samples)
-        places = _mixed_batches(indices, size)
-        seed = secret_seed() if self._omit_bad_samples else 0
+        """Yield the statistics of each batch of up to ``size`` samples. See ``evaluate`` for the other arguments."""
+        checker = SampleChecker(
+            task=self._task, device=self._device, network=network, is_training=False, is_private=self._omit_bad_samples
+        )
+
+        batch_indices = _mixed_batches(indices, size)
         dataset = self._task.held_out
-        loaded = read_batches(dataset, places, seed) if self._omit_bad_samples else dataset.batches(places, seed)
-        batches = zip(seed_each(loaded, seed, self._device), places, strict=True)
+        if self._omit_bad_samples:
+            seed = secret_seed()
+            loaded = read_batches(dataset, batch_indices, seed)
+        else:
+            seed = 0
+            loaded = dataset.batches(batch_indices, seed)
+        batches = zip(seed_each(loaded, seed, self._device), batch_indices, strict=True)
+
         evaluate_batch = functools.partial(self._evaluate_batch, network, stop)
-        for index, result in enumerate(_map_batches(evaluate_batch, batches, 1 if snapshot else self._threads)):
+        threads = self._threads if snapshot is None else 1
+        for index, result in enumerate(_map_batches(evaluate_batch, batches, threads)):
             if snapshot is not None:
                 snapshot.restore()
-            if index and heartbeat is not None:
+            if index > 0 and heartbeat is not None:
                 heartbeat()
-            yield Scored(self._resolve(result, network, checker)) if isinstance(result, _Failure) else result
+            if isinstance(result, _Failure):
+                yield Scored(counts=self._resolve(result, network, checker))
+            else:
+                yield result
 
     def _evaluate_batch(
         self, network: nn.Module, stop: Event | None, batch: Batch | None, indices: Tensor
     ) -> Scored | _Failure:
+        """Return a batch's statistics, or a failure for ``_resolve``. ``batch`` is None if it could not be read."""
         if stop is not None and stop.is_set():
-            return Scored(self.empty)
+            return Scored(counts=self.empty)
         if batch is None:
             self._warn_once(_OMISSION_WARNING)
-            return Scored(self.empty)
+            return Scored(counts=self.empty)
+
         batch = batch_to(batch, CPU)  # after a failure, nothing can be read back from the device
         features, targets = batch_to(batch, self._device)
         try:
             # Not inference_mode: a network may cache a tensor from this pass and use it in training later.
             with torch.no_grad():  # thread-local
-                scored = self._score_outputs(run_network(self._task, network, features), targets, len(indices))
+                outputs = run_network(self._task, network, features)
+                scored = self._score_outputs(outputs, targets, len(indices))
         except Exception as error:  # a plug-in may raise anything
             if isinstance(error, OperatorError) and not self._omit_bad_samples:
                 raise
-            return _Failure(batch, indices, error)
-        return scored if scored.is_finite else _Failure(batch, indices, scored.counts)
+            return _Failure(batch=batch, indices=indices, result=error)
+
+        if not scored.is_finite:
+            return _Failure(batch=batch, indices=indices, result=scored.counts)
+        return scored
 
     def _score_outputs(self, outputs: Nested, targets: Nested, count: int) -> Scored:
+        """Score a batch. If that fails for one sample whose outputs lack the batch dimension, add it and try again."""
         try:
             return self._score(outputs, targets, count)
         except (OperatorError, IndexError, RuntimeError, ValueError):
-            if count > 1 or not isinstance(outputs, Tensor) or outputs.shape[:1] == (1,):
+            if count > 1 or not isinstance(outputs, Tensor):
+                raise
+            has_batch_dimension = outputs.shape[:1] == (1,)
+            if has_batch_dimension:
                 raise
         return self._score(outputs[None], targets, count)  # ``squeeze()`` has removed the batch dimension
 
     def _resolve(self, failure: _Failure, network: nn.Module, checker: SampleChecker) -> Counts:
-        """Return the statistics of a failed batch if the model is the cause, and raise an error otherwise."""
+        """Return the statistics of a failed batch if the model is the cause.
+
+        Any other cause raises an error. With ``omit_bad_samples``, the samples that fail are omitted instead.
+        """
         batch, indices, result = failure
         if not self._omit_bad_samples:
             checker.check_batch(batch, indices)
-        elif len(indices) > 1:
-            samples = zip(checker.split(batch, indices), split_indices(indices, 1), strict=True)
-            results = (self._evaluate_batch(network, None, *sample) for sample in samples)
-            return self._total(
-                Scored(self._resolve(each, network, checker)) if isinstance(each, _Failure) else each
-                for each in results
-            )
-        elif isinstance(result, OUT_OF_MEMORY):
+            if isinstance(result, Exception):
+                raise result
+            return result
+
+        if len(indices) > 1:
+            return self._total(self._evaluate_singly(failure, network, checker))
+        if isinstance(result, OUT_OF_MEMORY):
             raise result
-        elif isinstance(result, Exception) or checker.is_bad(batch):
+        if isinstance(result, Exception) or checker.is_bad(batch):
             self._warn_once(_OMISSION_WARNING)
             return self.empty
-        if isinstance(result, Exception):
-            raise result
         return result
+
+    def _evaluate_singly(self, failure: _Failure, network: nn.Module, checker: SampleChecker) -> Iterator[Scored]:
+        """Yield the statistics of each sample of a failed batch."""
+        samples = checker.split(failure.batch, failure.indices)
+        for sample, index in zip(samples, split_indices(failure.indices, size=1), strict=True):
+            result = self._evaluate_batch(network, stop=None, batch=sample, indices=index)
+            if isinstance(result, _Failure):
+                yield Scored(counts=self._resolve(result, network, checker))
+            else:
+                yield result
 
     def score_batch(self, outputs: Nested, targets: Nested) -> Counts:
         """Return the statistics of one batch of outputs, without looking for bad samples. Raises OperatorError."""
-        return self._total([self._score(outputs, targets, batch_length(targets))])
+        scored = self._score(outputs, targets, batch_length(targets))
+        return self._total([scored])
 
     def _score(self, outputs: Nested, targets: Nested, count: int) -> Scored:
-        task, labels = self._task, None
+        """Return the statistics of the labelled samples in a batch of ``count`` samples."""
+        task = self._task
+        labels = None
         if task.classes:
             labels = self._labels(require_logits(outputs), targets, count)
-            if not task.multi_label and not (is_labelled := labels != IGNORE_INDEX).all():
-                outputs, targets, labels = _select_samples((outputs, targets, labels), is_labelled)
-                count = len(labels)
+            if not task.multi_label:
+                is_labelled = labels != IGNORE_INDEX
+                if not is_labelled.all():
+                    outputs, targets, labels = _select_samples((outputs, targets, labels), is_labelled)
+                    count = len(labels)
         elif isinstance(targets, Tensor) and targets.shape[:1] == (count,):
-            is_missing = _is_missing(targets).reshape(count, -1).all(1)
-            if is_missing.any() and ignores_all_targets(task, *_select_samples((outputs, targets), is_missing)):
-                outputs, targets = _select_samples((outputs, targets), ~is_missing)
-                count = len(targets)
-        loss = self._loss(outputs, targets) if count else None
-        if loss is None and (labels is None or not count):
-            return Scored(self.empty)
-        has_loss, loss = loss is not None, loss or 0.0
+            outputs, targets = self._without_ignored_samples(outputs, targets)
+            count = len(targets)
+
+        if count == 0:
+            return Scored(counts=self.empty)
+        return self._score_labelled(outputs, targets, labels, count)
+
+    def _without_ignored_samples(self, outputs: Nested, targets: Tensor) -> tuple[Nested, Tensor]:
+        """Return the outputs and targets without the samples that have no target, if the loss ignores those samples."""
+        is_missing = _is_missing(targets).reshape(len(targets), -1)
+        is_unlabelled = is_missing.all(dim=1)
+        if is_unlabelled.any():
+            unlabelled_outputs, unlabelled_targets = _select_samples((outputs, targets), is_unlabelled)
+            if ignores_all_targets(self._task, unlabelled_outputs, unlabelled_targets):
+                outputs, targets = _select_samples((outputs, targets), ~is_unlabelled)
+        return outputs, targets
+
+    def _score_labelled(self, outputs: Nested, targets: Nested, labels: Tensor | None, count: int) -> Scored:
+        """Return the statistics of ``count`` labelled samples. ``labels`` is None for a task without classes."""
+        task = self._task
+        task_loss = self._loss(outputs, targets)
+        has_loss = task_loss is not None
+        if not has_loss and labels is None:
+            return Scored(counts=self.empty)
+
+        loss = task_loss or 0.0
         if labels is not None and main_output(outputs).isnan().any():
             loss = math.nan
         is_finite = abs(loss) < MAX_LOSS
+
         correct = 0 if math.isnan(loss) else task.right(outputs, targets)
         if not 0 <= correct <= count:
             raise OperatorError(
                 f"the task reports {correct} correct predictions for {count} samples: {type(task).__name__}.right "
                 "must return the number of correct predictions in a batch"
             )
-        means, defined = {}, {}
+
+        means = {}
+        defined = {}
         for name, metric in task.metrics.items():
-            means[name], defined[name] = self._metric_mean(name, metric(outputs, targets), count, is_finite=is_finite)
+            values = metric(outputs, targets)
+            means[name], defined[name] = self._metric_mean(name, values, count, is_finite=is_finite)
+
         if labels is None:
             counts = Counts.of(count, correct, loss)
         else:
-            build = Counts.of_labels if task.multi_label else Counts.of_classes
-            counts = build(main_output(outputs).float().cpu().numpy(), labels.cpu().numpy(), correct, loss)
-        return Scored(counts.with_own(means, defined), is_finite, has_loss)
+            logits = main_output(outputs).float()
+            build_counts = Counts.of_labels if task.multi_label else Counts.of_classes
+            counts = build_counts(logits.cpu().numpy(), labels.cpu().numpy(), correct, loss)
+        return Scored(counts=counts.with_own(means, defined), is_finite=is_finite, has_loss=has_loss)
 
     def _loss(self, outputs: Nested, targets: Nested) -> float | None:
-        """Return a batch's loss, or None if it ignores all targets."""
+        """Return a batch's loss, or None if the loss function ignores all of the batch's targets."""
         loss = compute_loss(self._task, outputs, targets).item()
-        if not math.isnan(loss) or not ignores_all_targets(self._task, outputs, targets):
+        is_undefined = math.isnan(loss) and ignores_all_targets(self._task, outputs, targets)
+        if not is_undefined:
             return loss
-        if not all(_is_missing(each).all() for each in tensors_in(targets)):
+
+        are_all_missing = all(_is_missing(tensor).all() for tensor in tensors_in(targets))
+        if not are_all_missing:
             self._warn_once(
                 "the task's loss is undefined (NaN) for the targets of some validation batches; their samples count "
                 "in the other metrics only if the task sets classes and another batch has a loss"
@@ -304,16 +386,25 @@ class Evaluator:
         return None
 
     def _labels(self, logits: Tensor, targets: Nested, count: int) -> Tensor:
-        task, shape = self._task, tuple(getattr(targets, "shape", ()))
-        allowed = [(count, task.classes), *([] if task.multi_label else [(count,), (count, 1)])]
-        if logits.shape != (count, task.classes) or shape not in allowed:
-            remedy = "; for segmentation, sequences or a single logit, set classes = 0"
-            is_other_kind = logits.ndim != 2 or logits.shape[1] == 1
-            raise OperatorError(
+        """Return the targets as class indices [samples]; with ``multi_label``, as booleans [samples, classes]."""
+        task = self._task
+        shape = tuple(getattr(targets, "shape", ()))
+        allowed_shapes: list[tuple[int, ...]] = [(count, task.classes)]
+        if not task.multi_label:
+            allowed_shapes += [(count,), (count, 1)]
+
+        if logits.shape != (count, task.classes) or shape not in allowed_shapes:
+            message = (
                 f"the task {task.name} has {task.classes} classes, but its outputs have shape {tuple(logits.shape)} "
-                f"for targets of shape {shape}; it must return one logit per class{remedy if is_other_kind else ''}"
+                f"for targets of shape {shape}; it must return one logit per class"
             )
-        return binary_labels(targets) if task.multi_label else class_indices(logits, targets)
+            if logits.ndim != 2 or logits.shape[1] == 1:
+                message += "; for segmentation, sequences or a single logit, set classes = 0"
+            raise OperatorError(message)
+
+        if task.multi_label:
+            return binary_labels(targets)
+        return class_indices(logits, targets)
 
     def _metric_mean(self, name: str, values: Tensor, num_samples: int, *, is_finite: bool) -> tuple[float, int]:
         """Return the mean and the count of the defined values. Infinity counts only if the model has diverged."""
@@ -323,12 +414,15 @@ class Evaluator:
                 f"its metric {name} must return a number for each of {num_samples} samples, but "
                 f"returns shape {tuple(values.shape)}"
             )
+
         values = values.float().reshape(-1)
         valid = values[~values.isnan()]
         if is_finite and valid.isinf().any():
             self._warn_once(f"the metric {name} is infinite for some validation samples; its mean omits them")
             valid = valid[valid.isfinite()]
-        return valid.mean().item() if len(valid) else 0.0, len(valid)
+
+        mean = valid.mean().item() if len(valid) else 0.0
+        return mean, len(valid)
 
     def _warn_once(self, message: str) -> None:
         if message not in self._warnings:
@@ -336,13 +430,32 @@ class Evaluator:
             log.warning("%s", message)
 
 
+def _evaluation_threads(task: Task, device: torch.device, intra_op_threads: int) -> int:
+    """Return the number of threads that evaluate batches concurrently."""
+    if intra_op_threads > 1 or device.type != "cpu":  # PyTorch already works in parallel
+        return 1
+    # Threads share the network, and only the built-in networks are known to keep no state between calls.
+    if not type(task).__module__.startswith("appliance.trainer."):
+        return 1
+    if type(task.held_out) is not Samples:  # each thread would hold the activations of large images
+        return 1
+
+    cores = len(os.sched_getaffinity(0))
+    return min(cores, _MAX_THREADS)
+
+
 def _is_missing(targets: Tensor) -> Tensor:
     return targets.isnan() | (targets.float() == IGNORE_INDEX)
 
 
 def _select_samples(value: Nested, mask: Tensor) -> Any:
-    """Index the tensors whose first dimension is the sample, unlike that of an RNN's hidden state."""
-    return map_tensors(lambda tensor: tensor[mask] if tensor.shape[:1] == mask.shape else tensor, value)
+    """Index each tensor whose first dimension is the sample. Other tensors, such as an RNN's hidden state, stay."""
+
+    def take(tensor: Tensor) -> Tensor:
+        is_per_sample = tensor.shape[:1] == mask.shape
+        return tensor[mask] if is_per_sample else tensor
+
+    return map_tensors(take, value)
 
 
 def _mixed_batches(indices: Tensor, size: int) -> list[Tensor]:
@@ -352,8 +465,11 @@ def _mixed_batches(indices: Tensor, size: int) -> list[Tensor]:
     """
     if size == 1 or len(indices) <= size:
         return split_indices(indices, size)
-    shuffled = indices[torch.from_numpy(np.random.default_rng(0).permutation(len(indices)))]
-    return [batch.sort().values for batch in shuffled.tensor_split(-(-len(indices) // size))]
+
+    order = np.random.default_rng(0).permutation(len(indices))
+    shuffled = indices[torch.from_numpy(order)]
+    num_batches = math.ceil(len(indices) / size)
+    return [batch.sort().values for batch in shuffled.tensor_split(num_batches)]
 
 
 def _map_batches(
@@ -365,10 +481,11 @@ def _map_batches(
     if threads == 1:  # inline: PyTorch starts a new thread pool for every calling thread
         yield from itertools.starmap(evaluate_batch, batches)
         return
+
     pending = deque[Future[Scored | _Failure]]()
-    with ThreadPoolExecutor(threads, "evaluate") as pool:
-        for batch in batches:
-            pending.append(pool.submit(evaluate_batch, *batch))
+    with ThreadPoolExecutor(threads, thread_name_prefix="evaluate") as pool:
+        for batch, indices in batches:
+            pending.append(pool.submit(evaluate_batch, batch, indices))
             if len(pending) > threads:
                 yield pending.popleft().result()
         for future in pending:

@@ -34,8 +34,9 @@ from appliance.trainer.task import Task
 
 TRAINED_SAMPLES_DIR = "trained-samples"
 """Relative to the trainer's state directory."""
-MAX_FILES, MAX_BYTES = 2000, 2**30
-"""Beyond these, the oldest files are removed."""
+MAX_FILES = 2000
+MAX_BYTES = 2**30
+"""Beyond either limit, the oldest files are removed."""
 
 _FILE_NAME = re.compile(r"[0-9a-f]{64}(-[0-9.]+)?")
 _MAGIC = b"p2pfl-node trained samples 1\n"
@@ -48,15 +49,19 @@ log = logging.getLogger(__name__)
 
 
 class _Origins(Struct, frozen=True):
+    """The ``WorkOrder.origins`` of one start of a study."""
+
     started_at: float
     origins: dict[str, bool]
 
 
 class _Record(Struct, frozen=True):
-    """
+    """The samples that this site has used in one start of a study.
+
     Attributes:
         sources: the dataset's name and its paths.
-        is_complete: whether it covers all of this site's rounds in the study.
+        is_complete: whether the record covers all of this site's rounds in the study.
+        training, validation: the keys of the samples of each set, as little-endian uint64.
     """
 
     sources: frozenset[str]
@@ -70,32 +75,37 @@ class SampleHistory:
 
     Attributes:
         overlap: the result of ``remove_trained``, which other sites may learn.
-        removed_samples: the number of samples that it has removed, which they may not.
+        removed_samples: the number of samples that ``remove_trained`` has removed. Other sites must not learn it.
     """
 
     def __init__(self, trainer_dir: Path, study: Study) -> None:
-        self._directory, self._study = trainer_dir / TRAINED_SAMPLES_DIR, study
+        self._directory = trainer_dir / TRAINED_SAMPLES_DIR
+        self._study = study
         self._origins_file = study.digest.removeprefix("sha256:")
         self._sources = frozenset[str]()
         self._training: Keys | None = None
         self._validation: Keys | None = None
         self._candidates = np.empty(0, np.uint64)
-        self._recorded = "", False
+        self._recorded_start = ""
+        self._has_recorded_training = False
         self.overlap: Overlap = "none"
         self.removed_samples = 0
 
     def begin(self, order: WorkOrder) -> bool:
-        """Store a study's origins at its first work; return whether they differ from those of an earlier start.
+        """Store a study's origins at its first work; return whether they are new or differ from the stored origins.
 
-        They then stay, so that deleting an origin does not change the validation set.
+        Later work leaves the origins as they are, so that deleting an origin does not change the validation set.
         """
         if self._study.initial is None:
             return False
+
         stored = self._read(self._origins_file, _Origins)
-        if stored is not None and stored.started_at == order.started_at and order.kind != "first":
+        is_same_start = stored is not None and stored.started_at == order.started_at
+        if is_same_start and order.kind != "first":
             return False
+
         origins = order.origins or {UNKNOWN_ORIGIN: True}
-        self._write(self._origins_file, _Origins(order.started_at, origins))
+        self._write(self._origins_file, _Origins(started_at=order.started_at, origins=origins))
         return stored is None or stored.origins != origins
 
     def copy_records(self, trainer_dir: Path, parent: Study, started_at: float) -> None:
@@ -108,8 +118,9 @@ class SampleHistory:
         self._copy(trainer_dir, earlier._origins_file)
 
         origins = earlier._origins_of_models(started_at)
-        for name in filter(_FILE_NAME.fullmatch, origins):
-            self._copy(trainer_dir, name)
+        for name in origins:
+            if _FILE_NAME.fullmatch(name):
+                self._copy(trainer_dir, name)
         self._write(self._origins_file, _Origins(started_at=0.0, origins=origins))
 
     def _copy(self, trainer_dir: Path, name: str) -> None:
@@ -119,15 +130,21 @@ class SampleHistory:
     def identify(self, task: Task, data: Data) -> None:
         """Compute the keys of a task's samples, as it was loaded.
 
-        A task that holds only a part of its files has ``file_keys``: those of the training rows of all shards, and
-        those of the whole file from which its validation set comes.
+        A task that holds only a part of its files has the pair ``file_keys``: the keys of the training rows of all
+        shards, and the keys of the whole file from which its validation set comes.
         """
-        self._sources = frozenset(str(each) for each in (self._study.task.data, data.path, data.held_out) if each)
-        self._validation, file_keys = find_keys(task, task.held_out), getattr(task, "file_keys", None)
+        sources = (self._study.task.data, data.path, data.held_out)
+        self._sources = frozenset(str(source) for source in sources if source)
+        self._validation = find_keys(task, task.held_out)
+
+        file_keys: tuple[Keys, Keys] | None = getattr(task, "file_keys", None)
         if file_keys is not None:
             self._training, self._candidates = file_keys
-        elif self._validation is not None and (training := find_keys(task, task.training)) is not None:
-            self._training, self._candidates = training, np.concatenate([training, self._validation])
+        elif self._validation is not None:
+            training = find_keys(task, task.training)
+            if training is not None:
+                self._training = training
+                self._candidates = np.concatenate([training, self._validation])
 
     def remove_trained(self, task: Task) -> None:
         """Remove the samples that trained the initial model from a task's validation set.
@@ -136,54 +153,90 @@ class SampleHistory:
         """
         if self._study.initial is None:
             return
-        name, is_private = self._study.name, self._study.privacy.epsilon is not None
-        records, doubt = self._find_records(self._origins(None))
+
+        records, doubt = self._find_records(self._origins(started_at=None))
         keys = find_keys(task, task.held_out)
         if keys is None or self._training is None:
             if any(record.training or not record.is_complete for record in records):
                 doubt = "the task's samples can't be identified, because its sample_ids gives none"
-            is_trained, has_changed = np.zeros(len(task.held_out), np.bool_), False
+            is_trained = np.zeros(len(task.held_out), np.bool_)
+            has_changed = False
         else:
             is_trained = _find_trained(records, keys, self._candidates)
             present = np.concatenate([self._training, self._candidates])
-            has_changed = _has_changed(records, keys[~is_trained], present, self._sources)
-            self._validation = keys[~is_trained]
-        # Under differential privacy, other sites may learn only what does not depend on the rows.
-        if doubt or (has_changed and not is_private):
+            untrained_keys = keys[~is_trained]
+            has_changed = _has_changed(records, untrained_keys, present, self._sources)
+            self._validation = untrained_keys
+
+        if doubt:
             self.overlap = "unknown"
-        elif is_trained.any() and not is_private:
-            self.overlap = "removed"
+        elif not self._is_private:  # with privacy, other sites may learn only what does not depend on the rows
+            if has_changed:
+                self.overlap = "unknown"
+            elif is_trained.any():
+                self.overlap = "removed"
+
         if doubt or has_changed:
-            log.warning("study %s: validation rows may have trained its initial model: %s", name, doubt or _CHANGED)
-        if not is_trained.any():
-            return
-        text = f"{is_trained.sum()} of {len(is_trained)} validation rows trained the initial model of {name}"
+            reason = doubt or _CHANGED
+            log.warning("study %s: validation rows may have trained its initial model: %s", self._study.name, reason)
+        if is_trained.any():
+            self._remove_from_validation(task, is_trained)
+
+    @property
+    def _is_private(self) -> bool:
+        return self._study.privacy.epsilon is not None
+
+    def _remove_from_validation(self, task: Task, is_trained: NDArray[np.bool_]) -> None:
+        """Replace a task's validation set by its samples that have not trained. Raises DataError if too few remain."""
+        removed = int(is_trained.sum())
+        text = f"{removed} of {len(is_trained)} validation rows trained the initial model of {self._study.name}"
         kept = torch.from_numpy(np.flatnonzero(~is_trained))
-        if not len(kept) or (not is_private and len(kept) < MIN_VALIDATION_SAMPLES <= len(is_trained)):
+
+        required = 1
+        if not self._is_private and len(is_trained) >= MIN_VALIDATION_SAMPLES:
+            required = MIN_VALIDATION_SAMPLES
+        if len(kept) < required:
             raise DataError(
                 f"{text}, so too few remain; use the earlier study's split (task.options held_out and split, and the "
                 "dataset's seed in node.toml), or add new rows",
                 "trained-rows",
             )
+
         log.warning("%s, and are left out", text)
-        self.removed_samples = int(is_trained.sum())
+        self.removed_samples = removed
         dataset = task.held_out
-        task.held_out = Samples(*next(dataset.batches([kept]))) if type(dataset) is Samples else _Subset(dataset, kept)
+        if type(dataset) is Samples:
+            features, targets = next(dataset.batches([kept]))
+            task.held_out = Samples(features=features, targets=targets)
+        else:
+            task.held_out = _Subset(dataset, kept)
 
     def record(self, order: WorkOrder, *, trains: bool) -> None:
         """Add the task's samples to the study's record. Call this before anything that they train is released."""
         name = start_id(self._study.digest, order.started_at)
-        if (name, trains) == self._recorded:
+        if name == self._recorded_start and trains == self._has_recorded_training:
             return
-        record = self._read(name, _Record) or _Record(self._sources, not order.has_trained)
-        if trains and self._training is not None and self._validation is not None:
-            pairs = (record.training, self._training), (record.validation, self._validation)
-            keys = (merge(_keys(old), new).astype("<u8").tobytes() for old, new in pairs)
-            record = _Record(record.sources | self._sources, record.is_complete, *keys)
-        elif trains:
-            record = msgspec.structs.replace(record, is_complete=False)
+
+        record = self._read(name, _Record)
+        if record is None:
+            record = _Record(sources=self._sources, is_complete=not order.has_trained)
+        if trains:
+            record = self._with_current_samples(record)
+
         self._write(name, record)
-        self._recorded = name, trains
+        self._recorded_start = name
+        self._has_recorded_training = trains
+
+    def _with_current_samples(self, record: _Record) -> _Record:
+        """Return the record with the task's samples added, or marked as incomplete if the samples have no keys."""
+        if self._training is None or self._validation is None:
+            return msgspec.structs.replace(record, is_complete=False)
+        return _Record(
+            sources=record.sources | self._sources,
+            is_complete=record.is_complete,
+            training=_add_keys(record.training, self._training),
+            validation=_add_keys(record.validation, self._validation),
+        )
 
     def find_trained(self, started_at: float, table: Path, keys: Keys) -> tuple[NDArray[np.bool_], str]:
         """Return a mask of a table's rows that trained the study's models, and why it may be incomplete, or ""."""
@@ -191,47 +244,75 @@ class SampleHistory:
             records, doubt = self._find_records(self._origins_of_models(started_at))
         except StateError as error:  # prediction needs no access to the trainer's directory
             return np.zeros(len(keys), np.bool_), str(error)
-        is_trained = _find_trained(records, keys, keys)
-        has_changed = _has_changed(records, keys[~is_trained], keys, frozenset([str(table.absolute())]))
-        return is_trained, doubt or _CHANGED * has_changed
+
+        is_trained = _find_trained(records, keys, candidates=keys)
+        source = str(table.absolute())
+        has_changed = _has_changed(records, keys[~is_trained], present=keys, sources=frozenset([source]))
+        if has_changed and not doubt:
+            doubt = _CHANGED
+        return is_trained, doubt
 
     def _origins_of_models(self, started_at: float) -> dict[str, bool]:
-        own = {start_id(self._study.digest, started_at): not self._study.is_evaluation_only}
-        return own | self._origins(started_at)
+        """Return the origins of the study's own models: this start of the study, and its initial model's origins."""
+        own_start = start_id(self._study.digest, started_at)
+        may_have_trained = not self._study.is_evaluation_only
+        return {own_start: may_have_trained} | self._origins(started_at)
 
     def _origins(self, started_at: float | None) -> dict[str, bool]:
+        """Return the initial model's ``WorkOrder.origins`` in one start of the study; for None, in the latest start."""
         if self._study.initial is None:
             return {}
+
         stored = self._read(self._origins_file, _Origins)
-        return stored.origins if stored and started_at in (None, stored.started_at) else {UNKNOWN_ORIGIN: True}
+        if stored is None:
+            return {UNKNOWN_ORIGIN: True}
+        if started_at is not None and started_at != stored.started_at:
+            return {UNKNOWN_ORIGIN: True}
+        return stored.origins
 
     def _find_records(self, origins: Mapping[str, bool]) -> tuple[list[_Record], str]:
-        """Return the records of these studies, and why they may be incomplete, or ""."""
+        """Return the records of these studies, and why the records may be incomplete; "" if they are complete."""
         # The names come from the node, so they may only select existing files.
         with state_errors("read", self._directory):
             try:
                 stored = {path.name for path in self._directory.iterdir()}
             except FileNotFoundError:
                 stored = set()
+        # Only the name of a record, a ``start_id``, has a hyphen.
         names = {name for name in stored & origins.keys() if "-" in name}
-        records = {name: record for name in names if (record := self._read(name, _Record))}
-        lacking = {name for name, has_trained in origins.items() if has_trained} - records.keys()
+
+        records = {}
+        for name in names:
+            if record := self._read(name, _Record):
+                records[name] = record
+
+        needed = {name for name, has_trained in origins.items() if has_trained}
+        lacking = needed - records.keys()
         if UNKNOWN_ORIGIN in lacking:
-            return [*records.values()], "the model descends from a foreign file, or from a deleted or older study"
-        is_complete = not lacking and all(record.is_complete for record in records.values())
-        return [*records.values()], "" if is_complete else "this site has no complete record of the training rows"
+            doubt = "the model descends from a foreign file, or from a deleted or older study"
+        elif lacking or not all(record.is_complete for record in records.values()):
+            doubt = "this site has no complete record of the training rows"
+        else:
+            doubt = ""
+        return list(records.values()), doubt
 
     def _read(self, name: str, kind: type[T]) -> T | None:
-        return read_or_default(None, self._directory / name, _MAGIC, msgspec.msgpack.Decoder(kind).decode)
+        """Return a file's content; None if the file is missing or damaged."""
+        decoder = msgspec.msgpack.Decoder(kind)
+        return read_or_default(None, self._directory / name, _MAGIC, decoder.decode)
 
     def _write(self, name: str, content: Struct) -> None:
+        """Write a file, and remove the oldest other files beyond ``MAX_FILES`` or ``MAX_BYTES``."""
         prepare_directory(self._directory)
         write_checksummed(self._directory / name, _MAGIC, msgspec.msgpack.encode(content))
+
         records = [path for path in self._directory.iterdir() if _FILE_NAME.fullmatch(path.name)]
+        newest_first = sorted(records, key=lambda path: path.stat().st_mtime, reverse=True)
         size = 0
-        for count, path in enumerate(sorted(records, key=lambda each: -each.stat().st_mtime), 1):
+        for count, path in enumerate(newest_first, start=1):
             size += path.stat().st_size
-            if (count > MAX_FILES or size > MAX_BYTES) and path.name != name:
+            is_beyond_limit = count > MAX_FILES or size > MAX_BYTES
+            if is_beyond_limit and path.name != name:
                 remove_durably(path)
 
 
@@ -254,16 +335,27 @@ def _keys(content: bytes) -> Keys:
     return np.frombuffer(content, "<u8")
 
 
+def _add_keys(stored: bytes, keys: Keys) -> bytes:
+    """Return the union of stored keys and further keys, in the stored form."""
+    merged = merge(_keys(stored), keys)
+    return merged.astype("<u8").tobytes()
+
+
 def _find_trained(records: Iterable[_Record], keys: Keys, candidates: Keys) -> NDArray[np.bool_]:
-    """Return a mask of the samples that trained a model. ``candidates`` are those from which ``keys`` were drawn.
+    """Return a mask of the ``keys`` that trained a model. ``candidates`` is the set from which ``keys`` were drawn.
 
     Equal samples can't be told apart, so as many of them stay as have not trained. One sample more or less in any of
     the sets therefore changes the result by at most one sample, on which differential privacy relies.
     """
-    copies, index, is_trained = count_in(keys, candidates), earlier_copies(keys), np.zeros(len(keys), np.bool_)
+    copies = count_in(keys, candidates)
+    copy_index = earlier_copies(keys)
+
+    is_trained = np.zeros(len(keys), np.bool_)
     for record in records:
-        trained, validated = count_in(keys, _keys(record.training)), count_in(keys, _keys(record.validation))
-        is_trained |= (trained > 0) & (index >= np.maximum(copies - trained, validated))
+        trained = count_in(keys, _keys(record.training))
+        validated = count_in(keys, _keys(record.validation))
+        untrained_copies = np.maximum(copies - trained, validated)
+        is_trained |= (trained > 0) & (copy_index >= untrained_copies)
     return is_trained
 
 
@@ -272,7 +364,11 @@ def _has_changed(records: Iterable[_Record], keys: Keys, present: Keys, sources:
     for record in records:
         is_present = count_in(_keys(record.training), present) > 0
         is_same_data = bool(sources & record.sources) or is_present.any()
-        if is_same_data and not is_present.all() and not count_in(keys, _keys(record.validation)).all():
+        if not is_same_data or is_present.all():
+            continue
+
+        has_validated = count_in(keys, _keys(record.validation)) > 0
+        if not has_validated.all():
             return True
     return False
 
@@ -282,12 +378,15 @@ class _Subset(Stored):
 
     def __init__(self, dataset: Rows, indices: Tensor) -> None:
         super().__init__(indices, collate_fn=getattr(dataset, "collate_fn", None))
-        self._whole, self._indices = dataset, indices
+        self._whole = dataset
+        self._indices = indices
 
     def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
         """See ``Rows.batches``."""
-        return self._whole.batches((self._indices[each] for each in places), seed)
+        indices_in_whole = (self._indices[indices] for indices in places)
+        return self._whole.batches(indices_in_whole, seed)
 
     def digest(self) -> bytes:
         """See ``Rows.digest``."""
-        return self._whole.digest() + Samples(self._indices, self._indices).digest()
+        selection = Samples(features=self._indices, targets=self._indices)
+        return self._whole.digest() + selection.digest()

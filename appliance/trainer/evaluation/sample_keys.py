@@ -16,13 +16,15 @@ from appliance.trainer.tensors.nested_tensors import tensors_in
 
 Keys = NDArray[np.uint64]
 """One key for each sample. Equal samples have equal keys."""
+_KEY_BYTES = 8
 _MAX_ROW_BYTES = 4096
 """Larger samples are digested first, because the multilinear hash needs a factor for each byte."""
 
 
 def find_keys(task: Task, dataset: Rows) -> Keys | None:
     """Return the keys of one of a task's datasets, or None if its samples can't be identified."""
-    if (ids := task.sample_ids(dataset)) is not None:
+    ids = task.sample_ids(dataset)
+    if ids is not None:
         keys = id_keys(ids)
         if len(keys) != len(dataset):
             raise ValueError(f"sample_ids returns {len(keys)} IDs for {len(dataset)} samples")
@@ -31,26 +33,33 @@ def find_keys(task: Task, dataset: Rows) -> Keys | None:
 
 
 def id_keys(ids: Iterable[str]) -> Keys:
-    return _digests(str(each).encode(errors="surrogatepass") for each in ids)
+    """Return the key of each sample ID."""
+    encoded_ids = (str(sample_id).encode(errors="surrogatepass") for sample_id in ids)
+    return _digests(encoded_ids)
 
 
 def content_keys(samples: Samples) -> Keys:
     """Return a multilinear hash (Carter and Wegman 1979) of each sample's features and target."""
     keys = np.zeros(len(samples), np.uint64)
     for index, tensor in enumerate(tensors_in((samples.features, samples.targets))):
-        width = tensor.itemsize * math.prod(tensor.shape[1:])
-        rows = (
-            tensor.detach().cpu().to_dense().contiguous().view(-1).view(torch.uint8).numpy().reshape(len(keys), width)
-        )
-        if width > _MAX_ROW_BYTES:
-            rows = _digests(row.data for row in rows).view(np.uint8).reshape(-1, 8)
-        factors = np.frombuffer(hashlib.shake_256(f"sample key {index}".encode()).digest(8 * rows.shape[1]), "<u8")
+        dense = tensor.detach().cpu().to_dense()
+        content = dense.contiguous().view(-1).view(torch.uint8)
+        row_bytes = tensor.itemsize * math.prod(tensor.shape[1:])
+        rows = content.numpy().reshape(len(keys), row_bytes)
+        if row_bytes > _MAX_ROW_BYTES:
+            digests = _digests(row.data for row in rows)
+            rows = digests.view(np.uint8).reshape(-1, _KEY_BYTES)
+
+        stream = hashlib.shake_256(f"sample key {index}".encode())
+        factors = np.frombuffer(stream.digest(_KEY_BYTES * rows.shape[1]), "<u8")
         keys += np.einsum("ij,j->i", rows, factors, dtype=np.uint64)
     return keys
 
 
 def _digests(contents: Iterable[bytes | memoryview]) -> Keys:
-    return np.frombuffer(b"".join(hashlib.sha256(content).digest()[:8] for content in contents), "<u8")
+    """Return the start of each content's SHA-256 as a key."""
+    prefixes = (hashlib.sha256(content).digest()[:_KEY_BYTES] for content in contents)
+    return np.frombuffer(b"".join(prefixes), "<u8")
 
 
 def count_in(keys: Keys, others: Keys) -> NDArray[np.int64]:
@@ -61,11 +70,16 @@ def count_in(keys: Keys, others: Keys) -> NDArray[np.int64]:
 
 def earlier_copies(keys: Keys) -> NDArray[np.int64]:
     """Return, for each key, the number of equal keys before it."""
-    order, copies = np.argsort(keys, kind="stable"), np.empty(len(keys), np.int64)
-    copies[order] = np.arange(len(keys)) - np.searchsorted(keys[order], keys[order])
+    order = np.argsort(keys, kind="stable")
+    sorted_keys = keys[order]
+    first_positions = np.searchsorted(sorted_keys, sorted_keys)
+
+    copies = np.empty(len(keys), np.int64)
+    copies[order] = np.arange(len(keys)) - first_positions
     return copies
 
 
 def merge(keys: Keys, others: Keys) -> Keys:
-    """Return the union of two multisets."""
-    return np.concatenate([keys, others[earlier_copies(others) >= count_in(others, keys)]])
+    """Return the union of two multisets: each key occurs as often as in the set that has more copies of it."""
+    is_further_copy = earlier_copies(others) >= count_in(others, keys)
+    return np.concatenate([keys, others[is_further_copy]])

@@ -28,18 +28,28 @@ class SharedEvaluation:
         self._indices = self._select(torch.arange(self._size))
 
     def _select(self, candidates: torch.Tensor) -> torch.Tensor:
-        indices = candidates[torch.from_numpy(subset_indices(len(candidates)))] if self._share_subset else candidates
-        return indices if len(indices) >= self._min_samples else indices[:0]
+        """Return the indices among ``candidates`` whose statistics are shared; empty if they would be too few."""
+        indices = candidates
+        if self._share_subset:
+            subset = subset_indices(len(candidates))
+            indices = candidates[torch.from_numpy(subset)]
+
+        if len(indices) < self._min_samples:
+            return indices.new_empty(0)
+        return indices
 
     def shared(self, network: nn.Module, stop: Event | None, heartbeat: HeartbeatCallback | None) -> Counts:
         """Return the statistics for other sites. Raises the same errors as ``Evaluator.evaluate``."""
         counts = self._evaluator.evaluate(network, stop, heartbeat, self._indices)
-        if self._share_subset and counts.cases < len(self._indices) and not (stop and stop.is_set()):
+        is_subset_incomplete = self._share_subset and counts.cases < len(self._indices)
+        if is_subset_incomplete and not _is_stopped(stop):
             # The number of samples must stay rounded, although some have no label.
-            self._indices = self._select(self._evaluator.find_labelled(network, heartbeat))
+            labelled = self._evaluator.find_labelled(network, heartbeat)
+            self._indices = self._select(labelled)
             counts = self._evaluator.evaluate(network, stop, heartbeat, self._indices)
         if counts.cases < self._min_samples:
             return self._evaluator.empty
+
         # A custom metric may be defined for only a few samples, which its sum would then reveal.
         suppressed = {name: 0 for name, num_samples in counts.defined.items() if num_samples < self._min_samples}
         return dataclasses.replace(counts, own={**counts.own, **suppressed}, defined={**counts.defined, **suppressed})
@@ -48,6 +58,13 @@ class SharedEvaluation:
         """Return the encoded statistics on the samples that ``shared`` omits; empty unless it uses a subset."""
         if not self._share_subset:
             return b""
+
         is_withheld = torch.ones(self._size, dtype=torch.bool)
         is_withheld[self._indices] = False
-        return self._evaluator.evaluate(network, stop, heartbeat, is_withheld.nonzero()[:, 0]).encode()
+        indices = is_withheld.nonzero().flatten()
+        counts = self._evaluator.evaluate(network, stop, heartbeat, indices)
+        return counts.encode()
+
+
+def _is_stopped(stop: Event | None) -> bool:
+    return stop is not None and stop.is_set()
