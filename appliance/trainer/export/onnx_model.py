@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.export import ExportedProgram
 from torch.utils import _pytree as pytree
@@ -25,63 +26,97 @@ _MIN_TORCH = "2.6"
 _TOLERANCE = 1e-4
 """The allowed error, relative to the largest output. ONNX Runtime fuses operations, and sums in another order."""
 _REMEDY = "nothing was written; use --format torch"
+_MAX_CAUSE_LENGTH = 200
+_FATAL_SEVERITY = 4
+"""ONNX Runtime's highest log level."""
 
 
 def require_onnx() -> None:
     """Raise OperatorError unless the extra ``onnx`` is installed."""
-    if not all(map(importlib.util.find_spec, ("onnx", "onnxscript", "onnxruntime"))):
-        raise OperatorError("--format onnx needs the extra onnx: pip install 'p2pfl-node[onnx]'")
+    for package in ("onnx", "onnxscript", "onnxruntime"):
+        if importlib.util.find_spec(package) is None:
+            raise OperatorError("--format onnx needs the extra onnx: pip install 'p2pfl-node[onnx]'")
     if torch.__version__ < _MIN_TORCH:
         raise OperatorError(f"--format onnx needs PyTorch {_MIN_TORCH} or later; upgrade it, or use --format torch")
 
 
 def export_onnx(task: Task, predictor: nn.Module, metadata: Mapping[str, str]) -> bytes:
-    """Return an ONNX model with the inputs and outputs of ``export_program``, and likewise no samples or paths.
+    """Return an ONNX model with the inputs and outputs of ``export_program``. It contains no samples or local paths.
 
     Raises OperatorError if the conversion fails or changes the predictions.
     """
-    size = sum(tensor.nbytes for tensor in tensors_in([*predictor.parameters(), *predictor.buffers()]))
+    tensors = tensors_in([*predictor.parameters(), *predictor.buffers()])
+    size = sum(tensor.nbytes for tensor in tensors)
     if size > MAX_WEIGHT_BYTES:
         raise OperatorError(f"the network has {size / 1e9:.1f} GB, but an ONNX file holds at most 2 GB; {_REMEDY}")
+
     network, program = trace_program(task, predictor)
     with torch.inference_mode():
-        cases = [(features, network(features)) for features in verification_batches(task)]
-    inputs, outputs = _names(cases[0][0], "features"), _names(cases[0][1], "predictions")
-    outputs = [f"predictions.{name}" if name in inputs else name for name in outputs]
+        batches = verification_batches(task)
+        predictions = [network(features) for features in batches]
+
+    inputs = _names(batches[0], default="features")
+    outputs = _names(predictions[0], default="predictions")
+    for index, name in enumerate(outputs):
+        if name in inputs:
+            outputs[index] = f"predictions.{name}"
+
     try:
         with _quiet():
             content = _convert(program, inputs, outputs, metadata)
         session = _open_session(content)
-        feeds = [dict(zip(inputs, map(Tensor.numpy, tensors_in(features)), strict=True)) for features, _ in cases]
+        feeds = [_to_feed(inputs, features) for features in batches]
         results = [session.run(outputs, feed) for feed in feeds]
     except Exception as error:  # the exporter and ONNX Runtime raise many exception types
         raise OperatorError(
             f"the network of the task {task.name} does not run in ONNX ({_root_cause(error)}); {_REMEDY}"
         ) from error
-    for (_, expected), found in zip(cases, results, strict=True):
-        if not all(_is_close(*pair) for pair in zip(found, tensors_in(expected), strict=True)):
-            raise OperatorError(f"ONNX Runtime's outputs differ from the network's; {_REMEDY}")
+
+    for result, prediction in zip(results, predictions, strict=True):
+        for actual, expected in zip(result, tensors_in(prediction), strict=True):
+            if not _is_close(actual, expected):
+                raise OperatorError(f"ONNX Runtime's outputs differ from the network's; {_REMEDY}")
     return content
+
+
+def _to_feed(inputs: list[str], features: Nested) -> dict[str, NDArray[Any]]:
+    """Return a batch's tensors as arrays, by the names of the ONNX model's inputs."""
+    arrays = map(Tensor.numpy, tensors_in(features))
+    return dict(zip(inputs, arrays, strict=True))
 
 
 def _names(value: Nested, default: str) -> list[str]:
     """Return a name for each tensor: its key in a mapping, or else ``default`` with its position."""
-    leaves = pytree.tree_flatten_with_path(value)[0]
-    paths = [[pytree.keystr((key,)).strip("[]'.") for key in path] for path, leaf in leaves if isinstance(leaf, Tensor)]
-    return [".".join(path if isinstance(value, Mapping) else [default, *path]) for path in paths]
+    leaves, _ = pytree.tree_flatten_with_path(value)
+    names = []
+    for path, leaf in leaves:
+        if not isinstance(leaf, Tensor):
+            continue
+        # ``keystr`` gives "['key']", "[0]" or ".field".
+        parts = [pytree.keystr((key,)).strip("[]'.") for key in path]
+        if not isinstance(value, Mapping):
+            parts.insert(0, default)
+        names.append(".".join(parts))
+    return names
 
 
 def _convert(program: ExportedProgram, inputs: list[str], outputs: list[str], metadata: Mapping[str, str]) -> bytes:
     converted = torch.onnx.export(program, (), dynamo=True, input_names=inputs, output_names=outputs, verbose=False)
     assert converted is not None  # noqa: S101 - only the exporter without dynamo returns None
+
     # The exporter names the batch dimension after a symbol of its own, such as s97.
-    graph = converted.model.graph
-    batch = next((each.shape[0] for each in graph.inputs if each.shape and each.shape.is_dynamic(0)), None)
+    batch_symbol = None
+    for graph_input in converted.model.graph.inputs:
+        if graph_input.shape and graph_input.shape.is_dynamic(0):
+            batch_symbol = graph_input.shape[0]
+            break
+
     model = converted.model_proto
     for value in (*model.graph.input, *model.graph.output, *model.graph.value_info):
         for dimension in value.type.tensor_type.shape.dim:
-            if dimension.dim_param == str(batch):
+            if dimension.dim_param == str(batch_symbol):
                 dimension.dim_param = "batch"
+
     _remove_annotations(model)
     for key, value in metadata.items():
         model.metadata_props.add(key=key, value=value)
@@ -94,8 +129,10 @@ def _remove_annotations(message: Any) -> None:
         if field.name in ("metadata_props", "doc_string"):
             message.ClearField(field.name)
         elif field.message_type is not None:
-            for each in [value] if hasattr(value, "ListFields") else value:
-                _remove_annotations(each)
+            is_single_message = hasattr(value, "ListFields")
+            children = [value] if is_single_message else value
+            for child in children:
+                _remove_annotations(child)
 
 
 def _open_session(content: bytes) -> Any:
@@ -103,7 +140,7 @@ def _open_session(content: bytes) -> Any:
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     import onnxruntime  # noqa: PLC0415 - optional
 
-    onnxruntime.set_default_logger_severity(4)  # errors are raised, too
+    onnxruntime.set_default_logger_severity(_FATAL_SEVERITY)  # errors are raised, too
     return onnxruntime.InferenceSession(content, providers=["CPUExecutionProvider"])
 
 
@@ -120,15 +157,23 @@ def _quiet() -> Iterator[None]:
 
 
 def _root_cause(error: BaseException) -> str:
+    """Return the first line of the innermost cause of an error, or the cause's type if it has no text."""
     while error.__cause__ is not None:
         error = error.__cause__
-    return next(iter(str(error).splitlines()), type(error).__name__)[:200]
+
+    lines = str(error).splitlines()
+    first_line = lines[0] if lines else type(error).__name__
+    return first_line[:_MAX_CAUSE_LENGTH]
 
 
-def _is_close(found: Any, expected: Tensor) -> bool:
-    wanted = expected.numpy()
-    if found.shape != wanted.shape or not expected.is_floating_point():
-        return np.array_equal(found, wanted)
+def _is_close(actual: NDArray[Any], expected: Tensor) -> bool:
+    """Return whether an output of ONNX Runtime equals the network's output; floats may differ by the tolerance."""
+    reference = expected.numpy()
+    if actual.shape != reference.shape or not expected.is_floating_point():
+        return np.array_equal(actual, reference)
+
     tolerance = max(_TOLERANCE, 10 * torch.finfo(expected.dtype).eps)
-    scale = max(1.0, float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0)))
-    return np.allclose(found, wanted, rtol=0, atol=tolerance * scale)
+    finite_values = reference[np.isfinite(reference)]
+    largest = np.abs(finite_values).max(initial=0)
+    scale = max(1.0, float(largest))
+    return np.allclose(actual, reference, rtol=0, atol=tolerance * scale)

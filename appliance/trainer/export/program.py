@@ -1,7 +1,6 @@
 """Exports a committed model with ``torch.export``, for serving without this package."""
 
 import io
-import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -23,6 +22,8 @@ from appliance.trainer.training.shared_tensors import Network
 
 TORCH_VERSION = str(torch.__version__)
 
+_EXAMPLE_BATCH_SIZE = 3
+"""The batch size with which the program is traced."""
 _VERIFY_BATCH_SIZES = (1, 2, 7)
 """Batch sizes with which the exported program is verified."""
 _SHAPE_SAMPLES = 32
@@ -67,14 +68,16 @@ def export_program(
     """
     predictor = load_predictor(task, model, seed, personalized, layer_store=layer_store, load=load)
     network, program = trace_program(task, predictor)
+
     file = io.BytesIO()
     torch.export.save(program, file, extra_files=dict(extra_files))
     content = file.getvalue()
+
     reloaded = torch.export.load(io.BytesIO(content)).module()
     with torch.inference_mode():
         for inputs in verification_batches(task):
             pairs = zip(tensors_in(reloaded(inputs)), tensors_in(network(inputs)), strict=True)
-            if not all(torch.allclose(*pair, rtol=1e-5, atol=1e-6) for pair in pairs):
+            if not all(torch.allclose(actual, expected, rtol=1e-5, atol=1e-6) for actual, expected in pairs):
                 raise OperatorError("the exported program's outputs differ from the network's; nothing was written")
     return content
 
@@ -89,26 +92,34 @@ def load_predictor(
     load: Callable[[bytes], nn.Module] | None = None,
 ) -> nn.Module:
     """Return the module that predicts. See ``export_program`` for the arguments."""
-    predictor = load(model) if load else load_network(task, model, seed, layer_store).module
-    if personalized is not None:
-        local_network = load_local_network(personalized.kind, personalized.model, load or Network(task, seed).load)
-        predictor = EnsembleModule(predictor, local_network, personalized.weights)
-    return predictor
+    if load is None:
+        global_network = load_network(task, model, seed, layer_store).module
+    else:
+        global_network = load(model)
+    if personalized is None:
+        return global_network
+
+    load_local = load or Network(task, seed).load
+    local_network = load_local_network(personalized.kind, personalized.model, load_local)
+    return EnsembleModule(global_network, local_network, personalized.weights)
 
 
 def trace_program(task: Task, predictor: nn.Module) -> tuple[nn.Module, ExportedProgram]:
     """Return the module from raw features to predictions, and its graph without samples or paths."""
     network = _Program(task, predictor).train(mode=False)
     # The archive stores the example input, so use zeros, not real data. A single sample would fix the batch size at 1.
-    example = map_tensors(torch.zeros_like, _validation_features(task, 3))
+    example = map_tensors(torch.zeros_like, _validation_features(task, _EXAMPLE_BATCH_SIZE))
     shapes = (_dynamic_shapes(task, example),)
+
     try:
         # The default of ``strict`` depends on PyTorch's version.
         program = torch.export.export(network, (example,), dynamic_shapes=shapes, strict=False)
     except Exception as error:
         # PyTorch raises many exception types for networks that it can't export.
-        first_line = next(iter(str(error).splitlines()), type(error).__name__)
+        lines = str(error).splitlines()
+        first_line = lines[0] if lines else type(error).__name__
         raise OperatorError(f"torch.export can't export the network of the task {task.name}: {first_line}") from error
+
     check_no_data_leak(task, {**program.state_dict, **program.constants})
     _remove_stack_traces(program)
     return network, program
@@ -120,32 +131,44 @@ def verification_batches(task: Task) -> list[Nested]:
 
 
 def load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerStore | None) -> Network:
-    """Return the task's network with a model and its local layers. Raises OperatorError if those are missing."""
+    """Return the task's network with a model and its local layers. Raises OperatorError if the layers are missing."""
     network = Network(task, seed)
     if network.local_names and layer_store is None:
         raise OperatorError(
             f"the task {task.name} has local_layers, which the global model lacks; add --own to include this site's"
         )
+
     layers = LocalLayerState(network, layer_store)
     layers.load(model)
     if not layers.fit_model:
         raise OperatorError(
             "this site has no trained local layers for this version; export a recent version that it has evaluated"
         )
+
     network.load(model)
     return network
 
 
 def _dynamic_shapes(task: Task, example: Nested) -> Any:
-    """Return the dynamic dimensions of each tensor of the features."""
-    singles = task.held_out.batches(split_indices(torch.arange(min(len(task.held_out), _SHAPE_SAMPLES)), 1))
-    shapes = zip(*([tensor.shape for tensor in tensors_in(features)] for features, _ in singles), strict=True)
+    """Return the structure of ``example``, with each tensor replaced by its dynamic dimensions by axis."""
+    count = min(len(task.held_out), _SHAPE_SAMPLES)
+    single_indices = split_indices(torch.arange(count), size=1)
+    shapes_by_sample = []
+    for features, _ in task.held_out.batches(single_indices):
+        shapes_by_sample.append([tensor.shape for tensor in tensors_in(features)])
+    shapes_by_tensor = zip(*shapes_by_sample, strict=True)
     batch = Dim("batch", max=_MAX_BATCH_SIZE)
 
-    def dimensions(tensor: Tensor) -> dict[int, Any]:
-        sizes = zip(tensor.shape, *next(shapes), strict=True)
-        varying = {axis: Dim.AUTO for axis, each in enumerate(sizes) if len(set(each)) > 1}
-        return {**varying, 0: batch} if tensor.shape[:1] == (3,) else varying
+    def dimensions(tensor: Tensor) -> dict[int, object]:
+        sample_shapes = next(shapes_by_tensor)  # ``map_tensors`` visits the tensors in the order of ``tensors_in``
+        sizes_by_axis = zip(tensor.shape, *sample_shapes, strict=True)
+        dynamic: dict[int, object] = {}
+        for axis, sizes in enumerate(sizes_by_axis):
+            if len(set(sizes)) > 1:
+                dynamic[axis] = Dim.AUTO
+        if tensor.ndim and len(tensor) == _EXAMPLE_BATCH_SIZE:
+            dynamic[0] = batch
+        return dynamic
 
     return map_tensors(dimensions, example)
 
@@ -155,11 +178,17 @@ def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
 
     PyTorch saves the entire storage of a view, so even a view of one element would leak all samples.
     """
-    data_ranges = [each for rows in (task.training, task.held_out) for each in _data_ranges(rows, len(rows), set())]
+    data_ranges: list[tuple[int, int]] = []
+    for dataset in (task.training, task.held_out):
+        data_ranges.extend(_data_ranges(dataset, count=len(dataset), seen=set()))
+
     for name, tensor in tensors.items():
-        if isinstance(tensor, Tensor) and tensor.layout is torch.strided:
-            start, end = _storage_range(tensor)
-            if any(max(start, first) < min(end, last) for first, last in data_ranges):
+        if not isinstance(tensor, Tensor) or tensor.layout is not torch.strided:
+            continue
+        start, end = _storage_range(tensor)
+        for data_start, data_end in data_ranges:
+            overlaps = max(start, data_start) < min(end, data_end)
+            if overlaps:
                 raise OperatorError(
                     f"the task {task.name} uses a view of this site's data as the tensor {name}, so the file would "
                     "contain the data; nothing was written"
@@ -167,21 +196,37 @@ def check_no_data_leak(task: Task, tensors: Mapping[str, object]) -> None:
 
 
 def _data_ranges(value: Any, count: int, seen: set[int]) -> Iterator[tuple[int, int]]:
-    """Yield the memory of a dataset's samples: its arrays and lists of at least ``count`` items, unlike constants."""
+    """Yield the start and end address of each array in a dataset that holds samples.
+
+    Args:
+        value: the dataset, or something that it contains.
+        count: an array or a container of at least this length holds samples. A shorter array is taken for a constant.
+        seen: the ids of the values that were already searched.
+    """
     if id(value) in seen:
         return
     seen.add(id(value))
+
     if isinstance(value, Samples):
-        yield from map(_storage_range, tensors_in((value.features, value.targets)))
+        for tensor in tensors_in((value.features, value.targets)):
+            yield _storage_range(tensor)
     elif isinstance(value, Tensor | np.ndarray):
-        if math.prod(value.shape[:1]) >= count and getattr(value, "layout", torch.strided) is torch.strided:
-            yield _storage_range(value) if isinstance(value, Tensor) else np.lib.array_utils.byte_bounds(value)
+        length = value.shape[0] if value.ndim else 1
+        if length < count:
+            return
+        if isinstance(value, np.ndarray):
+            yield np.lib.array_utils.byte_bounds(value)
+        elif value.layout is torch.strided:
+            yield _storage_range(value)
     elif isinstance(value, list | tuple | dict):
-        for item in value.values() if isinstance(value, dict) else value:
-            yield from _data_ranges(item, 0 if len(value) >= count else count, seen)
-    elif isinstance(value, Stored) or (count and _is_dataset(value)):
-        for item in vars(value).values():
-            yield from _data_ranges(item, min(count, len(value)), seen)
+        items = value.values() if isinstance(value, dict) else value
+        item_count = 0 if len(value) >= count else count  # inside a sample, arrays of any length are data
+        for item in items:
+            yield from _data_ranges(item, item_count, seen)
+    elif isinstance(value, Stored) or (count > 0 and _is_dataset(value)):
+        for attribute in vars(value).values():
+            attribute_count = min(count, len(value))
+            yield from _data_ranges(attribute, attribute_count, seen)
 
 
 def _is_dataset(value: object) -> bool:
@@ -190,6 +235,7 @@ def _is_dataset(value: object) -> bool:
 
 
 def _storage_range(tensor: Tensor) -> tuple[int, int]:
+    """Return the start and end address of a tensor's whole storage."""
     storage = tensor.untyped_storage()
     return storage.data_ptr(), storage.data_ptr() + storage.nbytes()
 
@@ -208,16 +254,21 @@ def _validation_features(task: Task, count: int) -> Nested:
     try:
         features, _ = next(iter(task.held_out.batches([indices])))
     except UnevenSamplesError:
-        features, _ = next(iter(task.held_out.batches([indices[-1:].repeat(count)])))
+        repeated_index = indices[-1:].repeat(count)
+        features, _ = next(iter(task.held_out.batches([repeated_index])))
+
     # torch.export accepts no other mappings, such as a tokenizer's BatchEncoding.
     return dict(features) if isinstance(features, Mapping) else features
 
 
 class _Program(nn.Module):
+    """Maps raw features to predictions: ``Task.inputs``, the network, and ``Task.answers``."""
+
     def __init__(self, task: Task, network: nn.Module) -> None:
         super().__init__()
         self.network = network
         self._task = task
 
     def forward(self, features: Nested) -> Nested:
-        return self._task.answers(run_network(self._task, self.network, features))
+        outputs = run_network(self._task, self.network, features)
+        return self._task.answers(outputs)

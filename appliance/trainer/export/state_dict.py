@@ -17,7 +17,7 @@ class Gaps(NamedTuple):
     """The entries of a network's state dict that a model lacks.
 
     Attributes:
-        tied: further names of the model's tensors, each with the name in the model.
+        tied: maps each further name of a tied tensor to the name under which the model has that tensor.
         missing: the other entries that ``load_state_dict`` requires.
     """
 
@@ -28,11 +28,20 @@ class Gaps(NamedTuple):
 def find_gaps(network: nn.Module, arrays: Arrays) -> Gaps:
     """Return what a model's tensors lack for a strict ``load_state_dict``."""
     state = network.state_dict(keep_vars=True)
-    names = {id(state[name]): name for name in arrays if name in state}
+    present = {name: state[name] for name in arrays if name in state}
+    names_by_id = {id(tensor): name for name, tensor in present.items()}
     # Modules decide what they require: BatchNorm does without its counter.
-    absent = network.load_state_dict({name: state[name] for name in arrays if name in state}, strict=False).missing_keys
-    tied = {name: names[id(state[name])] for name in absent if id(state[name]) in names}
-    return Gaps(tied, [name for name in absent if name not in tied])
+    absent = network.load_state_dict(present, strict=False).missing_keys
+
+    tied = {}
+    missing = []
+    for name in absent:
+        tensor_id = id(state[name])
+        if tensor_id in names_by_id:
+            tied[name] = names_by_id[tensor_id]
+        else:
+            missing.append(name)
+    return Gaps(tied=tied, missing=missing)
 
 
 def complete_state_dict(
@@ -48,6 +57,7 @@ def complete_state_dict(
                 "and load the file with strict=False"
             )
     check_no_data_leak(task, added)
+
     # safetensors rejects tensors that share memory.
     tensors = {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in added.items()}
     tensors |= {name: torch.tensor(array) for name, array in arrays.items()}
