@@ -6,7 +6,8 @@ _DISTRIBUTIONS = {"dp_accounting": "dp-accounting", "PIL": "pillow"}
 
 def describe_import_error(error: ImportError) -> str:
     """Return a one-sentence description of the error, with a remedy."""
-    if isinstance(error, ModuleNotFoundError) and error.name and "." not in error.name:
-        name = _DISTRIBUTIONS.get(error.name, error.name)
+    missing_module = error.name if isinstance(error, ModuleNotFoundError) else None
+    if missing_module and "." not in missing_module:
+        name = _DISTRIBUTIONS.get(missing_module, missing_module)
         return f"the library {name} is not installed; install it in the Python environment of the trainer"
     return f"a library can't be imported ({error}); repair the Python environment of the trainer"

@@ -13,21 +13,30 @@ _packages: set[str] = set()
 
 class _Loader(SourceFileLoader):
     def get_code(self, _: str) -> CodeType:
-        return compile(_sources[os.path.abspath(self.path)], self.path, "exec", dont_inherit=True)
+        source = _sources[os.path.abspath(self.path)]
+        return compile(source, self.path, "exec", dont_inherit=True)
 
 
 class _Finder:
     @classmethod
     def find_spec(cls, name: str, path: Sequence[str] | None, target: ModuleType | None = None, /) -> ModuleSpec | None:
-        finders = sys.meta_path if name.partition(".")[0] in _packages else ()
-        spec = next(filter(None, (each.find_spec(name, path, target) for each in finders if each is not cls)), None)
-        if spec is not None and spec.origin and os.path.abspath(spec.origin) in _sources:
-            spec.loader = _Loader(name, spec.origin)
-        return spec
+        """Let the other finders locate a module of a pinned package, and give it a loader of the pinned source."""
+        package, _, _ = name.partition(".")
+        if package not in _packages:
+            return None
+
+        for finder in sys.meta_path:
+            if finder is cls:
+                continue
+            if spec := finder.find_spec(name, path, target):
+                if spec.origin and os.path.abspath(spec.origin) in _sources:
+                    spec.loader = _Loader(name, spec.origin)
+                return spec
+        return None
 
 
 def pin_sources(package: str, sources: Mapping[Path, bytes]) -> None:
-    """Import these files of a top-level module or package from their given contents."""
+    """Make later imports of a top-level module or package use these contents instead of reading the files."""
     _packages.add(package)
     _sources.update({os.path.abspath(path): content for path, content in sources.items()})
     if _Finder not in sys.meta_path:

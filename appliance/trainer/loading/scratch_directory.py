@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 
 
 class _Manifest(Struct, frozen=True, forbid_unknown_fields=True):
-    """
+    """What the trainer has unpacked into a scratch directory, and where the code's output belongs.
+
     Attributes:
         code, workspace: relative to the scratch directory, because the state directory may be moved.
         files: the fingerprint of each unpacked file, by its path in ``code``.
@@ -74,24 +75,26 @@ class ScratchDirectory:
     def set_workspace(self, workspace: Path) -> None:
         """Record where the code's output belongs. Call this once, before the code runs."""
         with state_errors("write", self.path):
-            self._manifest = _Manifest(
-                code=self.code.name,
-                workspace=os.path.relpath(workspace.resolve(), self.path),
-                files={str(path.relative_to(self.code)): _fingerprint(path) for path in _walk(self.code)},
-            )
+            relative_workspace = os.path.relpath(workspace.resolve(), self.path)
+            files = {str(path.relative_to(self.code)): _fingerprint(path) for path in _walk(self.code)}
+            self._manifest = _Manifest(code=self.code.name, workspace=relative_workspace, files=files)
+
             write_fully(self._manifest_file.fileno(), msgspec.json.encode(self._manifest))
             os.fsync(self._manifest_file)
 
     def save_output(self) -> bool:
         """Add the new and the changed files to the workspace; return whether that succeeded. A failure is logged."""
-        return self._manifest is None or _save_output(self.path, self._manifest)
+        if self._manifest is None:
+            return True
+        return _save_output(self.path, self._manifest)
 
     def close(self) -> None:
         """Save the output, and then remove the directory. The code must have ended."""
         if self._manifest_file.closed:
             return
         with self._manifest_file:
-            if self.save_output():
+            is_saved = self.save_output()
+            if is_saved:
                 shutil.rmtree(self.path, ignore_errors=True)
 
 
@@ -101,19 +104,23 @@ def remove_abandoned(parent: Path) -> None:
         try:
             with path.open("r+b") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                if _save_output(path.parent, _manifest_decoder.decode(file.read())):
+                manifest = _manifest_decoder.decode(file.read())
+                is_saved = _save_output(path.parent, manifest)
+                if is_saved:
                     shutil.rmtree(path.parent, ignore_errors=True)
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             log.debug("%s is in use, or has no valid manifest: %s", path.parent, error)
 
 
 def _save_output(scratch: Path, manifest: _Manifest) -> bool:
+    """Add a scratch directory's new and changed files to its workspace; return whether that succeeded."""
     workspace = (scratch / manifest.workspace).resolve()
     count = 0
     try:
         for name, path in _find_output(scratch, manifest):
             if path.is_symlink():
-                add_link(workspace, name, _save_link_target(path, scratch / manifest.code, workspace))
+                target = _save_link_target(path, scratch / manifest.code, workspace)
+                add_link(workspace, name, target)
             else:
                 add_file(workspace, name, path)
             count += 1
@@ -127,7 +134,7 @@ def _save_output(scratch: Path, manifest: _Manifest) -> bool:
 
 
 def _save_link_target(link: Path, code: Path, workspace: Path) -> Path:
-    """Return a path of a link's target that outlasts the scratch directory."""
+    """Return a lasting path for a link's target. A target inside the scratch directory is added to the workspace."""
     target = Path(os.path.realpath(link))
     root = code if target.is_relative_to(code) else code.parent
     if not target.is_relative_to(root):
@@ -142,7 +149,7 @@ def _save_link_target(link: Path, code: Path, workspace: Path) -> Path:
 
 
 def _find_output(scratch: Path, manifest: _Manifest) -> Iterator[tuple[Path, Path]]:
-    """Yield each new or changed file, after its path in the workspace."""
+    """Yield (relative path in the workspace, current path) for each new or changed file."""
     code = scratch / manifest.code
     for path in _walk(code):
         name = path.relative_to(code)

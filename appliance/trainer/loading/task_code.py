@@ -46,13 +46,17 @@ def resolve_factory(name: str) -> str:
         raise OperatorError(
             "task.name: this study needs your own training script; run it, and the node with --no-trainer"
         )
-    if name in BUILT_IN or ":" in name:
-        return BUILT_IN.get(name, name)
-    for entry_point in importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=name):
-        return entry_point.value
-    available = sorted({*BUILT_IN, *importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names})
+    if name in BUILT_IN:
+        return BUILT_IN[name]
+    if ":" in name:
+        return name
+    if registered := list(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=name)):
+        return registered[0].value
+
+    installed = importlib.metadata.entry_points(group=ENTRY_POINT_GROUP).names
+    available = ", ".join(sorted({*BUILT_IN, *installed}))
     raise OperatorError(
-        f"task.name: there is no task {name}; use one of {', '.join(available)}, or MODULE:FACTORY; the built-in "
+        f"task.name: there is no task {name}; use one of {available}, or MODULE:FACTORY; the built-in "
         f'analysis is {STATISTICS_TASK}, with kind = "analysis"'
     )
 
@@ -66,21 +70,30 @@ def code_digest(name: str, code_dir: Path | None) -> Digest | None:
     Raises:
         OperatorError: the module is not on this machine, or can't be read.
     """
-    return None if name in BUILT_IN else _hash_sources(*_read_sources(name, code_dir))
+    if name in BUILT_IN:
+        return None
+    root, sources = _read_sources(name, code_dir)
+    return _hash_sources(root, sources)
 
 
 def _top_module(name: str) -> str:
-    return resolve_factory(name).partition(":")[0].partition(".")[0]
+    """Return the top-level module or package that contains a task's factory."""
+    module, _, _ = resolve_factory(name).partition(":")
+    top_module, _, _ = module.partition(".")
+    return top_module
 
 
 def _read_sources(name: str, code_dir: Path | None) -> tuple[Path, dict[Path, bytes]]:
-    """Return the directory of a task's module or package, and its source files."""
+    """Return the directory of a task's module or package, and the content of each source file."""
     try:
-        root = _find_source(_top_module(name), code_dir)
-        if root.name == "__init__.py":
-            list(os.walk(root.parent, onerror=_raise_if_importable))  # rglob skips unreadable directories in silence
-        files = sorted(root.parent.rglob("*.py")) if root.name == "__init__.py" else [root]
-        return root.parent, {file: file.read_bytes() for file in files}
+        source = _find_source(_top_module(name), code_dir)
+        if source.name == "__init__.py":
+            # Walk the package only for the errors: rglob skips unreadable directories in silence.
+            list(os.walk(source.parent, onerror=_raise_if_importable))
+            files = sorted(source.parent.rglob("*.py"))
+        else:
+            files = [source]
+        return source.parent, {file: file.read_bytes() for file in files}
     except PermissionError as error:
         importlib.invalidate_caches()  # a change of permissions does not refresh the cached directory listing
         raise OperatorError(
@@ -90,42 +103,55 @@ def _read_sources(name: str, code_dir: Path | None) -> tuple[Path, dict[Path, by
 
 
 def _raise_if_importable(error: OSError) -> None:
+    """Raise an error of ``os.walk`` if it denies access to a directory that could be a subpackage."""
     name = Path(error.filename).name
-    if isinstance(error, PermissionError) and name.isidentifier() and name != "__pycache__":
+    is_importable = name.isidentifier() and name != "__pycache__"
+    if isinstance(error, PermissionError) and is_importable:
         raise error
 
 
 def _hash_sources(root: Path, sources: Mapping[Path, bytes]) -> Digest:
     hasher = hashlib.sha256()
     for file, content in sources.items():
-        hasher.update(f"{hashlib.sha256(content).hexdigest()}  {file.relative_to(root).as_posix()}\n".encode())
+        file_hash = hashlib.sha256(content).hexdigest()
+        name = file.relative_to(root).as_posix()
+        hasher.update(f"{file_hash}  {name}\n".encode())
     return f"sha256:{hasher.hexdigest()}"
 
 
 def _find_source(module: str, code_dir: Path | None) -> Path:
+    """Return a top-level module's source file. Raises OperatorError, or PermissionError for an unreadable directory."""
     if code_dir is not None and str(code_dir) not in sys.path:
         sys.path.append(str(code_dir))  # last, so that it can't shadow installed modules
+
     try:
         spec = importlib.util.find_spec(module)
     except (ImportError, ValueError):
         spec = None
-    if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
+    origin = spec.origin if spec else None
+    if origin is not None and origin.endswith(".py"):
+        return Path(origin)
+
+    if code_dir is None:
+        reason = "it is not installed, and studies.code is not set"
+    else:
         # The import system treats a directory that it may not read as empty.
-        for directory in (code_dir, code_dir / module) if code_dir else ():
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                next(directory.iterdir(), directory).stat()
-        reason = (
-            f"it is neither installed nor in {code_dir}"
-            if code_dir
-            else "it is not installed, and studies.code is not set"
-        )
-        raise OperatorError(f"task.name: the module {module} is not on this machine: {reason}")
-    return Path(spec.origin)
+        _require_access(code_dir)
+        _require_access(code_dir / module)
+        reason = f"it is neither installed nor in {code_dir}"
+    raise OperatorError(f"task.name: the module {module} is not on this machine: {reason}")
+
+
+def _require_access(directory: Path) -> None:
+    """Raise PermissionError if a directory exists, but may not be listed or searched."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+        first_entry = next(directory.iterdir(), directory)
+        first_entry.stat()
 
 
 def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
     """Return one message for each of the study's requirements that this site does not meet."""
-    return [*map(str, _find_errors(task, code_dir))]
+    return [str(error) for error in _find_errors(task, code_dir)]
 
 
 def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[OperatorError]:
@@ -134,34 +160,42 @@ def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[Operator
             f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS_TASK}"'
         )
         return
+
     if not task_type(task).runs_program and not task.bundle:  # only the script can verify its code
         try:
             actual = code_digest(task.name, code_dir) if task_type(task).imports_code else None
         except OperatorError as error:
             yield error
             return
+
         if actual is not None and task.code is None:
             yield CodeMismatchError(
                 f'task.code is missing: a study must pin the code that it runs. Add to [task]: code = "{actual}"'
             )
         elif actual != task.code:
+            local_code = actual or "built in"
             yield CodeMismatchError(
-                f"task.code: the study needs {task.code}, but the code of {task.name} here is {actual or 'built in'}"
+                f"task.code: the study needs {task.code}, but the code of {task.name} here is {local_code}"
             )
-    if not task_type(task).runs_bundled_program:  # that has the site's own interpreter
-        yield from map(OperatorError, find_package_mismatches(task.packages))
-    yield from map(OperatorError, find_file_mismatches(task, code_dir))
+
+    if not task_type(task).runs_bundled_program:  # a bundled program runs in the site's own interpreter
+        for mismatch in find_package_mismatches(task.packages):
+            yield OperatorError(mismatch)
+    for mismatch in find_file_mismatches(task, code_dir):
+        yield OperatorError(mismatch)
 
 
 def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[str]:
+    """Yield a message for each file of ``task.files`` that ``code_dir`` lacks, or has with another digest."""
     for name, digest in task.files.items():
         if code_dir is None:
             yield f"task.files: the study needs {name}, but its directory, studies.code, is not set in node.toml"
             continue
+
         path = code_dir / name
         try:
             with path.open("rb") as file:
-                actual = f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
+                actual = "sha256:" + hashlib.file_digest(file, "sha256").hexdigest()
         except OSError as error:
             yield f"task.files: {path} can't be read ({error.strerror})"
             continue
@@ -174,24 +208,34 @@ def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
 
     Importing the task then runs the code that was verified. For a bundle, ``code_dir`` is where it was unpacked.
     """
-    if errors := [*_find_errors(task, code_dir)]:
-        raise type(errors[0])("; ".join(map(str, errors)))
+    if errors := list(_find_errors(task, code_dir)):
+        error_type = type(errors[0])
+        raise error_type("; ".join(map(str, errors)))
+
     if task.bundle:
         _add_bundle_to_path(task, code_dir)
     elif task.code and not task_type(task).runs_program:
-        root, sources = _read_sources(task.name, code_dir)
-        if _hash_sources(root, sources) != task.code:
-            raise CodeMismatchError(f"task.code: the code of {task.name} has just changed")
-        if code_dir is not None:
-            helpers = [code_dir / name for name in task.files if name.endswith(".py")]
-            imports = find_imports([*sources, *helpers])
-            _require_pinned_helpers(task, imports)
-            if root.is_relative_to(code_dir.absolute()):  # an installed task expects installed modules
-                _require_unshadowed_helpers(code_dir, imports)
-        pin_sources(_top_module(task.name), sources)
+        _pin_code(task, code_dir)
+
+
+def _pin_code(task: TaskSettings, code_dir: Path | None) -> None:
+    """Make later imports use the sources that match ``task.code``. Raises OperatorError."""
+    root, sources = _read_sources(task.name, code_dir)
+    if _hash_sources(root, sources) != task.code:
+        raise CodeMismatchError(f"task.code: the code of {task.name} has just changed")
+
+    if code_dir is not None:
+        helpers = [code_dir / name for name in task.files if name.endswith(".py")]
+        imports = find_imports([*sources, *helpers])
+        _require_pinned_helpers(task, imports)
+        if root.is_relative_to(code_dir.absolute()):  # an installed task expects installed modules
+            _require_unshadowed_helpers(code_dir, imports)
+
+    pin_sources(_top_module(task.name), sources)
 
 
 def _require_unshadowed_helpers(code_dir: Path, imports: set[str]) -> None:
+    """Raise OperatorError if another module takes precedence over an imported module of ``code_dir``."""
     for path in sorted(code_dir.iterdir()):
         if os.access(path, os.R_OK) and is_shadowed(path, code_dir, imports):
             raise OperatorError(f"task.code: Python would import another module instead of {path}; rename that file")
@@ -202,21 +246,33 @@ def _require_pinned_helpers(task: TaskSettings, imports: set[str]) -> None:
     imported = {module.partition(".")[0] for module in imports}
     for name, digest in task.files.items():
         module = name.removesuffix("/__init__.py").removesuffix(".py")
-        if module in (name, "__main__") or module not in imported:
+        is_helper_module = name.endswith(".py") and module != "__main__"
+        if not is_helper_module or module not in imported:
             continue
-
-        path = find_module_path(module)
-        if path is not None and path.is_dir():
-            path /= "__init__.py"
-        if path is None or not path.is_file() or compute_digest(path.read_bytes()) != digest:
+        if _module_digest(module) != digest:
             raise OperatorError(f"task.files: Python would import another module instead of {name}; rename that file")
+
+
+def _module_digest(module: str) -> Digest | None:
+    """Return the digest of the file that importing a module would run; None if there is no such file."""
+    path = find_module_path(module)
+    if path is None:
+        return None
+    if path.is_dir():
+        path /= "__init__.py"
+    if not path.is_file():
+        return None
+    return compute_digest(path.read_bytes())
 
 
 def _add_bundle_to_path(task: TaskSettings, folder: Path | None) -> None:
     if folder is None:
         raise OperatorError("task.bundle: the study's code was not unpacked")
-    task_type(task).validate_bundle(read_bundle(folder, task.bundle or ""))
+    bundle = read_bundle(folder, task.bundle or "")
+    task_type(task).validate_bundle(bundle)
+
     if str(folder) not in sys.path:
         sys.path.insert(0, str(folder))
-    if problem := describe_shadowed_modules(folder, entries=[task.name.partition(":")[0]]):
+    module, _, _ = task.name.partition(":")
+    if problem := describe_shadowed_modules(folder, entries=[module]):
         raise OperatorError(problem)

@@ -19,13 +19,18 @@ def task_errors(summary: str, code_dir: Path | None) -> Iterator[None]:
     except ImportError as error:
         raise OperatorError(describe_import_error(error)) from None
     except (Exception, SystemExit) as error:  # a plug-in may raise anything
-        detail = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}{_error_location(error, code_dir)}"
-        raise OperatorError(f"{summary}: {detail}") from None
+        first_line, _, _ = str(error).partition("\n")
+        location = _error_location(error, code_dir)
+        raise OperatorError(f"{summary}: {type(error).__name__}: {first_line}{location}") from None
 
 
 def _error_location(error: BaseException, code_dir: Path | None) -> str:
     """Return the file and line of the innermost frame in the site's own code, or "" if there is none."""
+    if code_dir is None:
+        return ""
+
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
-        if code_dir and code_dir.absolute() in Path(frame.filename).absolute().parents:
-            return f" ({Path(frame.filename).name}, line {frame.lineno})"
+        file = Path(frame.filename)
+        if code_dir.absolute() in file.absolute().parents:
+            return f" ({file.name}, line {frame.lineno})"
     return ""

@@ -18,6 +18,9 @@ from appliance.trainer.task import Task
 from appliance.trainer.tensors.seeding import seeded
 from appliance.trainer.vision import declare_operators
 
+_MAX_CLASS_NAMES_LENGTH = 300
+"""The number of characters of a task's class names that a message quotes."""
+
 log = logging.getLogger(__name__)
 
 
@@ -39,6 +42,7 @@ def load(
     task_code.verify_requirements(settings, code_dir)
     if settings.code or settings.bundle:  # a plug-in
         declare_operators()
+
     module, _, factory = task_code.resolve_factory(settings.name).partition(":")
     reads_images = task_type(settings).source == "images"
     is_tabular = f"{module}:{factory}" == task_code.BUILT_IN["tabular"]
@@ -49,31 +53,60 @@ def load(
                 raise OperatorError(f'task.name: {settings.name} is an analysis; add to [task]: kind = "analysis"')
             if reads_images:
                 task = create(settings, code_dir, data, mode)
+            elif is_tabular:
+                task = create(data, settings.options, cache, mode)
             else:
-                task = create(data, settings.options, cache, *([mode] if is_tabular else []))
+                task = create(data, settings.options, cache)
     except OperatorError:
         raise
     except Exception as error:
         # A plug-in may raise anything. Log the traceback for its author, and give the operator a one-line message.
         log.debug("the task %s can't be created", settings.name, exc_info=error)
-        reason = describe_import_error(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        if isinstance(error, ImportError):
+            reason = describe_import_error(error)
+        else:
+            reason = f"{type(error).__name__}: {error}"
         raise OperatorError(f"task.name: {settings.name} can't be created ({reason})") from error
+
     if not isinstance(task, Task):
         raise OperatorError(
             f"task.name: {settings.name} returned {type(task).__name__}, not an appliance.trainer.task.Task"
         )
     if not hasattr(task, "name"):
         raise OperatorError(f"task.name: {settings.name} returned a task without a name; set the attribute name")
-    if len(task.class_names):
-        names = escape_unprintable(", ".join(map(str, task.class_names)))[:300]
-        if len(task.class_names) != task.classes:
-            raise OperatorError(f"the task {task.name} has {task.classes} classes, but its class_names are: {names}")
-        log.info("classes of the task %s at this site: %s", task.name, names)
+    _validate_class_names(task)
+
     for note in task.notes:
-        # In private training, a warning may stand for an error.
-        is_warning = mode is ReadMode.PRIVATE and (
-            isinstance(note, WarningLine) if is_tabular or reads_images else is_warning_note(note)
-        )
-        is_warning |= isinstance(note, WarningLine) and note.problem is not None
-        log.log(logging.WARNING if is_warning else logging.INFO, "data %s: %s", settings.data, note)
+        is_warning = _is_warning(note, mode, marks_warnings=is_tabular or reads_images)
+        level = logging.WARNING if is_warning else logging.INFO
+        log.log(level, "data %s: %s", settings.data, note)
     return task
+
+
+def _validate_class_names(task: Task) -> None:
+    """Log a task's class names, if it has any. Raises OperatorError unless there is one name for each class."""
+    if not len(task.class_names):
+        return
+
+    names = ", ".join(map(str, task.class_names))
+    names = escape_unprintable(names)[:_MAX_CLASS_NAMES_LENGTH]
+    if len(task.class_names) != task.classes:
+        raise OperatorError(f"the task {task.name} has {task.classes} classes, but its class_names are: {names}")
+    log.info("classes of the task %s at this site: %s", task.name, names)
+
+
+def _is_warning(note: str, mode: ReadMode, *, marks_warnings: bool) -> bool:
+    """Return whether a task's note is logged as a warning.
+
+    Args:
+        marks_warnings: whether each of the task's warnings is a ``WarningLine``. Otherwise the note's text decides.
+    """
+    if isinstance(note, WarningLine) and note.problem is not None:
+        return True
+    if mode is not ReadMode.PRIVATE:
+        return False
+
+    # In private training, a warning may stand for an error.
+    if marks_warnings:
+        return isinstance(note, WarningLine)
+    return is_warning_note(note)

@@ -17,7 +17,8 @@ SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 
 
 def workspace_path(trainer_dir: Path, study: Study) -> Path:
-    return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{study.digest.removeprefix('sha256:')[:12]}"
+    short_digest = study.digest.removeprefix("sha256:")[:12]
+    return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{short_digest}"
 
 
 def add_file(workspace: Path, name: Path, source: Path) -> Path:
@@ -27,21 +28,24 @@ def add_file(workspace: Path, name: Path, source: Path) -> Path:
     program wrote in the workspace always keeps its name. Returns the path of the added file.
     """
     target = make_directories(workspace, name.parent) / name.name
-    for unused in _numbered_paths(target):
-        if not os.path.lexists(unused):
-            break
-        if _is_identical(source, unused):
-            if _identity(source) == _identity(unused):  # a hard link, which the code may have changed since
-                _record_as_saved(workspace, unused)
-            return unused
+    candidates = _numbered_paths(target)
+    destination = next(candidates)
+    while os.path.lexists(destination):
+        if _is_identical(source, destination):
+            if _identity(source) == _identity(destination):  # a hard link, which the code may have changed since
+                _record_as_saved(workspace, destination)
+            return destination
+        destination = next(candidates)
 
-    if _is_saved(workspace, target) and target.lstat().st_mtime_ns <= source.lstat().st_mtime_ns:
-        target.rename(unused)
-        unused = target
-    _link_or_copy(source, unused)
-    _record_as_saved(workspace, unused)
+    supersedes_target = _is_saved(workspace, target) and target.lstat().st_mtime_ns <= source.lstat().st_mtime_ns
+    if supersedes_target:
+        target.rename(destination)
+        destination = target
+
+    _link_or_copy(source, destination)
+    _record_as_saved(workspace, destination)
     fsync_directory(target.parent)
-    return unused
+    return destination
 
 
 def add_link(workspace: Path, name: Path, target: Path) -> None:
@@ -49,20 +53,27 @@ def add_link(workspace: Path, name: Path, target: Path) -> None:
     directory = make_directories(workspace, name.parent)
     with tempfile.TemporaryDirectory(prefix=".", dir=directory) as staging:
         link = Path(staging, name.name)
-        link.symlink_to(os.path.relpath(target, directory) if target.is_relative_to(workspace) else target)
+        if target.is_relative_to(workspace):
+            link.symlink_to(os.path.relpath(target, directory))
+        else:
+            link.symlink_to(target)
         add_file(workspace, name, link)
 
 
 def _identity(path: Path) -> bytes:
+    """Return a file's inode, size and modification time, as a line of ``SAVED_OUTPUT_FILE``."""
     status = path.lstat()
     return f"{status.st_ino}:{status.st_size}:{status.st_mtime_ns}".encode()
 
 
 def _is_saved(workspace: Path, path: Path) -> bool:
+    """Return whether ``add_file`` has added this file, and the file is unchanged since."""
     try:
-        return _identity(path) in (workspace / SAVED_OUTPUT_FILE).read_bytes().split()
+        identity = _identity(path)
+        saved_identities = (workspace / SAVED_OUTPUT_FILE).read_bytes().split()
     except FileNotFoundError:
         return False
+    return identity in saved_identities
 
 
 def _record_as_saved(workspace: Path, path: Path) -> None:
@@ -71,6 +82,7 @@ def _record_as_saved(workspace: Path, path: Path) -> None:
 
 
 def _numbered_paths(path: Path) -> Iterator[Path]:
+    """Yield ``model.pt``, ``model.1.pt``, ``model.2.pt`` and so on, without end."""
     yield path
     for number in itertools.count(1):
         yield path.with_name(f"{path.stem}.{number}{path.suffix}")
@@ -81,18 +93,23 @@ def make_directories(workspace: Path, name: Path) -> Path:
     workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory = workspace
     for part in name.parts:
-        directory = next(filter(_can_be_directory, _numbered_paths(directory / part)))
+        candidates = _numbered_paths(directory / part)
+        directory = next(path for path in candidates if _can_be_directory(path))
         directory.mkdir(exist_ok=True)
     return directory
 
 
 def _can_be_directory(path: Path) -> bool:
-    return not path.is_symlink() and (path.is_dir() or not path.exists())
+    if path.is_symlink():
+        return False
+    return path.is_dir() or not path.exists()
 
 
 def _is_identical(one: Path, other: Path) -> bool:
+    if one.is_symlink() and other.is_symlink():
+        return one.readlink() == other.readlink()
     if one.is_symlink() or other.is_symlink():
-        return one.is_symlink() and other.is_symlink() and one.readlink() == other.readlink()
+        return False
     return one.samefile(other) or filecmp.cmp(one, other, shallow=False)
 
 
