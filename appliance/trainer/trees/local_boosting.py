@@ -4,6 +4,8 @@ import dataclasses
 import math
 from threading import Event
 
+from torch import Tensor
+
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.serialization import Array, serialize_arrays
 from appliance.aggregation.trees.growth import grow
@@ -17,19 +19,28 @@ from appliance.trainer.trees.trainer import TreeTrainer
 
 
 class LocalBoosting:
-    """Like ``LocalTraining``, without checkpoints."""
+    """Trains a study's trees on this site's rows, with the interface of ``LocalTraining`` but without checkpoints."""
 
     def __init__(self, trainer: Trainer, columns: Array | None) -> None:
         """``columns``: the pooled column statistics; None to compute them from this site's data."""
         assert isinstance(trainer, TreeTrainer)  # noqa: S101 - the study has trees
-        self._trainer, task, empty = trainer, trainer.task, trainer.network.empty
+        self._trainer = trainer
+        task = trainer.task
+        empty = trainer.network.empty
+
         if columns is None:
-            columns = (
-                empty.pooled if (table := task.table) is None else ColumnSums.from_table(table).pooled_statistics()
-            )
-        self._forest = self._best = dataclasses.replace(empty, pooled=columns)
+            table = task.table
+            if table is None:
+                columns = empty.pooled
+            else:
+                columns = ColumnSums.from_table(table).pooled_statistics()
+        self._forest = dataclasses.replace(empty, pooled=columns)
         self._sums = SiteSums(task, trainer.options)
-        self._round, self._best_round, self._best_loss = 0, 0, math.inf
+        self._round = 0
+
+        self._best = self._forest
+        self._best_round = 0
+        self._best_loss = math.inf
         self.out_of_fold = OutOfFoldLogits(StudyLoss(task))
 
     @property
@@ -41,7 +52,7 @@ class LocalBoosting:
         return self._best.finished > 0
 
     def delete_files(self) -> None:
-        """It has none."""
+        """Do nothing: local boosting writes no files."""
 
     def run(self, stop: Event) -> bool:
         """Train until done, and return True. Raises Interrupted if ``stop`` is set."""
@@ -50,17 +61,29 @@ class LocalBoosting:
             if stop.is_set():
                 raise Interrupted
 
-        task, study = self._trainer.task, self._trainer.study
-        while self._round <= min(study.rounds.last or MAX_ROUNDS, self._best_round + PATIENCE):
+        task = self._trainer.task
+        study = self._trainer.study
+        last_round = study.rounds.last or MAX_ROUNDS
+        while self._round <= min(last_round, self._best_round + PATIENCE):
             model = TreeModel(self._forest, self._trainer.options)
             if self._forest.finished:
-                outputs = model.outputs(self._sums.validation.update(model, task.held_out.features, check_stop))
-                if task.classes:
-                    indices = sample_indices(task.held_out, task.classes)
-                    self.out_of_fold.add_epoch(outputs[indices], task.held_out.targets[indices])
-                if (loss := task.loss(outputs, task.held_out.targets).item()) < self._best_loss:
-                    self._best, self._best_round, self._best_loss = self._forest, self._round, loss
+                scores = self._sums.validation.update(model, task.held_out.features, check_stop)
+                self._record_validation(model.outputs(scores))
+
             sums, _ = self._sums.compute(model, check_stop)
             self._forest = grow(self._forest, sums, len(task.training), study.tree_settings)
             self._round += 1
         return True
+
+    def _record_validation(self, outputs: Tensor) -> None:
+        """Record the current forest's outputs on the validation set, and keep the forest if its loss is the lowest."""
+        task = self._trainer.task
+        if task.classes:
+            indices = sample_indices(task.held_out, task.classes)
+            self.out_of_fold.add_epoch(outputs[indices], task.held_out.targets[indices])
+
+        loss = task.loss(outputs, task.held_out.targets).item()
+        if loss < self._best_loss:
+            self._best = self._forest
+            self._best_round = self._round
+            self._best_loss = loss

@@ -19,43 +19,72 @@ class ScoredRows:
 
     def __init__(self) -> None:
         self._model: TreeModel | None = None
-        self.bins = self.scores = torch.empty(0)
+        self.bins = torch.empty(0)
+        self.scores = torch.empty(0)
 
     def update(self, model: TreeModel, rows: Tensor, heartbeat: Callable[[], object] = lambda: None) -> Tensor:
-        """Return the scores. If ``heartbeat`` raises, nothing has changed."""
-        old, bins, parts = self._model, self.bins, []
-        common = 0 if old is None else _common_trees(old.forest, model.forest)
-        if not common:
+        """Return the rows' scores under ``model``, [rows, outputs]. If ``heartbeat`` raises, the cache is unchanged."""
+        old = self._model
+        common_trees = 0 if old is None else _common_trees(old.forest, model.forest)
+        if common_trees:
+            bins = self.bins
+        else:
             bins = torch.cat([model.bins(chunk) for chunk in torch.split(rows, CHUNK_ROWS)])
-        for chunk in (slice(start, start + CHUNK_ROWS) for start in range(0, len(rows), CHUNK_ROWS)):
+
+        added_trees = range(common_trees, model.forest.finished)
+        parts = []
+        for start in range(0, len(rows), CHUNK_ROWS):
             heartbeat()
-            parts.append(model.scores(bins[chunk], range(common, model.forest.finished)))
-            if old is not None and common:
-                parts[-1] += self.scores[chunk] - old.scores(bins[chunk], range(common, old.forest.finished))
-        self._model, self.bins, self.scores = model, bins, torch.cat(parts)
+            chunk = slice(start, start + CHUNK_ROWS)
+            scores = model.scores(bins[chunk], added_trees)
+            if old is not None and common_trees:
+                removed_trees = range(common_trees, old.forest.finished)
+                scores += self.scores[chunk] - old.scores(bins[chunk], removed_trees)
+            parts.append(scores)
+
+        self.scores = torch.cat(parts)
+        self.bins = bins
+        self._model = model
         return self.scores
 
 
 @functools.lru_cache(maxsize=4)
 def _common_trees(one: Forest, other: Forest) -> int:
-    """Return the finished trees of the smaller model if the larger begins with them, on the same bins; otherwise 0."""
+    """Return the smaller forest's number of finished trees; 0 unless the larger begins with them, on the same bins."""
     count = min(one.finished, other.finished)
-    parts = ((f.bin_counts, f.bins, f.columns[:count], f.right_bins[:count], f.values[:count]) for f in (one, other))
-    return count if all(map(np.array_equal, *parts)) else 0
+    pairs = (
+        (one.bin_counts, other.bin_counts),
+        (one.bins, other.bins),
+        (one.columns[:count], other.columns[:count]),
+        (one.right_bins[:count], other.right_bins[:count]),
+        (one.values[:count], other.values[:count]),
+    )
+    is_prefix = all(np.array_equal(left, right) for left, right in pairs)
+    return count if is_prefix else 0
 
 
 class CachingModel(nn.Module):
-    """A ``TreeModel`` that recognizes batches by their content. Evaluation uses the same ones for every version."""
+    """A ``TreeModel`` that recognizes batches by their content. Evaluation uses the same batches for every version."""
 
     def __init__(self, model: TreeModel) -> None:
         super().__init__()
         self.model = model
+
         # One cache for the global model's bins, and one for the local model's.
-        self._batches = functools.lru_cache(maxsize=2)(lambda _: dict[bytes, ScoredRows]())
+        @functools.lru_cache(maxsize=2)
+        def cache_for_bins(_bins: bytes) -> dict[bytes, ScoredRows]:
+            return {}
+
+        self._cache_for_bins = cache_for_bins
 
     def forward(self, rows: Tensor) -> Tensor:
-        batches, key = self._batches(self.model.forest.bins.tobytes()), hashlib.sha256(rows.numpy().tobytes()).digest()
-        scored = batches.pop(key, None) or ScoredRows()  # another thread may have an equal batch
-        outputs = self.model.outputs(scored.update(self.model, rows))
+        batches = self._cache_for_bins(self.model.forest.bins.tobytes())
+        values = rows.numpy()
+        key = hashlib.sha256(values.tobytes()).digest()
+
+        # The entry leaves the cache while it is updated, because another thread may have an equal batch.
+        scored = batches.pop(key, None) or ScoredRows()
+        scores = scored.update(self.model, rows)
+        outputs = self.model.outputs(scores)
         batches[key] = scored
         return outputs

@@ -1,4 +1,4 @@
-"""The trainer of a study with trees. Its update is noisy sums; evaluation is that of any study."""
+"""The trainer of a study with trees. Its update consists of noisy sums, and it evaluates like any other trainer."""
 
 import dataclasses
 import math
@@ -42,7 +42,7 @@ class TreeNetwork(Network):
         self._options = options
         self.empty = Forest.empty(len(options.numbers), options.code_counts, len(options.classes))
         self.module = CachingModel(TreeModel(self.empty, options))
-        self.layout = (TensorLayout(POOLED_BUFFER, "F32", self.empty.pooled.shape),)
+        self.layout = (TensorLayout(name=POOLED_BUFFER, dtype="F32", shape=self.empty.pooled.shape),)
         self.local_names = ()
 
     def load(self, model: bytes) -> nn.Module:
@@ -59,7 +59,8 @@ class TreeTrainer(Trainer):
 
     def __init__(self, study: Study, task: Task, machine: Machine, **settings: Any) -> None:
         """``settings`` are the keyword arguments of ``Trainer``."""
-        self.study, self.options = study, parse_options(study.task.options)
+        self.study = study
+        self.options = parse_options(study.task.options)
         super().__init__(study.training, task, replace(machine, device="cpu"), **settings)
         self.evaluator.batch_size = CHUNK_ROWS
         self._sums = SiteSums(self.task, self.options)
@@ -69,22 +70,31 @@ class TreeTrainer(Trainer):
 
     def initial_model(self, given: bytes | None = None) -> bytes:
         """See ``Trainer.initial_model``."""
-        forest, schema = self.network.empty, self.task.model_schema()
-        if given is not None:
-            try:
-                if difference := find_schema_difference(read_schema(given) or Schema(), schema):
-                    raise OperatorError(f"initial: {difference}")
-                # This study's sites may have other category values.
-                forest = dataclasses.replace(load_model(self.options, given).forest, binned_rows=0.0)
-            except RemoteError as error:
-                raise OperatorError(f"initial: {error.reason}; name a study with trees, or remove the key") from None
-        rounds = (forest.max_trees - max(len(forest.columns), GROWING_TREES)) // TREES_PER_ROUND
-        if (self.study.rounds.last or 0) > rounds:
-            raise OperatorError(f"rounds.last: this model has room for the trees of {rounds} rounds; lower it")
+        schema = self.task.model_schema()
+        forest = self.network.empty if given is None else self._parse_given(given, schema)
+
+        used_trees = max(len(forest.columns), GROWING_TREES)
+        max_rounds = (forest.max_trees - used_trees) // TREES_PER_ROUND
+        planned_rounds = self.study.rounds.last or 0
+        if planned_rounds > max_rounds:
+            raise OperatorError(f"rounds.last: this model has room for the trees of {max_rounds} rounds; lower it")
         return serialize_arrays(forest.to_arrays(), schema.to_metadata())
 
+    def _parse_given(self, given: bytes, schema: Schema) -> Forest:
+        """Return the forest of a given initial model. Raises OperatorError unless the model fits the task."""
+        try:
+            given_schema = read_schema(given) or Schema()
+            if difference := find_schema_difference(given_schema, schema):
+                raise OperatorError(f"initial: {difference}")
+
+            forest = load_model(self.options, given).forest
+            # This study's sites may have other category values.
+            return dataclasses.replace(forest, binned_rows=0.0)
+        except RemoteError as error:
+            raise OperatorError(f"initial: {error.reason}; name a study with trees, or remove the key") from None
+
     def train(
-        self, base: bytes, *, stop: Event, heartbeat: HeartbeatCallback | None = None, **_: Any
+        self, base: bytes, *, stop: Event, heartbeat: HeartbeatCallback | None = None, **_: object
     ) -> TrainingResult | None:
         """Evaluate the base model, and answer its queries. See ``Trainer.train``; there are no checkpoints."""
 
@@ -95,22 +105,28 @@ class TreeTrainer(Trainer):
                 raise InterruptedError
 
         self._require_training_site()
-        counts, withheld = self.evaluate_shared(base, stop, heartbeat), self.evaluate_withheld(stop, heartbeat)
+        counts = self.evaluate_shared(base, stop, heartbeat)
+        withheld = self.evaluate_withheld(stop, heartbeat)
+
         try:
             check_stop()
             sums, row_sizes = self._sums.compute(self.network.module.model, check_stop)
         except InterruptedError:
             return None
+
         # Whichever sites close the round, and whatever their weights, their variances add up to at least one row's.
         noise = SecureRandom().normal(len(sums)) * row_sizes / math.sqrt(self.min_updates)
         update = sums / self.samples + noise / update_weight(self.study, self.samples)
         weights = serialize_arrays({SUMS_TENSOR: update.astype(np.float32)})
-        return TrainingResult(weights, self.samples, counts.encode(), withheld)
+        return TrainingResult(weights=weights, samples=self.samples, counts=counts.encode(), kept=withheld)
 
     def dry_run(self, model: bytes) -> str:
         """See ``Trainer.dry_run``."""
         self.evaluate(model)
         if self.may_train:
             self.train(model, stop=Event())
+
         text = f"boosted trees: {TREES_PER_ROUND} per round, of depth up to {self.study.tree_settings.max_depth}"
-        return format_rows([*describe_task(self.task, self.fingerprint), ("model", text)])
+        rows = describe_task(self.task, self.fingerprint)
+        rows.append(("model", text))
+        return format_rows(rows)
