@@ -10,43 +10,76 @@ from appliance.trainer.task import Task
 from appliance.trainer.tensors.nested_tensors import tensors_in
 from appliance.trainer.training.shared_tensors import Network
 
+_TEXT_WIDTH = 66
+_INSPECTED_TARGETS = 16
+"""The number of validation samples whose targets show whether a task looks like multi-label classification."""
+
 
 def format_report(
     task: Task, network: Network, fingerprint: str, searched: int, batch: str, *, device: str, warnings: list[str]
 ) -> str:
-    """
+    """Return the report on a task, its network and its dry run.
+
     Args:
         searched: the number of training samples that were searched for bad data.
         batch: the result of training one batch.
         warnings: problems of the dry run; empty ones are ignored.
     """
-    trainable, total = (
-        sum(parameter.numel() for parameter in parameters)
-        for parameters in (network.parameters, network.module.parameters())
-    )
-    model_bytes = data_size(network.layout)
-    size = f"{model_bytes / 1e6:.1f} MB" if model_bytes >= 1e5 else f"{model_bytes / 1e3:.0f} kB"
-    frozen = f", {total - trainable} frozen" if total > trainable else ""
     rows = describe_task(task, fingerprint)
     if searched < len(task.training):
         rows.append(("", f"only the first {searched} training rows were searched for bad data"))
     if _looks_multi_label(task):
         rows.append(("", "for multi-label metrics, set multi_label = True and classes"))
-    rows.append(("model", f"{trainable} trainable parameters{frozen}; {size} per update"))
+
+    rows.append(("model", _describe_model(network)))
     if network.local_names:
-        named = dict(network.module.named_parameters())
-        tensors = network.local_tensors()
-        parameters = sum(tensor.numel() for name, tensor in tensors.items() if name in named)
-        buffers = sum(tensor.numel() for tensor in tensors.values()) - parameters
-        rows.append(("local", f"{parameters} parameters and {buffers} buffer values stay at this site"))
-    rows += [("device", device), ("one batch", batch)]
-    for warning in filter(None, warnings):
-        rows += [("", line) for line in textwrap.wrap(f"WARNING: {warning}", 66, break_long_words=False)]
+        rows.append(("local", _describe_local_layers(network)))
+    rows.append(("device", device))
+    rows.append(("one batch", batch))
+
+    for warning in warnings:
+        if warning:
+            lines = textwrap.wrap(f"WARNING: {warning}", _TEXT_WIDTH, break_long_words=False)
+            rows += [("", line) for line in lines]
     return format_rows(rows)
 
 
+def _describe_model(network: Network) -> str:
+    trainable = sum(parameter.numel() for parameter in network.parameters)
+    total = sum(parameter.numel() for parameter in network.module.parameters())
+    text = f"{trainable} trainable parameters"
+    if total > trainable:
+        text += f", {total - trainable} frozen"
+
+    model_bytes = data_size(network.layout)
+    if model_bytes >= 1e5:
+        size = f"{model_bytes / 1e6:.1f} MB"
+    else:
+        size = f"{model_bytes / 1e3:.0f} kB"
+    return f"{text}; {size} per update"
+
+
+def _describe_local_layers(network: Network) -> str:
+    parameter_names = {name for name, _ in network.module.named_parameters()}
+    parameters = 0
+    buffer_values = 0
+    for name, tensor in network.local_tensors().items():
+        if name in parameter_names:
+            parameters += tensor.numel()
+        else:
+            buffer_values += tensor.numel()
+    return f"{parameters} parameters and {buffer_values} buffer values stay at this site"
+
+
 def describe_task(task: Task, fingerprint: str) -> list[tuple[str, str]]:
-    kind = f"{task.classes} {'labels' if task.multi_label else 'classes'}" if task.classes else "no classification"
+    """Return the report's rows on the task and its data, as (heading, text)."""
+    if not task.classes:
+        kind = "no classification"
+    elif task.multi_label:
+        kind = f"{task.classes} labels"
+    else:
+        kind = f"{task.classes} classes"
+
     return [
         ("task", f"{fingerprint}, {kind}"),
         ("data", f"{len(task.training)} training rows, {len(task.held_out)} validation rows"),
@@ -58,9 +91,23 @@ def format_rows(rows: list[tuple[str, str]]) -> str:
 
 
 def _looks_multi_label(task: Task) -> bool:
+    """Return whether a task without ``classes`` has targets of 0 and 1, with several ones for some sample."""
     if task.classes:
         return False
-    samples = task.held_out.batches(split_indices(torch.arange(min(len(task.held_out), 16)), 1))
-    targets = [tensor for _, target in samples for tensor in tensors_in(target)]
-    is_binary = all(each.ndim == 2 and each.shape[1] > 1 and ((each == 0) | (each == 1)).all() for each in targets)
-    return is_binary and any(each.sum() > 1 for each in targets)
+
+    count = min(len(task.held_out), _INSPECTED_TARGETS)
+    single_indices = split_indices(torch.arange(count), size=1)
+    targets = []
+    for _, sample_targets in task.held_out.batches(single_indices):
+        targets += tensors_in(sample_targets)
+
+    is_binary = all(_has_binary_columns(target) for target in targets)
+    return is_binary and any(target.sum() > 1 for target in targets)
+
+
+def _has_binary_columns(target: torch.Tensor) -> bool:
+    """Return whether a tensor is a matrix of several columns that hold only 0 and 1."""
+    if target.ndim != 2 or target.shape[1] <= 1:
+        return False
+    is_binary = (target == 0) | (target == 1)
+    return bool(is_binary.all())

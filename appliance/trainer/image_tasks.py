@@ -26,7 +26,8 @@ class Ann(nn.Module):
 
     def forward(self, images: Tensor) -> Tensor:
         """Map float32 images [batch, 28, 28] with values in [0, 1] to logits [batch, 10]."""
-        hidden = functional.relu(self.hidden1(torch.flatten(images, 1)), inplace=True)
+        pixels = torch.flatten(images, start_dim=1)
+        hidden = functional.relu(self.hidden1(pixels), inplace=True)
         hidden = functional.relu(self.hidden2(hidden), inplace=True)
         logits: Tensor = self.output(hidden)
         return logits
@@ -37,16 +38,23 @@ class Cnn(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.convolution1 = nn.Conv2d(1, 8, 3, padding=1)
-        self.convolution2 = nn.Conv2d(8, 16, 3, padding=1)
+        self.convolution1 = nn.Conv2d(1, 8, kernel_size=3, padding=1)
+        self.convolution2 = nn.Conv2d(8, 16, kernel_size=3, padding=1)
         self.hidden = nn.Linear(16 * 7 * 7, 64)
         self.output = nn.Linear(64, 10)
 
     def forward(self, images: Tensor) -> Tensor:
         """Map float32 images [batch, 28, 28] with values in [0, 1] to logits [batch, 10]."""
-        features = functional.max_pool2d(functional.relu(self.convolution1(images.unsqueeze(1))), 2)
-        features = functional.max_pool2d(functional.relu(self.convolution2(features)), 2)
-        logits: Tensor = self.output(functional.relu(self.hidden(torch.flatten(features, 1))))
+        features = images.unsqueeze(1)
+        features = functional.relu(self.convolution1(features))
+        features = functional.max_pool2d(features, kernel_size=2)
+
+        features = functional.relu(self.convolution2(features))
+        features = functional.max_pool2d(features, kernel_size=2)
+
+        features = torch.flatten(features, start_dim=1)
+        hidden = functional.relu(self.hidden(features))
+        logits: Tensor = self.output(hidden)
         return logits
 
 
@@ -101,10 +109,12 @@ def cnn(data: Data, options: Mapping[str, object], cache: Path) -> Task:
 
 def _load_shard(name: str, data: Data, options: Mapping[str, object], cache: Path) -> Shard:
     if options:
-        raise OperatorError(f"task.options: {next(iter(options))}: the task {name} has no options")
+        first_option = next(iter(options))
+        raise OperatorError(f"task.options: {first_option}: the task {name} has no options")
     return datasets.load(data, cache)
 
 
 def _to_samples(examples: Examples) -> Samples:
     """Wrap the images without copying them, and convert the labels to int64 for cross entropy."""
-    return Samples(torch.from_numpy(examples.images), torch.from_numpy(examples.labels.astype(np.int64)))
+    labels = examples.labels.astype(np.int64)
+    return Samples(features=torch.from_numpy(examples.images), targets=torch.from_numpy(labels))

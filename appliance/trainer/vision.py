@@ -19,12 +19,16 @@ def declare_operators() -> None:
     torchvision is not imported here, because that costs seconds and memory, and most tasks don't use it.
     """
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder())
+        position = sys.meta_path.index(PathFinder)
+        sys.meta_path.insert(position, _Finder())
 
 
 class _Finder(MetaPathFinder):
     def find_spec(self, fullname: str, *_: object, **__: object) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(fullname) if fullname == "torchvision" else None
+        if fullname != "torchvision":
+            return None
+
+        spec = PathFinder.find_spec(fullname)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             spec.loader = _RetryingLoader(fullname, spec.loader.path)
         return spec
