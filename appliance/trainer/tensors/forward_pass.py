@@ -3,7 +3,7 @@
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -12,11 +12,20 @@ from appliance.common.errors import OperatorError
 from appliance.trainer.tensors.classification import main_output
 from appliance.trainer.tensors.nested_tensors import Nested, map_tensors, repeat_twice, tensors_in
 
-if TYPE_CHECKING:
-    from appliance.trainer.task import Task
+
+class BatchHooks(Protocol):
+    """The part of ``Task`` that a forward pass uses."""
+
+    name: str
+
+    def inputs(self, features: Nested) -> Nested:
+        """Return the network's inputs for a batch of features."""
+
+    def loss(self, outputs: Nested, targets: Nested) -> Tensor:
+        """Return the mean loss of a batch."""
 
 
-def run_network(task: "Task", network: nn.Module, features: Nested) -> Any:
+def run_network(task: BatchHooks, network: nn.Module, features: Nested) -> Any:
     """Return the network's outputs for a batch of features.
 
     A mapping is passed as keyword arguments, and a tuple as several arguments, if ``forward`` is declared that way.
@@ -82,7 +91,7 @@ def _find_dtype_mismatch(network: nn.Module, inputs: Nested, error: Exception) -
     return f"its inputs are {input_dtype}, but its weights are {weight_dtype}; convert the inputs in Task.inputs"
 
 
-def compute_loss(task: "Task", outputs: Nested, targets: Nested) -> Tensor:
+def compute_loss(task: BatchHooks, outputs: Nested, targets: Nested) -> Tensor:
     """Return a batch's loss. Raises OperatorError unless it is one number."""
     try:
         loss: object = task.loss(outputs, targets)
@@ -101,7 +110,7 @@ def compute_loss(task: "Task", outputs: Nested, targets: Nested) -> Tensor:
     raise OperatorError(f"the task {task.name}: its loss returns {returned}; it must return the batch's mean, a tensor")
 
 
-def ignores_all_targets(task: "Task", outputs: Nested, targets: Nested) -> bool:
+def ignores_all_targets(task: BatchHooks, outputs: Nested, targets: Nested) -> bool:
     """Return whether the loss is NaN only because it is a mean over nothing, as with ``ignore_index``.
 
     In that case it is finite for a batch that has the same samples and further ones with ordinary targets.
