@@ -7,18 +7,25 @@ evaluation statistics. Gaussian queries compose by adding 1 / sigma^2, so their 
 
 import functools
 import math
-from typing import Any
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from appliance.protocol.metric_noise import COLUMNS_FRACTION, EVALUATION_FRACTION, SIZES_FRACTION, evaluation_fraction
 from appliance.protocol.study import Study
 
+if TYPE_CHECKING:
+    from dp_accounting import NeighboringRelation
+
 _QUERIES_FRACTION = SIZES_FRACTION + COLUMNS_FRACTION + EVALUATION_FRACTION
 _MIN_NOISE_MULTIPLIER = 0.3
 """With a smaller noise multiplier, epsilon is too large to offer any protection."""
 _NOISE_TOLERANCE = 0.002
 """Tolerance of the search for the noise multiplier."""
+_ROUNDING_TOLERANCE = 1e-9
+"""The relative amount by which a sum of budget fractions may exceed its limit."""
+_MIN_DISCRETIZATION = 1e-4
+_MAX_DISCRETIZATION = 3e-3
 
 
 class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
@@ -69,18 +76,21 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
 
     def with_charge(self, rounds: int = 0, fraction: float = 0.0) -> "PrivacySpent | None":
         """Return the total after an additional charge, or None if that exceeds the study's budget."""
-        rounds, total_fraction = self.rounds + rounds, self.shares + fraction
-        limit = self.exhausted().shares
-        is_within_budget = rounds <= self.plan.rounds and total_fraction <= limit * (1 + 1e-9)
-        return PrivacySpent(self.plan, rounds, total_fraction) if is_within_budget else None
+        total_rounds = self.rounds + rounds
+        total_fraction = self.shares + fraction
+        max_fraction = self.exhausted().shares * (1 + _ROUNDING_TOLERANCE)
+        if total_rounds <= self.plan.rounds and total_fraction <= max_fraction:
+            return PrivacySpent(plan=self.plan, rounds=total_rounds, shares=total_fraction)
+        return None
 
     def exhausted(self) -> "PrivacySpent":
         """Return the most that the study can spend. Without training, queries may use the entire budget."""
-        return PrivacySpent(self.plan, self.plan.rounds, _QUERIES_FRACTION if self.plan.rounds else 1.0)
+        fraction = _QUERIES_FRACTION if self.plan.rounds else 1.0
+        return PrivacySpent(plan=self.plan, rounds=self.plan.rounds, shares=fraction)
 
     def since(self, earlier: "PrivacySpent") -> "PrivacySpent":
         """Return what was spent since ``earlier``."""
-        return PrivacySpent(self.plan, self.rounds - earlier.rounds, self.shares - earlier.shares)
+        return PrivacySpent(plan=self.plan, rounds=self.rounds - earlier.rounds, shares=self.shares - earlier.shares)
 
 
 def full_budget_sigma(study: Study) -> float:
@@ -91,29 +101,46 @@ def full_budget_sigma(study: Study) -> float:
 
 
 def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size: int) -> PrivacyPlan:
-    """Calibrate the noise multiplier so that the budget lasts through the last round. The sizes are the noisy ones."""
-    from scipy.optimize import brentq  # noqa: PLC0415 - as above
+    """Return a plan whose noise multiplier makes the budget last through the last round.
 
-    training, epsilon = study.training, study.privacy.epsilon or 0.0
-    rounds, steps = study.rounds.last or 0, training.epochs * max(1, round(train_size / training.batch_size))
+    ``sigma`` is the study's ``full_budget_sigma``. Both sizes must already include their noise.
+    """
+    from scipy.optimize import brentq  # noqa: PLC0415 - SciPy is slow to load
+
+    training = study.training
+    epsilon = study.privacy.epsilon or 0.0
+    rounds = study.rounds.last or 0
+    steps_per_epoch = max(1, round(train_size / training.batch_size))
+    steps = training.epochs * steps_per_epoch
     sample_rate = min(1.0, training.batch_size / train_size)
 
     def plan(noise_multiplier: float) -> PrivacyPlan:
         return PrivacyPlan(
-            study.privacy.delta, sigma, train_size, validation_size, rounds, steps, sample_rate, noise_multiplier
+            delta=study.privacy.delta,
+            whole=sigma,
+            rows=train_size,
+            cases=validation_size,
+            rounds=rounds,
+            steps=steps,
+            rate=sample_rate,
+            noise=noise_multiplier,
         )
 
     def excess_epsilon(noise_multiplier: float) -> float:
-        return compute_epsilon((PrivacySpent(plan(noise_multiplier), rounds, _QUERIES_FRACTION),)) - epsilon
+        spent = PrivacySpent(plan=plan(noise_multiplier), rounds=rounds, shares=_QUERIES_FRACTION)
+        return compute_epsilon((spent,)) - epsilon
 
-    low = high = _MIN_NOISE_MULTIPLIER
+    low = _MIN_NOISE_MULTIPLIER
+    high = _MIN_NOISE_MULTIPLIER
     while excess_epsilon(high) > 0:
-        low, high = high, 2 * high
-    return plan(
-        low
-        if low == high
-        else min(brentq(excess_epsilon, low, high, xtol=_NOISE_TOLERANCE) + 2 * _NOISE_TOLERANCE, high)
-    )
+        low = high
+        high = 2 * high
+    if high == _MIN_NOISE_MULTIPLIER:
+        return plan(_MIN_NOISE_MULTIPLIER)
+
+    root = brentq(excess_epsilon, low, high, xtol=_NOISE_TOLERANCE)
+    noise_multiplier = min(root + 2 * _NOISE_TOLERANCE, high)  # the search may end slightly below the true root
+    return plan(noise_multiplier)
 
 
 @functools.lru_cache(maxsize=64)
@@ -128,29 +155,39 @@ def compute_epsilon(
             up to twice as much.
         delta: None for the smallest of the studies' deltas.
     """
-    from dp_accounting import NeighboringRelation  # noqa: PLC0415 - as above
+    from dp_accounting import NeighboringRelation  # noqa: PLC0415 - loads SciPy, which is slow
 
-    delta = delta or min(spent.plan.delta for spent in (*all_spent, *legacy))
-    if all_spent and legacy:
+    if not delta:
+        delta = min(spent.plan.delta for spent in (*all_spent, *legacy))
+    if all_spent and legacy:  # the epsilons and the deltas of the two parts add up (basic composition)
         delta /= 2
-    return _compose(all_spent, NeighboringRelation.ADD_OR_REMOVE_ONE, delta) + _compose(
-        legacy, NeighboringRelation.REPLACE_ONE, delta
-    )
+
+    stable_epsilon = _compose(all_spent, NeighboringRelation.ADD_OR_REMOVE_ONE, delta)
+    legacy_epsilon = _compose(legacy, NeighboringRelation.REPLACE_ONE, delta)
+    return stable_epsilon + legacy_epsilon
 
 
-def _compose(all_spent: tuple[PrivacySpent, ...], relation: Any, delta: float) -> float:
-    import dp_accounting  # noqa: PLC0415 - as above
+def _compose(all_spent: tuple[PrivacySpent, ...], relation: "NeighboringRelation", delta: float) -> float:
+    """Return the epsilon of all queries and DP-SGD steps of these studies, at this delta."""
+    import dp_accounting  # noqa: PLC0415 - loads SciPy, which is slow
 
     if not all_spent:
         return 0.0
-    steps = sum(spent.rounds * spent.plan.steps for spent in all_spent)
+
     # The result is always an upper bound. A coarse discretization is fast, but very loose over many steps.
-    accountant = dp_accounting.pld.PLDAccountant(relation, min(max(2 / (steps + 1), 1e-4), 3e-3))
+    steps = sum(spent.rounds * spent.plan.steps for spent in all_spent)
+    discretization = 2 / (steps + 1)
+    discretization = min(max(discretization, _MIN_DISCRETIZATION), _MAX_DISCRETIZATION)
+    accountant = dp_accounting.pld.PLDAccountant(relation, discretization)
+
     for spent in all_spent:
         plan = spent.plan
         if spent.shares > 0:
-            accountant.compose(dp_accounting.GaussianDpEvent(plan.sigma_for(spent.shares)))
+            queries = dp_accounting.GaussianDpEvent(plan.sigma_for(spent.shares))
+            accountant.compose(queries)
         if spent.rounds:
-            step = dp_accounting.PoissonSampledDpEvent(plan.rate, dp_accounting.GaussianDpEvent(plan.noise))
-            accountant.compose(dp_accounting.SelfComposedDpEvent(step, spent.rounds * plan.steps))
+            noisy_sum = dp_accounting.GaussianDpEvent(plan.noise)
+            step = dp_accounting.PoissonSampledDpEvent(plan.rate, noisy_sum)
+            training = dp_accounting.SelfComposedDpEvent(step, spent.rounds * plan.steps)
+            accountant.compose(training)
     return float(accountant.get_epsilon(delta))

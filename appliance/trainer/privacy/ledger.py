@@ -53,13 +53,17 @@ class Ledger:
     """The ledger of one dataset, stored as ``NAME.json``. Only one process at a time may use its directory."""
 
     def __init__(self, directory: Path, data: DataName, datasets: Mapping[DataName, Data]) -> None:
-        """``datasets`` are the site's, which set the limit. Raises StateError."""
+        """Open the ledger of ``data``. ``datasets`` are all datasets of the site, with their limits.
+
+        Raises StateError.
+        """
         prepare_directory(directory)
         self._directory = directory
         self._path = directory / f"{data}.json"
         self._data = data
         self._datasets = datasets
         self._budget = find_budget(data, datasets)
+
         self._entries = read_entries(self._path)
         self._restore = read_record(directory)
         self._paths: PathRecord = {}
@@ -71,7 +75,7 @@ class Ledger:
         return self._budget
 
     def get(self, study: Digest) -> LedgerEntry | None:
-        """Return a study's entry."""
+        """Return a study's entry, or None if the study has no account in this ledger."""
         return self._entries.get(study)
 
     def put(self, study: Digest, entry: LedgerEntry) -> None:
@@ -85,7 +89,7 @@ class Ledger:
         self._entries = entries
 
     def compare_with_cluster(self, studies: Sequence[RecordedStudy]) -> None:
-        """Charge what the cluster records, and the site's ledgers lack. Raises StateError."""
+        """Charge the spending that the cluster has recorded but the site's ledgers lack. Raises StateError."""
         prepare_directory(self._directory)
         charged = charge_shortfall(self._directory, studies)
         self._restore = read_record(self._directory)
@@ -108,15 +112,15 @@ class Ledger:
 
         planned = {(study, entry.spent.plan): entry}
         lost: dict[Digest, float] = {}
-        names = set()
-        for data, digest, other in self._find_studies(budget.names):
-            names.add(data)
-            if not isinstance(other, LedgerEntry):
-                lost[digest] = other
-                continue
-            account = (digest, other.spent.plan)  # it counts once, even if a ledger was copied
-            if account not in planned or other.covers(planned[account]):
-                planned[account] = other
+        counted_names = set()
+        for data, digest, cost in self._find_studies(budget.names):
+            counted_names.add(data)
+            if isinstance(cost, LedgerEntry):
+                account = (digest, cost.spent.plan)  # an account counts once, even if a ledger was copied
+                if account not in planned or cost.covers(planned[account]):
+                    planned[account] = cost
+            else:
+                lost[digest] = cost
 
         # The plans of these studies are lost, so their budgets add up (basic composition).
         unplanned = sum(lost.values())
@@ -126,6 +130,7 @@ class Ledger:
                 f"with a delta above {LIMIT_DELTA:g}; in {self._path.with_name(RECORD_NAME)}, replace 1e300 with the "
                 "most that it can have spent, such as the dataset's budget at that time"
             )
+
         epsilon = _total_epsilon(*planned.values(), delta=LIMIT_DELTA) + unplanned
         if epsilon <= budget.epsilon:
             return ""
@@ -135,16 +140,22 @@ class Ledger:
             f"bring it to epsilon {epsilon:.3g} at delta {LIMIT_DELTA:g}, but node.toml allows {budget.epsilon:g} "
             f"({budget.key})"
         )
-        if other_names := names - {self._data}:
-            message += f"; the studies on {', '.join(sorted(other_names))} count too"
-        if names - set(budget.names):
+        if other_names := counted_names - {self._data}:
+            listed = ", ".join(sorted(other_names))
+            message += f"; the studies on {listed} count too"
+        former_names = counted_names - set(budget.names)
+        if former_names:
             message += f" (if a path in node.toml was a mistake, correct {self._path.with_name(PATHS_NAME)})"
         if lost:
             message += f"; {unplanned:g} is for studies that a restored, reverted or lost ledger lacks"
         return message
 
     def _find_studies(self, names: Sequence[DataName]) -> Iterator[tuple[DataName, Digest, LedgerEntry | float]]:
-        """Yield the cost of each study on these datasets, or on this one's files under a former name."""
+        """Yield the dataset, digest and cost of each study that counts towards this dataset's limit.
+
+        A study counts if it ran on one of ``names``, or on this dataset's files under a former name. Its cost is its
+        entry, or its entire epsilon if its plan is lost.
+        """
         paths = read_paths(self._directory)
         if paths != self._paths:  # comparing directories is slow
             self._studies_on_files = find_studies_on(self._datasets[self._data], paths)
@@ -157,11 +168,13 @@ class Ledger:
                     yield data, digest, cost
                 continue
 
-            known = paths.get(data, {})
-            counted = inherited.intersection(known)
-            if data not in self._datasets:  # a lost study on unknown files may have used these
-                exhausted = self._restore.exhausted.get(data, {})
-                counted.update(digest for digest in exhausted if exhausted[digest] and digest not in known)
+            with_known_paths = paths.get(data, {})
+            counted = inherited.intersection(with_known_paths)
+            if data not in self._datasets:  # a lost study on unknown files may have used this dataset's files
+                for digest, epsilon in self._restore.exhausted.get(data, {}).items():
+                    if epsilon and digest not in with_known_paths:
+                        counted.add(digest)
+
             if counted:
                 costs = self._read_costs(data)
                 for digest in sorted(counted & costs.keys()):
@@ -169,7 +182,11 @@ class Ledger:
 
     def _read_costs(self, data: DataName) -> dict[Digest, LedgerEntry | float]:
         """Return the entry of each study of a dataset, or its entire epsilon if its plan is lost."""
-        entries = self._entries if data == self._data else read_entries(self._directory / f"{data}.json")
+        if data == self._data:
+            entries = self._entries
+        else:
+            entries = read_entries(self._directory / f"{data}.json")
+
         costs: dict[Digest, LedgerEntry | float] = dict(entries)
         for studies in self._restore.exhausted.values():  # the ledger may have been renamed since the charge
             for digest in studies.keys() & entries.keys():
@@ -179,14 +196,15 @@ class Ledger:
         for digest, epsilon in self._restore.exhausted.get(data, {}).items():
             entry = entries.get(digest)
             # An unused account may have been opened after the loss, with another plan.
-            if epsilon is not None and (entry is None or entry.is_unused):
+            is_plan_lost = entry is None or entry.is_unused
+            if epsilon is not None and is_plan_lost:
                 costs[digest] = epsilon
             elif entry is not None:
                 costs[digest] = entry.exhausted()
         return costs
 
     def require_current(self, study: Study) -> None:
-        """Raise PrivacyError if this site may have lost what a study, or any other, has spent."""
+        """Raise PrivacyError if this site may have lost the record of what this study or another study has spent."""
         names = (self._data,) if self._budget is None else self._budget.names
         for data in names:
             if self._restore.is_outdated(data):
@@ -194,6 +212,7 @@ class Ledger:
                     f"the privacy ledger of the data {data} was restored from a backup, and may lack what was spent "
                     f"since; run {RECONCILE_COMMAND}"
                 )
+
         if study.digest in self._restore.exhausted.get(self._data, {}):
             raise PrivacyError(
                 f"the study {study.name} counts as having spent its privacy budget here, because this site's ledger "
@@ -208,7 +227,8 @@ def record_ledger_paths(directory: Path, datasets: Mapping[DataName, Data]) -> N
     for data in sorted({*names, *datasets}):
         try:
             lost = read_record(directory).exhausted.get(data, {})
-            record_paths(directory, data, [*read_entries(directory / f"{data}.json"), *lost], datasets)
+            entries = read_entries(directory / f"{data}.json")
+            record_paths(directory, data, [*entries, *lost], datasets)
             if data not in datasets and data not in read_paths(directory):
                 log.warning(
                     "the privacy ledger of the data %s counts for no dataset; if you have renamed that data, "
@@ -220,12 +240,12 @@ def record_ledger_paths(directory: Path, datasets: Mapping[DataName, Data]) -> N
 
     try:
         record_inherited_studies(directory, datasets)
-    except StateError as error:  # as above
+    except StateError as error:  # it must not stop the studies that need no ledger
         log.warning("%s", error)
 
 
 def copy_ledgers(source: Path, target: Path) -> None:
-    """Copy those files of a ledger directory that the caller may read, so that a dry run charges nothing."""
+    """Copy the readable files of a ledger directory, so that a dry run charges only the copy."""
     with contextlib.suppress(PermissionError):
         for path in (*source.glob("*.json"), source / RECORD_NAME, source / PATHS_NAME):
             with contextlib.suppress(FileNotFoundError):
@@ -235,9 +255,17 @@ def copy_ledgers(source: Path, target: Path) -> None:
 
 
 def _total_epsilon(*entries: LedgerEntry, delta: float | None = None) -> float:
-    stable = [entry.stable_spent for entry in entries]
-    legacy = [entry.spent.since(stable_part) for entry, stable_part in zip(entries, stable, strict=True)]
-    return compute_epsilon(tuple(filter(_is_nonzero, stable)), tuple(filter(_is_nonzero, legacy)), delta)
+    """Return the composed epsilon of the entries. Without ``delta``, it holds at the smallest of their deltas."""
+    stable = []
+    legacy = []
+    for entry in entries:
+        stable_part = entry.stable_spent
+        legacy_part = entry.spent.since(stable_part)
+        if _is_nonzero(stable_part):
+            stable.append(stable_part)
+        if _is_nonzero(legacy_part):
+            legacy.append(legacy_part)
+    return compute_epsilon(tuple(stable), tuple(legacy), delta)
 
 
 def _is_nonzero(spent: PrivacySpent) -> bool:
@@ -268,24 +296,37 @@ class PrivacyAccount:
         self._ledger = ledger
         self._study = study
         self._round: Round | None = None
+
         ledger.require_current(study)
         entry = ledger.get(study.digest)
         if entry is None:
-            sigma = full_budget_sigma(study)
-            # A site that only validates counts its training samples in both sizes.
-            # With ``initial``, a training sample can keep an equal one in the validation set (``sample_history``).
-            sensitivity = 2**0.5 if study.validation_sites or study.initial else 1.0
-            noise = rng.normal(2) * (sensitivity * sigma / SIZES_FRACTION**0.5)
-            noisy_sizes = [
-                max(1, count + round(error)) for count, error in zip((train_size, validation_size), noise, strict=True)
-            ]
-            entry = LedgerEntry.new(study.name, calibrate_plan(study, sigma, *noisy_sizes))
-            entry = entry.with_last_round(NO_ROUND)
+            entry = self._new_entry(train_size, validation_size)
             if violation := ledger.limit_violation(study.digest, entry):
                 raise PrivacyError(violation)
             ledger.put(study.digest, entry)
+
         self._entry = entry
         self.plan: PrivacyPlan = entry.spent.plan
+
+    def _new_entry(self, train_size: int, validation_size: int) -> LedgerEntry:
+        """Add noise to the exact sizes, and return an unused entry with a plan for the noisy sizes."""
+        study = self._study
+        sigma = full_budget_sigma(study)
+
+        # A site that only validates counts its training samples in both sizes.
+        # With ``initial``, a training sample can keep an equal one in the validation set (``sample_history``).
+        if study.validation_sites or study.initial:
+            sensitivity = 2**0.5
+        else:
+            sensitivity = 1.0
+        size_sigma = sensitivity * sigma / SIZES_FRACTION**0.5
+
+        train_noise, validation_noise = self.rng.normal(2) * size_sigma
+        noisy_train_size = max(1, train_size + round(train_noise))
+        noisy_validation_size = max(1, validation_size + round(validation_noise))
+
+        plan = calibrate_plan(study, sigma, noisy_train_size, noisy_validation_size)
+        return LedgerEntry.new(study.name, plan).with_last_round(NO_ROUND)
 
     @property
     def epsilon(self) -> float:
@@ -299,9 +340,11 @@ class PrivacyAccount:
         """
         self._ledger.compare_with_cluster(recorded)
         self._ledger.require_current(self._study)
+
         # The noisy sizes were paid for before the comparison, and this round is the first to release them.
-        if self._entry.is_unused and (violation := self._ledger.limit_violation(self._study.digest, self._entry)):
-            raise PrivacyError(violation)
+        if self._entry.is_unused:
+            if violation := self._ledger.limit_violation(self._study.digest, self._entry):
+                raise PrivacyError(violation)
 
         self._round = max(number, self._entry.last_round or 0)
         self._save(self._entry)
@@ -311,7 +354,7 @@ class PrivacyAccount:
         self._entry_after_round()
 
     def exceeded_budget(self) -> Budget | None:
-        """Return the dataset's budget if it does not cover the rest of the study's plan."""
+        """Return the dataset's budget if it does not cover the rest of the study's plan, otherwise None."""
         if self._ledger.limit_violation(self._study.digest, self._entry.exhausted()):
             return self._ledger.budget
         return None
@@ -319,7 +362,9 @@ class PrivacyAccount:
     def next_round_exceeds_limit(self) -> bool:
         """Return whether the plan has another round, which the dataset's budget does not cover."""
         entry = self._entry.with_charge(rounds=1)
-        return entry is not None and bool(self._ledger.limit_violation(self._study.digest, entry))
+        if entry is None:
+            return False
+        return bool(self._ledger.limit_violation(self._study.digest, entry))
 
     def charge_round(self, weights: Digest) -> None:
         """Charge one round for releasing these weights. Releasing the same weights again is free.
@@ -327,7 +372,8 @@ class PrivacyAccount:
         Raises PrivacyError if the remaining budget is insufficient, and StateError.
         """
         if weights != self._entry.handed_in:
-            self._save(replace(self._entry_after_round(), handed_in=weights))
+            entry = self._entry_after_round()
+            self._save(replace(entry, handed_in=weights))
 
     def query(self, key: str, fraction: float, compute: Callable[[], bytes]) -> bytes | None:
         """Return the cached result of a noisy query, or compute it and charge a fraction of the budget.
@@ -335,16 +381,22 @@ class PrivacyAccount:
         Returns None if the remaining budget is insufficient. Raises StateError.
         """
         cached = self._entry.answers.get(key)
-        entry = self._entry.with_charge(fraction=fraction)
-        if cached is not None or entry is None:
+        if cached is not None:
             return cached
+
+        entry = self._entry.with_charge(fraction=fraction)
+        if entry is None:
+            return None
         result = compute()
         if self._ledger.limit_violation(self._study.digest, entry):
             return None
-        self._save(replace(entry, answers={**entry.answers, key: result}))
+
+        answers = {**entry.answers, key: result}
+        self._save(replace(entry, answers=answers))
         return result
 
     def _entry_after_round(self) -> LedgerEntry:
+        """Return the entry with one more round charged, without saving it. Raises PrivacyError."""
         entry = self._entry.with_charge(rounds=1)
         if entry is None:
             raise PrivacyError(

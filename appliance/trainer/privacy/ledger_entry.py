@@ -37,13 +37,14 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         """Reject an entry whose ``stable_spent`` or ``last_round`` can't be decoded."""
-        _ = self.stable_spent, self.last_round
+        _ = self.stable_spent
+        _ = self.last_round
 
     @classmethod
     def new(cls, study: StudyName, plan: PrivacyPlan) -> Self:
         """Return the entry for a new study."""
-        spent = PrivacySpent(plan)
-        return cls(study, spent, answers={_STABLE_SPENT_KEY: _encode_spent(spent)})
+        spent = PrivacySpent(plan=plan)
+        return cls(study=study, spent=spent, answers={_STABLE_SPENT_KEY: _encode_spent(spent)})
 
     @property
     def stable_spent(self) -> PrivacySpent:
@@ -52,8 +53,10 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
         The remainder is from version 0.1, which redrew a table's validation set whenever a row was added or removed.
         """
         encoded = self.answers.get(_STABLE_SPENT_KEY)
-        rounds, shares = (0, 0.0) if encoded is None else msgspec.json.decode(encoded, type=tuple[int, float])
-        return PrivacySpent(self.spent.plan, rounds, shares)
+        if encoded is None:
+            return PrivacySpent(plan=self.spent.plan, rounds=0, shares=0.0)
+        rounds, shares = msgspec.json.decode(encoded, type=tuple[int, float])
+        return PrivacySpent(plan=self.spent.plan, rounds=rounds, shares=shares)
 
     @property
     def last_round(self) -> int | None:
@@ -64,8 +67,10 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
         encoded = self.answers.get(_LAST_ROUND_KEY)
         if encoded is None:
             return None
+
         number, rounds, shares = msgspec.json.decode(encoded, type=tuple[int, int, float])
-        return number if (rounds, shares) == (self.spent.rounds, self.spent.shares) else None
+        is_up_to_date = rounds == self.spent.rounds and shares == self.spent.shares
+        return number if is_up_to_date else None
 
     @property
     def is_unused(self) -> bool:
@@ -77,11 +82,14 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
 
     def with_charge(self, rounds: int = 0, fraction: float = 0.0) -> Self | None:
         """Return the entry after an additional charge, or None if that exceeds the study's budget."""
-        spent, stable = self.spent.with_charge(rounds, fraction), self.stable_spent
+        spent = self.spent.with_charge(rounds, fraction)
         if spent is None:
             return None
+
+        stable = self.stable_spent
         stable = replace(stable, rounds=stable.rounds + rounds, shares=stable.shares + fraction)
-        return replace(self, spent=spent, answers={**self.answers, _STABLE_SPENT_KEY: _encode_spent(stable)})
+        answers = {**self.answers, _STABLE_SPENT_KEY: _encode_spent(stable)}
+        return replace(self, spent=spent, answers=answers)
 
     def covers(self, other: "LedgerEntry") -> bool:
         """Return whether this entry is the same account as another, at the same or a later time."""
@@ -91,8 +99,9 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
 
     def exhausted(self) -> Self:
         """Return the entry after the study has spent its entire budget."""
-        rest = self.spent.exhausted().since(self.spent)
-        return self.with_charge(rest.rounds, max(rest.shares, 0.0)) or self
+        remaining = self.spent.exhausted().since(self.spent)
+        charged = self.with_charge(rounds=remaining.rounds, fraction=max(remaining.shares, 0.0))
+        return self if charged is None else charged
 
 
 def _encode_spent(stable: PrivacySpent) -> bytes:
@@ -102,8 +111,11 @@ def _encode_spent(stable: PrivacySpent) -> bytes:
 def read_entries(path: Path) -> dict[Digest, LedgerEntry]:
     """Return the entries of a ledger file, which may be missing. Raises StateError."""
     content = read_if_exists(path)
+    if content is None:
+        return {}
+
     try:
-        return {} if content is None else msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
+        return msgspec.json.decode(content, type=dict[Digest, LedgerEntry])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         # Starting a new ledger would lose track of the budget already spent.
         raise StateError(f"{path} is damaged ({error}); restore it from a backup: p2pfl-node restore FILE") from None

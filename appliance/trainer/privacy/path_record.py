@@ -45,10 +45,12 @@ def add_paths(directory: Path, additions: PathRecord) -> None:
     has_changed = False
     for data, studies in additions.items():
         for digest, paths in studies.items():
-            known = record.get(data, {}).get(digest, [])
-            if digest not in record.get(data, {}) or not set(paths) <= set(known):
-                record.setdefault(data, {})[digest] = sorted({*known, *paths})
-                has_changed = True
+            recorded_studies = record.setdefault(data, {})
+            known = set(recorded_studies.get(digest, []))
+            if digest in recorded_studies and known.issuperset(paths):
+                continue
+            recorded_studies[digest] = sorted(known.union(paths))
+            has_changed = True
 
     if has_changed:
         write_atomically(directory / PATHS_NAME, json.dumps(record, indent=2).encode())
@@ -65,7 +67,8 @@ def record_paths(directory: Path, data: DataName, studies: Iterable[Digest], dat
         paths.append(str(resolve(path)))
         paths.extend(_find_other_paths(path, datasets))
     if paths:
-        add_paths(directory, {data: dict.fromkeys(studies, paths)})
+        paths_by_study = dict.fromkeys(studies, paths)
+        add_paths(directory, {data: paths_by_study})
 
 
 def find_studies_on(data: Data, record: PathRecord) -> set[Digest]:
@@ -74,16 +77,22 @@ def find_studies_on(data: Data, record: PathRecord) -> set[Digest]:
 
     @functools.cache
     def overlaps(path: str) -> bool:
-        return files.overlaps(FileSet([Path(path)]))
+        recorded_files = FileSet([Path(path)])
+        return files.overlaps(recorded_files)
 
-    found: set[Digest] = set()
+    digests: set[Digest] = set()
     for studies in record.values():
-        found.update(digest for digest, paths in studies.items() if any(map(overlaps, paths)))
-    return found
+        for digest, paths in studies.items():
+            if any(overlaps(path) for path in paths):
+                digests.add(digest)
+    return digests
 
 
 def record_inherited_studies(directory: Path, datasets: Mapping[DataName, Data]) -> None:
-    """Record the studies on each dataset's files under its name, so that they follow it. Raises StateError."""
+    """Record the studies on each dataset's files under the dataset's name, so that they count after the files move.
+
+    Raises StateError.
+    """
     record = read_paths(directory)
     if not record:
         return
@@ -91,14 +100,15 @@ def record_inherited_studies(directory: Path, datasets: Mapping[DataName, Data])
     for name, data in datasets.items():
         present = find_studies_on(data, record)
         # No paths yet: a directory would pass a study of one of its files on to all the others.
-        add_paths(directory, {name: {digest: [] for digest in sorted(present)}})
+        without_paths: dict[Digest, list[str]] = {digest: [] for digest in sorted(present)}
+        add_paths(directory, {name: without_paths})
 
         moved = record.get(name, {}).keys() - present
         record_paths(directory, name, sorted(moved), datasets)
 
 
 def _find_other_paths(path: Path, datasets: Mapping[DataName, Data]) -> Iterable[str]:
-    """Yield the configured paths of the same file, to which nothing would lead once a hard link is removed."""
+    """Yield all configured paths of a file. Once a hard link is removed, its path no longer identifies the file."""
     for data in datasets.values():
         for other in data_paths(data):
             with contextlib.suppress(OSError):

@@ -22,13 +22,13 @@ UNBOUNDED_EPSILON = 1e300
 
 
 class RestoreRecord(Struct, frozen=True, forbid_unknown_fields=True):
-    """What the ledgers in one directory can't be trusted with.
+    """Says which ledgers in a directory may be outdated, and which studies count as fully spent.
 
     Attributes:
         restored_at: the Unix time of the latest restore; None once it is reconciled.
         current: the datasets whose ledgers outlasted that restore, and are newer than the backup's.
-        exhausted: for each dataset, the studies that count as spent, with their epsilon. It is None for a study whose
-            plan is in the ledger.
+        exhausted: for each dataset, the studies that count as spent, with their epsilon. The epsilon is None for a
+            study whose plan is in the ledger.
     """
 
     restored_at: float | None = None
@@ -48,12 +48,16 @@ def cost_at_limit_delta(epsilon: float, delta: float) -> float:
 def read_record(directory: Path) -> RestoreRecord:
     """Return the record in a ledger directory, or an empty one. Raises StateError."""
     content = read_if_exists(directory / RECORD_NAME)
+    if content is None:
+        return RestoreRecord()
+
     try:
-        return RestoreRecord() if content is None else msgspec.json.decode(content, type=RestoreRecord)
+        return msgspec.json.decode(content, type=RestoreRecord)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise StateError(f"{directory / RECORD_NAME} is damaged ({error}); run p2pfl-node restore FILE") from None
 
 
 def write_record(directory: Path, record: RestoreRecord) -> None:
     """Replace the record durably. Raises StateError."""
-    write_atomically(directory / RECORD_NAME, msgspec.json.format(msgspec.json.encode(record)))
+    content = msgspec.json.format(msgspec.json.encode(record))
+    write_atomically(directory / RECORD_NAME, content)

@@ -17,7 +17,7 @@ class SecureRandom:
 
     def normal(self, count: int) -> NDArray[np.float64]:
         """Return standard normal variates (Box and Muller 1958)."""
-        pairs = -(-count // 2)
+        pairs = (count + 1) // 2
         radius = np.sqrt(-2 * np.log(self._uniform(pairs)))
         angle = 2 * math.pi * self._uniform(pairs)
         return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])[:count]
@@ -29,14 +29,23 @@ class SecureRandom:
         """
         if sample_rate >= 1:
             return np.arange(num_samples)
-        chunks = [np.full(1, -1, np.int64)]
-        while chunks[-1][-1] < num_samples:
-            gaps = np.floor(np.log(self._uniform(64 + round(sample_rate * num_samples))) / math.log1p(-sample_rate))
-            chunks.append(chunks[-1][-1] + np.cumsum(1 + np.minimum(gaps, num_samples).astype(np.int64)))
-        indices = np.concatenate(chunks[1:])
+
+        chunk_size = 64 + round(sample_rate * num_samples)  # the expected size of the sample, and a margin
+        chunks = []
+        last_index = -1
+        while last_index < num_samples:
+            uniform = self._uniform(chunk_size)
+            gaps = np.floor(np.log(uniform) / math.log1p(-sample_rate))
+            bounded_gaps = np.minimum(gaps, num_samples).astype(np.int64)
+            chunk = last_index + np.cumsum(1 + bounded_gaps)
+            chunks.append(chunk)
+            last_index = chunk[-1]
+
+        indices: NDArray[np.int64] = np.concatenate(chunks)
         return indices[indices < num_samples]
 
     def _uniform(self, count: int) -> NDArray[np.float64]:
         """Return uniform variates in (0, 1], with 53 random bits each."""
-        bits = np.frombuffer(self._random_bytes(8 * count), np.uint64) >> np.uint64(11)
+        bits = np.frombuffer(self._random_bytes(8 * count), np.uint64)
+        bits = bits >> np.uint64(64 - 53)
         return (bits.astype(np.float64) + 1) * 2.0**-53

@@ -17,16 +17,21 @@ _Ledgers = dict[DataName, dict[Digest, LedgerEntry]]
 
 
 def charge_shortfall(directory: Path, studies: Sequence[RecordedStudy]) -> list[tuple[DataName, StudyName]]:
-    """Charge the studies whose spending the ledgers lack, and return those that are new. Raises StateError."""
+    """Charge the studies whose spending the ledgers lack; return the dataset and name of each newly charged study.
+
+    Raises StateError.
+    """
     record = read_record(directory)
     ledgers, damaged = _read_ledgers(directory)
 
     charged: dict[Digest, tuple[DataName, StudyName]] = {}
     for study in studies:
-        if study.data in damaged or study.digest in record.exhausted.get(study.data, {}):
+        is_already_charged = study.digest in record.exhausted.get(study.data, {})
+        if is_already_charged or study.data in damaged:
             continue
         if _is_short(study, ledgers):
-            record.exhausted.setdefault(study.data, {})[study.digest] = cost_at_limit_delta(study.epsilon, study.delta)
+            exhausted = record.exhausted.setdefault(study.data, {})
+            exhausted[study.digest] = cost_at_limit_delta(study.epsilon, study.delta)
             charged[study.digest] = (study.data, study.name)
     if not charged:
         return []
@@ -35,16 +40,18 @@ def charge_shortfall(directory: Path, studies: Sequence[RecordedStudy]) -> list[
     recorded = {study.digest for study in studies}
     for data, entries in ledgers.items():
         for digest, entry in entries.items():
-            if digest not in recorded and not entry.is_unused:
-                record.exhausted.setdefault(data, {}).setdefault(digest, None)
-                charged[digest] = (data, entry.study)
+            if digest in recorded or entry.is_unused:
+                continue
+            exhausted = record.exhausted.setdefault(data, {})
+            exhausted.setdefault(digest, None)  # None says that the study's plan is in the ledger
+            charged[digest] = (data, entry.study)
 
     write_record(directory, record)
     return sorted(charged.values())
 
 
 def _read_ledgers(directory: Path) -> tuple[_Ledgers, set[DataName]]:
-    """Return the readable ledgers, and the names of the others. A damaged one stops only the studies that need it."""
+    """Return the readable ledgers, and the names of the damaged ledgers, which stop only the studies that need them."""
     ledgers = {}
     damaged = set()
     for path in directory.glob("*.json"):
@@ -56,12 +63,16 @@ def _read_ledgers(directory: Path) -> tuple[_Ledgers, set[DataName]]:
 
 
 def _is_short(study: RecordedStudy, ledgers: _Ledgers) -> bool:
+    """Return whether the cluster has recorded more rounds of a study, or a later round, than its ledger has."""
     if study.last_round is None:
         return False
 
-    # If the entry is missing, an operator may have renamed its ledger with the dataset.
-    own = ledgers.get(study.data, {})
-    candidates = [own] if study.digest in own else list(ledgers.values())
+    own_entries = ledgers.get(study.data, {})
+    if study.digest in own_entries:
+        candidates = [own_entries]
+    else:  # an operator may have renamed the ledger with its dataset
+        candidates = list(ledgers.values())
+
     for entries in candidates:
         entry = entries.get(study.digest)
         if entry is None or entry.spent.rounds < study.rounds:
