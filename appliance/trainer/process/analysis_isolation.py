@@ -28,17 +28,27 @@ class IsolatedPlugin:
     """An ``Analysis`` that reimports the plug-in for each call, so that no two tables share its state."""
 
     def __init__(self, task: TaskSettings, code_dir: Path | None) -> None:
-        self._task, self._code_dir = task, code_dir
+        self._task = task
+        self._code_dir = code_dir
         self._module, _, self._function = task_code.resolve_factory(task.name).partition(":")
         self._package = self._module.partition(".")[0]
-        self._pinned = {self._package, *(name.removesuffix(".py") for name in task.files if name.endswith(".py"))}
+
+        self._pinned = {self._package}
+        for name in task.files:
+            if name.endswith(".py"):
+                self._pinned.add(name.removesuffix(".py"))
         if task.bundle and code_dir:
-            self._pinned |= {path.name.removesuffix(".py") for path in code_dir.iterdir()} - sys.modules.keys()
+            bundled = {path.name.removesuffix(".py") for path in code_dir.iterdir()}
+            self._pinned |= bundled - sys.modules.keys()
 
     def load(self, modules: _Modules) -> Analysis:
-        """Import the function into ``modules``. Raises OperatorError, or whatever the import raises."""
+        """Return the plug-in's function, and add the plug-in's modules to ``modules``.
+
+        Raises OperatorError, or whatever the import raises.
+        """
         with self._using(modules):
-            analysis: Analysis = getattr(importlib.import_module(self._module), self._function)
+            module = importlib.import_module(self._module)
+            analysis: Analysis = getattr(module, self._function)
         return analysis
 
     def __call__(self, rows: Rows, options: dict[str, Any]) -> Sums[Mapping[str, Any]]:
@@ -46,9 +56,13 @@ class IsolatedPlugin:
         analysis = self.load(modules)
         with self._using(modules):
             sums = analysis(rows, options)
-        return self._step(sums, modules) if isinstance(sums, Generator) else sums
+
+        if isinstance(sums, Generator):
+            return self._step(sums, modules)
+        return sums
 
     def _step(self, sums: Generator[Any, Any, Mapping[str, Any]], modules: _Modules) -> Sums[Mapping[str, Any]]:
+        """Delegate to the plug-in's generator, with its modules in ``sys.modules`` only while it runs."""
         totals = None
         while True:
             try:
@@ -75,9 +89,18 @@ class IsolatedPlugin:
 
     def _take_modules(self) -> _Modules:
         """Remove and return the plug-in's modules, except extensions, which load only once."""
-        pinned = {name: module for name, module in [*sys.modules.items()] if name.partition(".")[0] in self._pinned}
-        files = {name: str(getattr(module, "__file__", "")) for name, module in pinned.items()}
-        return {name: sys.modules.pop(name) for name in pinned if not files[name].endswith(tuple(EXTENSION_SUFFIXES))}
+        taken = {}
+        for name, module in list(sys.modules.items()):
+            package, _, _ = name.partition(".")
+            if package not in self._pinned:
+                continue
+            file = str(getattr(module, "__file__", ""))
+            if not file.endswith(tuple(EXTENSION_SUFFIXES)):
+                taken[name] = module
+
+        for name in taken:
+            del sys.modules[name]
+        return taken
 
     def find_spec(self, name: str, path: Sequence[str] | None, _: object = None, /) -> None:
         """As an import hook: raise for a module of the code directory or of the plug-in that no hash covers."""
@@ -88,14 +111,34 @@ class IsolatedPlugin:
             )
 
     def _is_unpinned(self, name: str, path: Sequence[str] | None) -> bool:
-        if name.partition(".")[0] == self._package:
-            found = None if path is None else PathFinder.find_spec(name, path)
-            if found is None or not (found.origin or "").endswith(".py"):
-                return False
-            return Path(found.origin or "") not in Path(sys.modules[self._package].__path__[0]).rglob("*.py")
-        if path is not None or self._code_dir is None or name in sys.builtin_module_names:
+        package, _, _ = name.partition(".")
+        if path is None:  # a top-level module
+            return package != self._package and self._is_unpinned_top_level_module(name)
+        return package == self._package and self._is_unpinned_submodule(name, path)
+
+    def _is_unpinned_submodule(self, name: str, path: Sequence[str]) -> bool:
+        """Return whether a submodule's source is outside the plug-in's package, as in a linked directory."""
+        spec = PathFinder.find_spec(name, path)
+        if spec is None or spec.origin is None:
             return False
-        own, found = PathFinder.find_spec(name, [str(self._code_dir)]), PathFinder.find_spec(name)
-        if own is None or found is None or own.origin != found.origin:
+        if not spec.origin.endswith(".py"):
             return False
-        return name not in self._pinned or Path(own.origin or "").name != f"{name}.py"
+
+        package_directory = Path(sys.modules[self._package].__path__[0])
+        return Path(spec.origin) not in package_directory.rglob("*.py")
+
+    def _is_unpinned_top_level_module(self, name: str) -> bool:
+        """Return whether Python would import a module from the code directory that is not a pinned file."""
+        if self._code_dir is None or name in sys.builtin_module_names:
+            return False
+
+        local_spec = PathFinder.find_spec(name, [str(self._code_dir)])
+        imported_spec = PathFinder.find_spec(name)
+        if local_spec is None or imported_spec is None:
+            return False
+        if local_spec.origin != imported_spec.origin:
+            return False
+
+        file_name = Path(local_spec.origin or "").name
+        is_pinned_file = name in self._pinned and file_name == f"{name}.py"
+        return not is_pinned_file

@@ -29,15 +29,21 @@ def load_analysis(task: TaskSettings, code_dir: Path | None, version: int = VERS
         from appliance.analysis.statistics.analysis import statistics  # noqa: PLC0415 - a node needs only its version
 
         return functools.partial(statistics, version=version)
+
     analysis = IsolatedPlugin(task, code_dir)
     try:
-        signature = inspect.signature(analysis.load({}))
+        function = analysis.load(modules={})
+        signature = inspect.signature(function)
     except OperatorError:
         raise
     except Exception as error:  # a plug-in may raise anything
         log.debug("the analysis %s can't be loaded", task.name, exc_info=error)
-        reason = describe_import_error(error) if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
+        if isinstance(error, ImportError):
+            reason = describe_import_error(error)
+        else:
+            reason = f"{type(error).__name__}: {error}"
         raise OperatorError(f"task.name: {task.name} can't be loaded ({reason})") from error
+
     try:
         signature.bind("rows", "options")
     except TypeError:
@@ -52,13 +58,16 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
     """Read a site's table: only the study's columns if they are known in advance. Raises OperatorError."""
     from appliance.trainer.tabular.analysis_rows import TableRows  # noqa: PLC0415 - imports PyArrow
 
+    is_legacy = version == 1
     if not task_type(task).declares_totals:
-        return TableRows(data, is_legacy=version == 1)
+        return TableRows(data, is_legacy=is_legacy)
+
     options = parse_options(task.options)
-    rows = TableRows(data, [*options.declared_numbers, *options.declared_categories], is_legacy=version == 1)
-    for (
-        column
-    ) in options.declared_numbers:  # a bad value is an error before the first sum, while the file may still change
+    columns = [*options.declared_numbers, *options.declared_categories]
+    rows = TableRows(data, columns, is_legacy=is_legacy)
+
+    # Parse each column, so that a bad value is an error before the first sum, while the file may still change.
+    for column in options.declared_numbers:
         rows.numbers(column)
     for column, values in options.declared_categories.items():
         rows.categories(column, values)

@@ -4,7 +4,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 class _RowsRecord(Struct, frozen=True, forbid_unknown_fields=True):
     """The digests of the files and columns that an analysis has used at this site (``TableRows``).
 
-    ``started_at`` is that of the work orders: a restored record may be from an earlier start of the same study.
+    ``started_at`` is copied from the work orders, because a restored record may be from an earlier start of the study.
     """
 
     started_at: float
@@ -42,8 +42,15 @@ class _RowsRecord(Struct, frozen=True, forbid_unknown_fields=True):
     columns: dict[str, str]
 
 
+class _RunState(NamedTuple):
+    """What a session keeps from one work order for the next."""
+
+    rows: "TableRows"
+    run: Run
+
+
 def find_analysis_data(study: Study, datasets: Mapping[DataName, Data]) -> Data:
-    """Return the data of an analysis. Raises OperatorError if this site has none, or it is barred."""
+    """Return the dataset of an analysis. Raises OperatorError if it is missing, or a privacy budget excludes it."""
     data = find_data(study, datasets)
     if conflict := find_budget_conflict(study, datasets):
         # Not a PrivacyError, which tells the other members that a budget is spent.
@@ -64,12 +71,18 @@ class AnalysisSession:
         """``directory`` is the trainer's state directory. Raises OperatorError."""
         if not study.includes(node):
             raise OperatorError(f"this site is not in privacy.sites of the study {study.name}, so it takes no part")
-        self._study, self._data = study, find_analysis_data(study, datasets)
-        self._node, self._code_dir, self._version = node, code_dir, VERSION
+
+        self._study = study
+        self._data = find_analysis_data(study, datasets)
+        self._node = node
+        self._code_dir = code_dir
+        self._version = VERSION
         self._analysis = load_analysis(study.task, code_dir)
         self.fingerprint = analysis_fingerprint(study.task)
-        self._record_path = directory / RECORDS_DIR / f"{study.digest.removeprefix('sha256:')}.json"
-        self._state: tuple[TableRows, Run] | None = None
+
+        hex_digest = study.digest.removeprefix("sha256:")
+        self._record_path = directory / RECORDS_DIR / f"{hex_digest}.json"
+        self._state: _RunState | None = None
         self._logged: set[str] = set()
 
     def execute(self, order: WorkOrder, fetch: Callable[[], bytes]) -> bytes:
@@ -78,17 +91,9 @@ class AnalysisSession:
         Raises OperatorError or RemoteError, or whatever a plug-in raises.
         """
         transcript = self._read_order(order, fetch)
-        state, self._state = self._state, None  # a run that raises is not used again
-        if state is None or (not transcript.sums and state[0].has_changed):
-            rows = load_rows(self._study.task, self._data, self._version)
-            rows.site = self._node
-            text = "study %s (%s) uses %d rows of the data %s: %s"
-            log.info(text, order.study.name, transcript.study, rows.count, order.study.task.data, describe(self._data))
-        else:
-            rows = state[0]
-        # Without sums, this may be a study that was deleted and started again.
-        run = state[1] if state and transcript.sums else Run(self._analysis, rows, self._study.task.options)
+        rows, run = self._take_state(transcript)
         run.shares_errors = not self._study.task.bundle
+
         record = self._load_record(order) if transcript.sums else None
         try:
             contribution = run.contribute(transcript)
@@ -96,42 +101,92 @@ class AnalysisSession:
             self._log_warnings(rows)
             if record is not None:  # also after an error, of which other rows would be the cause
                 self._require_same_rows(record, rows)
+
         if order.kind == "first" and contribution.question.error:
             raise OperatorError(f"the analysis {self._study.task.name} fails: {contribution.question.error}")
         if order.kind == "analyze":
             self._save_record(order, record, rows)
-        self._state = rows, run
-        return serialize({}, ()) if order.kind == "first" else contribution.encode()
+
+        self._state = _RunState(rows=rows, run=run)
+        if order.kind == "first":
+            return serialize({}, ())
+        return contribution.encode()
+
+    def _take_state(self, transcript: Transcript) -> _RunState:
+        """Return the rows and the run that continue a transcript, and clear ``_state``."""
+        state = self._state
+        self._state = None  # a run that raises is not used again
+        # Without sums, this may be a study that was deleted and started again.
+        if state is not None and transcript.sums:
+            return state
+
+        if state is None or state.rows.has_changed:
+            rows = self._load_rows()
+        else:
+            rows = state.rows
+        run = Run(self._analysis, rows, self._study.task.options)
+        return _RunState(rows=rows, run=run)
+
+    def _load_rows(self) -> "TableRows":
+        study = self._study
+        rows = load_rows(study.task, self._data, self._version)
+        rows.site = self._node
+        log.info(
+            "study %s (%s) uses %d rows of the data %s: %s",
+            study.name,
+            study.digest,
+            rows.count,
+            study.task.data,
+            describe(self._data),
+        )
+        return rows
 
     def _read_order(self, order: WorkOrder, fetch: Callable[[], bytes]) -> Transcript:
+        """Validate an order, switch to its version of the analysis, and return the transcript of the sums so far."""
         name = self._study.name
         if order.study != self._study or order.kind not in ("first", "analyze"):
             raise OperatorError(f"the study {name} is an analysis, and has no work of the kind {order.kind}")
-        if (version := find_version(self._study.task, order.task) if order.task else VERSION) is None:
+
+        if order.task:
+            version = find_version(self._study.task, order.task)
+        else:
+            version = VERSION
+        if version is None:
             raise OperatorError(
                 f"the study {name} uses {order.task}, but this site has {self.fingerprint}; install the same release "
                 "at all sites"
             )
+
         if version != self._version:
-            self._analysis, self._state = load_analysis(self._study.task, self._code_dir, version), None
-            self._version, self.fingerprint = version, analysis_fingerprint(self._study.task, version)
-        transcript = Transcript(self._study.digest) if order.kind == "first" else Transcript.decode(fetch())
+            self._analysis = load_analysis(self._study.task, self._code_dir, version)
+            self._state = None
+            self._version = version
+            self.fingerprint = analysis_fingerprint(self._study.task, version)
+
+        if order.kind == "first":
+            return Transcript(study=self._study.digest)
+        transcript = Transcript.decode(fetch())
         if transcript.study != self._study.digest:
             raise OperatorError(f"the totals that the node sent are not those of the study {name}")
         return transcript
 
     def _log_warnings(self, rows: "TableRows") -> None:
-        changed = ["the file has changed, but the analysis continues with its earlier rows"] * rows.has_changed
-        for text in (*rows.warnings, *rows.findings, *changed):
+        texts = [*rows.warnings, *rows.findings]
+        if rows.has_changed:
+            texts.append("the file has changed, but the analysis continues with its earlier rows")
+
+        for text in texts:
             if text not in self._logged:
                 self._logged.add(text)
                 log.warning("data %s: %s", self._study.task.data, text)
 
     def _load_record(self, order: WorkOrder) -> _RowsRecord:
         with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
-            record = msgspec.json.decode(read_if_exists(self._record_path) or b"", type=_RowsRecord)
+            content = read_if_exists(self._record_path) or b""
+            record = msgspec.json.decode(content, type=_RowsRecord)
             if record.started_at == order.started_at:
                 return record
+
         raise OperatorError(
             f"this site can't tell which rows the earlier sums of {self._study.name} used, because "
             f"{self._record_path} is missing, damaged or too old; put it back (after a restore, it is in a folder "
@@ -139,24 +194,38 @@ class AnalysisSession:
         )
 
     def _require_same_rows(self, record: _RowsRecord, rows: "TableRows") -> None:
-        """Raise OperatorError if the rows have changed: two totals would differ by exactly the changed ones."""
-        # A column that is used for the first time has no digest, so only the same file shows that it is unchanged.
+        """Raise OperatorError if the rows have changed: two totals would differ by exactly the changed rows."""
         is_same_file = record.files == rows.file_digest
-        if not all(
-            record.columns[key] == digest if key in record.columns else is_same_file
-            for key, digest in rows.column_digests.items()
-        ):
-            name = self._study.task.data
-            what = f"[data.{name}] in node.toml" if is_same_file else f"the file {self._data.path}"
-            raise OperatorError(
-                f"the rows of {name} have changed since the first sum of {self._study.name}, and further sums would "
-                f"reveal the change, also those of a new study; restore {what}"
-                f"{' or held_out' * bool(self._data.held_out)}, or stop the study"
-            )
+        for column, digest in rows.column_digests.items():
+            if column in record.columns:
+                is_unchanged = record.columns[column] == digest
+            else:  # a column that is used for the first time has no recorded digest
+                is_unchanged = is_same_file
+            if not is_unchanged:
+                raise OperatorError(self._describe_changed_rows(is_same_file=is_same_file))
+
+    def _describe_changed_rows(self, *, is_same_file: bool) -> str:
+        name = self._study.task.data
+        if is_same_file:
+            source = f"[data.{name}] in node.toml"
+        else:
+            source = f"the file {self._data.path}"
+        if self._data.held_out:
+            source += " or held_out"
+
+        return (
+            f"the rows of {name} have changed since the first sum of {self._study.name}, and further sums would "
+            f"reveal the change, also those of a new study; restore {source}, or stop the study"
+        )
 
     def _save_record(self, order: WorkOrder, record: _RowsRecord | None, rows: "TableRows") -> None:
-        if record is None or rows.column_digests.keys() - record.columns.keys():
-            columns = (record.columns if record else {}) | rows.column_digests
-            prepare_directory(self._record_path.parent)
-            content = msgspec.json.encode(_RowsRecord(order.started_at, rows.file_digest, columns))
-            write_atomically(self._record_path, content)
+        """Write the digests of the rows, unless ``record`` already has all columns that were used."""
+        columns = dict(rows.column_digests)
+        if record is not None:
+            if columns.keys() <= record.columns.keys():
+                return
+            columns = record.columns | columns
+
+        prepare_directory(self._record_path.parent)
+        updated = _RowsRecord(started_at=order.started_at, files=rows.file_digest, columns=columns)
+        write_atomically(self._record_path, msgspec.json.encode(updated))

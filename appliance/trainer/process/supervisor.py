@@ -10,6 +10,7 @@ only then comes here to be killed, so the tasks of other nodes keep theirs.
 import contextlib
 import gc
 import logging
+import math
 import os
 import select
 import signal
@@ -68,16 +69,19 @@ class Supervisor:
         signal.set_wakeup_fd(sender.fileno())
         for signum in _SIGNALS:
             signal.signal(signum, lambda *_: None)
+
         become_subreaper()
         _known_children.update(find_descendants())
         gc.freeze()  # otherwise the garbage collector would touch shared pages and trigger copy-on-write
         self._notifier.ready()
+
         while True:
             now = system_clock()
             running = [task.poll(now, stopping=self._stopping) for task in self._tasks]
             if self._stopping and not any(running):
                 break
             self._wait()
+
         signal.set_wakeup_fd(-1)  # a later signal would find the socket closed, and print a traceback
         sender.close()
         self._wakeup_socket.close()
@@ -85,9 +89,13 @@ class Supervisor:
     def _wait(self) -> None:
         """Wait for a signal or the next poll."""
         wait_s = min(POLL_INTERVAL_S, self._notifier.watchdog_interval_s or POLL_INTERVAL_S)
-        received = self._wakeup_socket.recv(4096) if select.select([self._wakeup_socket], [], [], wait_s)[0] else b""
+        readable, _, _ = select.select([self._wakeup_socket], [], [], wait_s)
+        received = b""
+        if readable:
+            received = self._wakeup_socket.recv(4096)  # each byte is the number of a signal
+
         self._notifier.ping_watchdog()
-        if not _TERMINATION_SIGNALS.isdisjoint(received):
+        if _TERMINATION_SIGNALS.intersection(received):
             self._stopping = True
 
 
@@ -98,7 +106,8 @@ class SupervisedProcess:
         self._setup = setup
         self._status = SharedStatus.create()
         self._pid: int | None = None
-        self._kill_at = self._last_heartbeat_at = 0.0
+        self._kill_at = 0.0
+        self._last_heartbeat_at = 0.0
         self._heartbeats = -1
         self._last_approved_at = 0.0
         self._is_revoked = False
@@ -111,38 +120,52 @@ class SupervisedProcess:
             if not stopping and self._backoff.is_due(now):
                 self._start(now)
             return self._pid is not None
+
         exited_pid, status = os.waitpid(self._pid, os.WNOHANG)
         if exited_pid:
-            _kill_group(exited_pid)
-            _known_children.discard(exited_pid)
-            kill_descendants(exclude=_known_children)
-            self._pid = None
-            if stopping:
-                remove_abandoned(self._setup.directory / SCRATCH_DIR)  # otherwise the next task process does
-                return False
-            if os.waitstatus_to_exitcode(status) == -signal.SIGTERM:  # no failure: the next process resumes its work
-                self._backoff.record_attempt(now)
-                log.info("the task process was terminated; restarting it in %g s", self._backoff.next_at - now)
-                return False
-            has_failed = status or self._status.current_work is not None
-            if has_failed and not self._is_revoked:
-                self._report_exit(status, now)
-                return False
-            self._start(now)  # a clean exit, to switch to another study
-            return True
-        if stopping and self._kill_at == float("inf"):
-            self._record_heartbeats(now)  # only later ones may extend the deadline
+            self._on_exit(exited_pid, status, now, stopping=stopping)
+            return self._pid is not None
+
+        is_ending = self._kill_at != math.inf
+        if stopping and not is_ending:
+            self._record_heartbeats(now)  # only later heartbeats may extend the deadline
             os.kill(self._pid, signal.SIGTERM)
-            self._terminated_at, self._kill_at = now, now + SHUTDOWN_TIMEOUT_S
+            self._terminated_at = now
+            self._kill_at = now + SHUTDOWN_TIMEOUT_S
+
         self._kill_if_hung(self._pid, now)
         self._kill_if_revoked(self._pid, now)
         return True
+
+    def _on_exit(self, pid: int, status: int, now: Monotonic, *, stopping: bool) -> None:
+        """Kill what the process has left running. Unless stopping, start a new process or schedule its start."""
+        _kill_group(pid)
+        _known_children.discard(pid)
+        kill_descendants(exclude=_known_children)
+        self._pid = None
+
+        if stopping:
+            remove_abandoned(self._setup.directory / SCRATCH_DIR)  # otherwise the next task process does
+            return
+        if os.waitstatus_to_exitcode(status) == -signal.SIGTERM:  # no failure: the next process resumes its work
+            self._backoff.record_attempt(now)
+            log.info("the task process was terminated; restarting it in %g s", self._backoff.next_at - now)
+            return
+
+        has_failed = status != 0 or self._status.current_work is not None
+        if has_failed and not self._is_revoked:
+            self._report_exit(status, now)
+        else:
+            self._start(now)  # a clean exit, to switch to another study
 
     def _start(self, now: float) -> None:
         self._status.clear()
         self._last_approved_at = now
         self._is_revoked = False
-        self._heartbeats, self._last_heartbeat_at, self._kill_at = -1, now, float("inf")
+        self._heartbeats = -1
+        self._last_heartbeat_at = now
+        self._kill_at = math.inf
+
         parent = os.getpid()
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has handlers of its own
         child = os.fork()
@@ -151,6 +174,7 @@ class SupervisedProcess:
             self._pid = child
             _known_children.add(child)
             return
+
         os.setpgid(0, 0)
         exit_with_parent(parent)
         become_subreaper()
@@ -158,14 +182,18 @@ class SupervisedProcess:
 
     def _record_heartbeats(self, now: float) -> bool:
         """Return whether the process has sent a heartbeat since the last call."""
-        previous, self._heartbeats = self._heartbeats, self._status.heartbeats
+        previous = self._heartbeats
+        self._heartbeats = self._status.heartbeats
+        has_new_heartbeat = self._heartbeats != previous
+
         # Hang detection applies only during a work order: between rounds, the process sends no heartbeats.
-        if self._heartbeats != previous or self._status.current_work is None:
+        if has_new_heartbeat or self._status.current_work is None:
             self._last_heartbeat_at = now
-        return self._heartbeats != previous
+        return has_new_heartbeat
 
     def _kill_if_hung(self, pid: int, now: float) -> None:
-        if self._record_heartbeats(now) and self._terminated_at is not None:
+        has_new_heartbeat = self._record_heartbeats(now)
+        if has_new_heartbeat and self._terminated_at is not None:
             self._kill_at = self._terminated_at + CHECKPOINT_TIMEOUT_S
         if now - self._last_heartbeat_at > HANG_TIMEOUT_S:
             self._status.exit_reason = f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S:g} s"
@@ -174,7 +202,7 @@ class SupervisedProcess:
             _kill_group(pid)
 
     def _kill_if_revoked(self, pid: int, now: float) -> None:
-        """The task process can't end itself while its code holds the GIL."""
+        """Kill a process whose study has lost its approval. It can't end itself while the task's code holds the GIL."""
         if not self._status.is_revoked(self._setup.approvals):
             self._last_approved_at = now
         elif now - self._last_approved_at > REVOCATION_GRACE_S + POLL_INTERVAL_S:
@@ -184,11 +212,13 @@ class SupervisedProcess:
 
     def _report_exit(self, status: int, now: Monotonic) -> None:
         """Log the reason for the exit, report it to the node, and schedule a restart."""
-        reason, work_number = self._status.exit_reason or _describe_exit(status), self._status.current_work
+        reason = self._status.exit_reason or _describe_exit(status)
+        work_number = self._status.current_work
         if work_number is not None:
             self._backoff.reset()  # the node decides when to retry failed work
         self._backoff.record_attempt(now)
         log.warning("the task process exited: %s; restarting it in %g s", reason, self._backoff.next_at - now)
+
         try:
             with Site(self._setup.socket, REPORT_TIMEOUT_S) as site:
                 site.fail(reason, work_number)
