@@ -25,6 +25,7 @@ class Setup(TypedDict):
         code: the directory with the bundle's files.
         scratch: a directory that is removed when the program ends.
         python: the site's interpreter.
+        node_config: the ``node_config`` of a ClientApp's context.
     """
 
     code: str
@@ -48,7 +49,7 @@ def failure_path(scratch: str | Path) -> Path:
 
 
 def exit_now(status: int) -> NoReturn:
-    """Exit from any thread. Flower's threads would swallow an exception, and a script's might never end."""
+    """Exit from any thread. Flower's threads would swallow an exception, and a script's threads might never end."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(status)
@@ -57,9 +58,12 @@ def exit_now(status: int) -> NoReturn:
 def fail(cause: BaseException | str) -> NoReturn:
     """Record why the program ends, and exit."""
     setup = read_setup()
-    if not isinstance(cause, str):
+    if isinstance(cause, str):
+        failure = Failure(text=cause)
+    else:
         traceback.print_exception(cause)
-    failure = Failure(cause) if isinstance(cause, str) else locate_failure(cause, Path(setup["code"]))
+        failure = locate_failure(cause, Path(setup["code"]))
+
     failure_path(setup["scratch"]).write_text(json.dumps(failure))
     exit_now(1)
 
@@ -67,7 +71,10 @@ def fail(cause: BaseException | str) -> NoReturn:
 def _run_script(name: str) -> None:
     code = Path(read_setup()["code"])
     script = code / name
-    sys.path[:0] = dict.fromkeys([str(script.parent), str(code)])
+    sys.path.insert(0, str(code))
+    if script.parent != code:
+        sys.path.insert(0, str(script.parent))
+
     if problem := describe_shadowed_modules(code, script=script):
         fail(problem)
     runpy.run_path(str(script), run_name="__main__")
@@ -79,15 +86,17 @@ def main() -> None:
     else:
         exit_with_parent(os.getppid())
 
-    del sys.argv[0]
+    del sys.argv[0]  # the script or module sees itself as the command
     try:
         if sys.argv[0].endswith(".py"):
             _run_script(sys.argv[0])
         else:
             runpy.run_module(sys.argv[0], run_name="__main__")
-    except BaseException as error:  # a bundle's code may raise anything
-        if not isinstance(error, SystemExit) or error.code:
+    except SystemExit as error:
+        if error.code:
             fail(error)
+    except BaseException as error:  # a bundle's code may raise anything
+        fail(error)
 
 
 if __name__ == "__main__":

@@ -28,27 +28,32 @@ def become_subreaper() -> None:
 def exit_with_parent(parent: int, signum: int = signal.SIGKILL) -> None:
     """Have the kernel signal this process when its parent exits for any reason."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signum)
-    if os.getppid() != parent:
+    if os.getppid() != parent:  # the parent has already exited
         os._exit(1)
 
 
 def find_descendants(exclude: Collection[int] = ()) -> list[int]:
-    """Return the IDs of this process's descendants, without those in ``exclude`` and their descendants."""
-    if os.readlink("/proc/self") != str(os.getpid()):  # it has the IDs of another PID namespace
+    """Return the IDs of this process's descendants, without the processes in ``exclude`` and their descendants."""
+    if os.readlink("/proc/self") != str(os.getpid()):  # /proc has the IDs of another PID namespace
         return []
 
     children: dict[int, list[int]] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError, IndexError):  # it has exited
-            fields = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()
-            children.setdefault(int(fields[1]), []).append(int(name))
+        with contextlib.suppress(OSError, IndexError):  # the process has exited
+            # The file reads "PID (COMMAND) STATE PARENT ...", and the command may contain any character.
+            stat = Path("/proc", name, "stat").read_bytes()
+            _, _, after_command = stat.rpartition(b")")
+            parent = int(after_command.split()[1])
+            children.setdefault(parent, []).append(int(name))
 
     descendants = []
     parents = [os.getpid()]
     while parents:
-        found = [pid for pid in children.pop(parents.pop(), []) if pid not in exclude]
-        descendants += found
-        parents += found
+        parent = parents.pop()
+        for child in children.pop(parent, []):
+            if child not in exclude:
+                descendants.append(child)
+                parents.append(child)
     return descendants
 
 
@@ -96,11 +101,16 @@ def _wait_for_child(child: int) -> int:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == child:
             return os.waitstatus_to_exitcode(status)
-        if not pid and signal.sigwait({signal.SIGCHLD, KILL_ALL_SIGNAL}) == KILL_ALL_SIGNAL:
+        if pid:  # an orphan
+            continue
+
+        signum = signal.sigwait({signal.SIGCHLD, KILL_ALL_SIGNAL})
+        if signum == KILL_ALL_SIGNAL:
             return -signal.SIGKILL
 
 
 def _exit_with_status(status: int) -> NoReturn:
+    """Exit with this status or, if it is negative, die of that signal."""
     if status < 0:
         signum = -status
         ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0)  # a core dump would replace the child's

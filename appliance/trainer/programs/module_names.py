@@ -6,6 +6,8 @@ import importlib.util
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
+_DYNAMIC_IMPORTERS = frozenset({"__import__", "importlib", "pkgutil", "runpy"})
+
 
 def describe_shadowed_modules(code: Path, *, script: Path | None = None, entries: Collection[str] = ()) -> str:
     """Return an error message if another module takes precedence over one that the bundle imports, or "".
@@ -20,13 +22,16 @@ def describe_shadowed_modules(code: Path, *, script: Path | None = None, entries
         paths.update(script.parent.iterdir())
         paths.discard(script)
 
-    imports = {*entries, *find_imports(code.rglob("*.py"))}
-    shadowed = [str(path.relative_to(code)) for path in sorted(paths) if is_shadowed(path, code, imports)]
-    shadowed += [str(path.relative_to(code)) for path in _hidden_by_packages(code, imports) if path != script]
+    imports = find_imports(code.rglob("*.py"))
+    imports.update(entries)
+    shadowed = [path for path in sorted(paths) if is_shadowed(path, code, imports)]
+    shadowed += [path for path in _hidden_by_packages(code, imports) if path != script]
     if not shadowed:
         return ""
+
+    names = ", ".join(str(path.relative_to(code)) for path in shadowed)
     return (
-        f"task.bundle: Python would import another module instead of the bundle's {', '.join(shadowed)}; "
+        f"task.bundle: Python would import another module instead of the bundle's {names}; "
         "rename the bundle's, and run p2pfl-node study new again"
     )
 
@@ -41,7 +46,8 @@ def find_module_path(name: str) -> Path | None:
     if spec is None:
         return None
     if spec.submodule_search_locations:
-        return Path(next(iter(spec.submodule_search_locations)))
+        first_location = next(iter(spec.submodule_search_locations))
+        return Path(first_location)
     if spec.has_location and spec.origin:
         return Path(spec.origin)
     return None
@@ -50,33 +56,54 @@ def find_module_path(name: str) -> Path | None:
 def is_shadowed(path: Path, code: Path, imports: Collection[str]) -> bool:
     """Return whether one of the imports names this file or directory, but gives a module from outside ``code``."""
     name = path.name.removesuffix(".py")
-    if not any(module.partition(".")[0] == name for module in imports):
+    top_level_imports = {module.partition(".")[0] for module in imports}
+    if name not in top_level_imports:
         return False
 
     is_regular = path.suffix == ".py" or (path / "__init__.py").is_file()
-    if not name or "." in name or name == "__main__" or not (is_regular or path.is_dir()):
+    if name in ("", "__main__") or "." in name:
+        return False
+    is_importable = is_regular or path.is_dir()
+    if not is_importable:
         return False
 
-    found = find_module_path(name)
-    if found is not None and found.is_relative_to(code.absolute()):
+    imported_path = find_module_path(name)
+    if imported_path is not None and imported_path.is_relative_to(code.absolute()):
         return False
     if is_regular:
         return True
 
     # A directory such as test/ or datasets/ is a namespace package only if the code imports from it.
-    members = {(name, file.relative_to(path).parts[0].removesuffix(".py")) for file in path.rglob("*.py")}
-    return any(tuple(module.split(".")[:2]) in members for module in imports)
+    members = set()
+    for file in path.rglob("*.py"):
+        entry = file.relative_to(path).parts[0]
+        members.add((name, entry.removesuffix(".py")))
+    imported_members = {tuple(module.split(".")[:2]) for module in imports}
+    return bool(members & imported_members)
 
 
 def _hidden_by_packages(code: Path, imports: Collection[str]) -> Iterator[Path]:
-    names = {part for module in imports for part in module.split(".")}
+    """Yield each imported file ``NAME.py`` that has a package ``NAME`` beside it, which Python prefers."""
+    names = _name_parts(imports)
     for file in sorted(code.rglob("*.py")):
-        if file.stem in names and (file.with_suffix("") / "__init__.py").is_file():
-            yield file
+        if file.stem in names:
+            package = file.with_suffix("")
+            if (package / "__init__.py").is_file():
+                yield file
+
+
+def _name_parts(dotted_names: Iterable[str]) -> set[str]:
+    parts = set()
+    for name in dotted_names:
+        parts.update(name.split("."))
+    return parts
 
 
 def find_imports(files: Iterable[Path]) -> set[str]:
-    """Return the dotted names that the files may import. Relative ones start with a dot."""
+    """Return the dotted names that the files may import. The name of a relative import starts with a dot.
+
+    If the files import dynamically, each of their strings may name a module.
+    """
     imports: set[str] = set()
     strings: set[str] = set()
     identifiers: set[str] = set()
@@ -84,17 +111,19 @@ def find_imports(files: Iterable[Path]) -> set[str]:
         if isinstance(node, ast.Import):
             imports.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            prefix = "." * node.level + (node.module or "")
-            imports.update(f"{prefix}.{alias.name}" for alias in node.names)
+            dots = "." * node.level
+            module = node.module or ""
+            imports.update(f"{dots}{module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-            strings.add(node.value.partition(":")[0])
+            module, _, _ = node.value.partition(":")  # as in "module:function"
+            strings.add(module)
         elif isinstance(node, ast.Name):
             identifiers.add(node.id)
         elif isinstance(node, ast.Attribute):
             identifiers.add(node.attr)
 
-    identifiers.update(part for module in imports for part in module.split("."))
-    if identifiers.isdisjoint({"__import__", "importlib", "pkgutil", "runpy"}):
+    identifiers.update(_name_parts(imports))
+    if identifiers.isdisjoint(_DYNAMIC_IMPORTERS):
         return imports
     return imports | strings
 
@@ -102,4 +131,5 @@ def find_imports(files: Iterable[Path]) -> set[str]:
 def _syntax_nodes(files: Iterable[Path]) -> Iterator[ast.AST]:
     for file in files:
         with contextlib.suppress(OSError, SyntaxError, ValueError, RecursionError, MemoryError):
-            yield from ast.walk(ast.parse(file.read_bytes()))
+            tree = ast.parse(file.read_bytes())
+            yield from ast.walk(tree)

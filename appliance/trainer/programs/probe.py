@@ -12,6 +12,8 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 
+_MAX_REQUIREMENT_LENGTH = 200
+
 
 def installed_version(package: str) -> str:
     try:
@@ -21,58 +23,105 @@ def installed_version(package: str) -> str:
 
 
 def find_package_mismatches(required: Mapping[str, str]) -> Iterator[str]:
+    """Yield a message for each package that does not have the required version. A suffix such as +cpu is ignored."""
     for package, version in required.items():
-        if (actual := installed_version(package)).partition("+")[0] != version:
+        actual = installed_version(package)
+        public_version, _, _ = actual.partition("+")
+        if public_version != version:
             yield f"task.packages: the study needs {package} {version}, but here it is {actual}"
 
 
 def _find_missing_imports(files: Mapping[str, str]) -> Iterator[str]:
-    """Only imports at a module's top level count: the others may be optional."""
-    seen = {"appliance", "p2pfl_node", *(path.partition("/")[0].removesuffix(".py") for path in files)}
-    for path in (path for path in files if path.endswith(".py")):
+    """Yield a message for each imported module that is missing, and for each file that can't be parsed."""
+    seen = {"appliance", "p2pfl_node"}
+    for path in files:
+        top_level_entry, _, _ = path.partition("/")
+        seen.add(top_level_entry.removesuffix(".py"))
+
+    for path, source in files.items():
+        if not path.endswith(".py"):
+            continue
         try:
-            statements = ast.parse(files[path].encode()).body
+            tree = ast.parse(source.encode())
         except (SyntaxError, ValueError, RecursionError, MemoryError):
             yield f"{path} is not valid for this version of Python"
             continue
-        for block in [each for each in statements if isinstance(each, ast.If) and "__main__" in ast.dump(each.test)]:
-            statements += block.body
-        folder = path[: path.rfind("/") + 1]  # a script can import its siblings
-        names = [alias.name for each in statements if isinstance(each, ast.Import) for alias in each.names]
-        names += [each.module or "" for each in statements if isinstance(each, ast.ImportFrom) and not each.level]
-        for name in (each.partition(".")[0] for each in names):  # finding a submodule would import its package
-            if name in seen or any(each.startswith((f"{folder}{name}.py", f"{folder}{name}/")) for each in files):
+
+        for module in _required_imports(tree):
+            name, _, _ = module.partition(".")  # finding a submodule would import its package
+            if name in seen or _is_sibling(name, path, files):
                 continue
             if name not in sys.modules and importlib.util.find_spec(name) is None:
                 yield f"the module {name}, which {path} imports"
             seen.add(name)
 
 
+def _required_imports(tree: ast.Module) -> list[str]:
+    """Return the absolute imports at a module's top level and in its ``__main__`` block. Others may be optional."""
+    statements = list(tree.body)
+    for statement in tree.body:
+        if isinstance(statement, ast.If) and "__main__" in ast.dump(statement.test):
+            statements += statement.body
+
+    plain_imports = []
+    from_imports = []
+    for statement in statements:
+        if isinstance(statement, ast.Import):
+            plain_imports += [alias.name for alias in statement.names]
+        elif isinstance(statement, ast.ImportFrom) and statement.level == 0:
+            from_imports.append(statement.module or "")
+    return plain_imports + from_imports
+
+
+def _is_sibling(module: str, script: str, files: Mapping[str, str]) -> bool:
+    """Return whether a module is in a script's directory, from which the script can import it."""
+    directory, separator, _ = script.rpartition("/")
+    stem = directory + separator + module
+    prefixes = (f"{stem}.py", f"{stem}/")
+    return any(path.startswith(prefixes) for path in files)
+
+
 def _find_unmet_dependencies(pyproject: str) -> Iterator[str]:
+    """Yield a message for each dependency in the text of a pyproject.toml that this interpreter does not meet."""
     import tomllib  # noqa: PLC0415 - after the check of Python's version
 
     try:
-        dependencies = [*map(str, tomllib.loads(pyproject)["project"]["dependencies"])]
+        project = tomllib.loads(pyproject)["project"]
+        dependencies = [str(dependency) for dependency in project["dependencies"]]
     except (ValueError, KeyError, TypeError, RecursionError):
         return
-    for text in (each[:200] for each in dependencies if ";" not in each):  # a marker may exclude this platform
-        actual = installed_version(re.split(r"[^\w.-]", text.strip())[0])
+
+    for dependency in dependencies:
+        if ";" in dependency:  # a marker may exclude this platform
+            continue
+        text = dependency[:_MAX_REQUIREMENT_LENGTH]
+        package = re.split(r"[^\w.-]", text.strip())[0]  # the name before any extras or versions
+        actual = installed_version(package)
+
         is_met = actual != "not installed"
         with contextlib.suppress(ImportError, ValueError):
             requirement = importlib.import_module("packaging.requirements").Requirement(text)
-            is_met = is_met and requirement.specifier.contains(actual, prereleases=True)
+            if is_met:
+                is_met = requirement.specifier.contains(actual, prereleases=True)
         if not is_met:
             yield f"{text}, a dependency in pyproject.toml; here it is {actual}"
 
 
 def main() -> None:
     request = json.load(sys.stdin)
-    errors, warnings = ["Python 3.11 or later"], list[str]()
-    if tuple(sys.version_info) >= (3, 11):
-        errors = [f"the package {name}" for name in request["modules"] if importlib.util.find_spec(name) is None]
+    errors: list[str] = []
+    warnings: list[str] = []
+
+    if tuple(sys.version_info) < (3, 11):
+        errors.append("Python 3.11 or later")
+    else:
+        for name in request["modules"]:
+            if importlib.util.find_spec(name) is None:
+                errors.append(f"the package {name}")
         errors += find_package_mismatches(request["packages"])
         warnings += _find_missing_imports(request["files"])
         warnings += _find_unmet_dependencies(request["files"].get("pyproject.toml", ""))
+
     json.dump({"errors": errors, "warnings": warnings}, sys.stdout)
 
 

@@ -29,12 +29,18 @@ from appliance.trainer.programs import bootstrap, probe
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.failures import Failure
 
-PROBE_TIMEOUT_S, TERMINATION_TIMEOUT_S = 60.0, 5.0
+PROBE_TIMEOUT_S = 60.0
+TERMINATION_TIMEOUT_S = 5.0
 _UNINHERITED = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")
 
 
 class MissingPackages(Struct, frozen=True):
-    """What an interpreter lacks. The code can't start with ``errors``, and may not need the ``warnings``."""
+    """What an interpreter lacks.
+
+    Attributes:
+        errors: what the code can't start without.
+        warnings: what the code may not need.
+    """
 
     errors: list[str]
     warnings: list[str] = []
@@ -57,12 +63,14 @@ class SiteSettings:
         """Raises OperatorError if the site lacks the study's dataset, or its privacy budget excludes the study."""
         if conflict := find_budget_conflict(study, config.data):
             raise OperatorError(conflict)
-        return cls(find_data(study, config.data), config.trainer, config.studies.code)
+        return cls(data=find_data(study, config.data), machine=config.trainer, code_dir=config.studies.code)
 
     def with_python(self, python: Path | str | None) -> "SiteSettings":
         """Return these settings with another interpreter, if one is given."""
-        machine = msgspec.structs.replace(self.machine, python=Path(python)) if python else self.machine
-        return SiteSettings(self.data, machine, self.code_dir)
+        machine = self.machine
+        if python:
+            machine = msgspec.structs.replace(machine, python=Path(python))
+        return SiteSettings(data=self.data, machine=machine, code_dir=self.code_dir)
 
     @property
     def python(self) -> str:
@@ -71,39 +79,51 @@ class SiteSettings:
     @property
     def node_config(self) -> dict[str, str | int | float | bool]:
         """The dataset's ``node_config``, or else its other keys under the names that Flower's templates use."""
-        if self.data.node_config is not UNSET:
-            return self.data.node_config
         data = self.data
-        path: dict[str, str | int | float | bool] = {"data-path": str(data.path.absolute())} if data.path else {}
-        return (
-            path if path and data.shards == 1 else {**path, "partition-id": data.shard, "num-partitions": data.shards}
-        )
+        if data.node_config is not UNSET:
+            return data.node_config
+
+        config: dict[str, str | int | float | bool] = {}
+        if data.path:
+            config["data-path"] = str(data.path.absolute())
+            if data.shards == 1:
+                return config
+        config["partition-id"] = data.shard
+        config["num-partitions"] = data.shards
+        return config
 
 
 def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> MissingPackages:
-    """Ask an interpreter, by default this one, what it lacks for a task. None of the bundle's code runs."""
+    """Ask an interpreter what it lacks for a task; "" stands for this interpreter. None of the bundle's code runs."""
     python = python or sys.executable
     runs_program = task_type(task).runs_program
     modules = task_type(task).program_imports
-    packages = task.packages if runs_program else {}  # ``task_code`` checks those of a task
-    request = json.dumps({"files": dict(bundle.files), "modules": modules, "packages": packages}).encode()
+    packages = task.packages if runs_program else {}  # ``task_code`` checks the packages of other tasks
+    request = {"files": dict(bundle.files), "modules": modules, "packages": packages}
+
     try:
         output = subprocess.run(  # noqa: S603 - the operator's own Python
             [python, probe.__file__],
-            input=request,
+            input=json.dumps(request).encode(),
             env=_inherited_environment(),
             capture_output=True,
             timeout=PROBE_TIMEOUT_S,
             check=True,
         ).stdout
-        found = _missing_decoder.decode(output.rpartition(b"\n")[2])
+        _, _, last_line = output.rpartition(b"\n")
+        missing = _missing_decoder.decode(last_line)
     except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
-        reason = getattr(error, "strerror", "it is not Python 3.11 or later, or can't parse the code")
-        return MissingPackages([f"trainer.python: {python} can't be run ({reason})"])
-    where = f" in {python}"
+        if isinstance(error, OSError):
+            reason = error.strerror
+        else:
+            reason = "it is not Python 3.11 or later, or can't parse the code"
+        return MissingPackages(errors=[f"trainer.python: {python} can't be run ({reason})"])
+
+    location = f" in {python}"
     if runs_program:
-        where += " (trainer.python)"
-    return MissingPackages([each + where for each in found.errors], found.warnings)
+        location += " (trainer.python)"
+    errors = [message + location for message in missing.errors]
+    return MissingPackages(errors=errors, warnings=missing.warnings)
 
 
 def _inherited_environment() -> dict[str, str]:
@@ -120,6 +140,7 @@ class Program:
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
         if errors := find_missing_packages(site.python, study.task, bundle).errors:
             raise OperatorError(f"this site lacks {'; '.join(errors)}")
+
         self.study = study
         self._site = site
         self._process: subprocess.Popen[bytes] | None = None
@@ -144,22 +165,11 @@ class Program:
         self, arguments: list[object], workspace: Path, socket: Path, output: IO[bytes] | None, *, python: str = ""
     ) -> None:
         """Start a script or a module in the working directory ``workspace``, by default in the site's interpreter."""
-        site, command = self._site, bootstrap.command(python or self._site.python, *arguments)
-        setup = {"code": self._code, "scratch": self.scratch, "python": site.python, "node_config": site.node_config}
-        environment = {"OMP_NUM_THREADS": str(site.machine.threads), **_inherited_environment()} | {
-            "PYTHONPATH": str(self.scratch / "lib"),
-            "PYTHONUNBUFFERED": "1",
-            "P2PFL_SITE": str(socket.absolute()),
-            STUDY_VARIABLE: f"{self.study.name}@{self.study.digest}",
-            bootstrap.SETUP_VARIABLE: json.dumps(setup, default=str),
-            "FLWR_TELEMETRY_ENABLED": "0",
-            "FLWR_DISABLE_UPDATE_CHECK": "1",
-            "FLWR_HOME": str(self.scratch / "flwr"),
-            **({"P2PFL_DATA": str(site.data.path.absolute())} if site.data.path else {}),
-            **({"CUDA_VISIBLE_DEVICES": ""} if site.machine.device == "cpu" else {}),
-        }
+        command = bootstrap.command(python or self._site.python, *arguments)
+        environment = self._environment(socket)
         self._directory.set_workspace(workspace)
         self._link_packages()
+
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python
@@ -172,27 +182,58 @@ class Program:
                 process_group=0,
             )
 
+    def _environment(self, socket: Path) -> dict[str, str]:
+        site = self._site
+        setup = {"code": self._code, "scratch": self.scratch, "python": site.python, "node_config": site.node_config}
+        environment = {
+            "OMP_NUM_THREADS": str(site.machine.threads),  # an inherited value takes precedence
+            **_inherited_environment(),
+            "PYTHONPATH": str(self.scratch / "lib"),
+            "PYTHONUNBUFFERED": "1",
+            "P2PFL_SITE": str(socket.absolute()),
+            STUDY_VARIABLE: f"{self.study.name}@{self.study.digest}",
+            bootstrap.SETUP_VARIABLE: json.dumps(setup, default=str),
+            "FLWR_TELEMETRY_ENABLED": "0",
+            "FLWR_DISABLE_UPDATE_CHECK": "1",
+            "FLWR_HOME": str(self.scratch / "flwr"),
+        }
+
+        if site.data.path:
+            environment["P2PFL_DATA"] = str(site.data.path.absolute())
+        if site.machine.device == "cpu":
+            environment["CUDA_VISIBLE_DEVICES"] = ""
+        return environment
+
     def _link_packages(self) -> None:
         """Provide this project's packages without their libraries, which are compiled for this Python."""
+        installed = Path(appliance.__file__).parents[1]
+        links = self.scratch / "lib"
         with state_errors("write", self.scratch):
-            (self.scratch / "lib").mkdir()
+            links.mkdir()
             for package in ("appliance", "p2pfl_node"):
-                (self.scratch / "lib" / package).symlink_to(Path(appliance.__file__).parents[1] / package)
+                (links / package).symlink_to(installed / package)
 
     def wait(self, timeout_s: float | None) -> int | None:
         """Return the exit status, which is negative for a signal, or None if the program is still running."""
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            return None if self._process is None else self._process.wait(timeout_s)
-        return None
+        if self._process is None:
+            return None
+        try:
+            return self._process.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            return None
 
     def failure(self) -> Failure:
         """Return why the program has exited."""
         with contextlib.suppress(OSError, ValueError, TypeError):
-            return Failure(*json.loads(bootstrap.failure_path(self.scratch).read_bytes()))
-        return Failure(describe_exit(self.wait(0) or 0))
+            content = bootstrap.failure_path(self.scratch).read_bytes()
+            fields = json.loads(content)  # ``bootstrap.fail`` writes a ``Failure`` as a JSON array
+            return Failure(*fields)
+
+        status = self.wait(timeout_s=0) or 0
+        return Failure(text=describe_exit(status))
 
     def save_output(self) -> None:
-        """Add the files that the program has written beside its own to its workspace."""
+        """Add the files that the program has written into its code directory to its workspace."""
         self._directory.save_output()
 
     def close(self) -> None:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -25,13 +26,16 @@ from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.program import Program, SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
-POLL_INTERVAL_S, SERVER_APP_POLL_INTERVAL_S = 0.25, 1.0
+POLL_INTERVAL_S = 0.25
+SERVER_APP_POLL_INTERVAL_S = 1.0
 INITIAL_MODEL_TIMEOUT_S = 540.0
 """No other study trains at this site meanwhile, and ``study start`` waits for ten minutes."""
 EXIT_GRACE_S = 10.0
 """The time for a program to exit by itself once its study is no longer open."""
 SWITCH_GRACE_S = 2.0
-"""The same if another study has work. The node may not have said yet that the program's study has finished."""
+"""The time for a program to exit by itself once another study has work. The node may not have said yet that the
+program's study has finished."""
+_MAX_ERROR_LENGTH = 1000
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
 followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
@@ -39,9 +43,16 @@ followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
 log = logging.getLogger(__name__)
 
 
+class _ServerApp(NamedTuple):
+    """A ServerApp's program, and the number of times that this process has started the ServerApp."""
+
+    program: Program
+    starts: int
+
+
 @dataclass(eq=False)
 class ProgramRunner:
-    """Runs only approved studies.
+    """Runs the programs of approved studies.
 
     Attributes:
         settings_for: returns this site's settings for a study. Raises OperatorError if they exclude it.
@@ -55,16 +66,18 @@ class ProgramRunner:
 
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
-        self._server_apps: dict[str, tuple[Program, int]] = {}
+        self._server_apps: dict[str, _ServerApp] = {}
         self._server_apps_lock = threading.Lock()
 
     def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
         self.approvals.require(study)
-        settings, bundle = self.settings_for(study), fetch_bundle(site, study.task)
-        return Program(study, bundle, settings, self.directory / SCRATCH_DIR), bundle
+        settings = self.settings_for(study)
+        bundle = fetch_bundle(site, study.task)
+        program = Program(study, bundle, settings, parent=self.directory / SCRATCH_DIR)
+        return program, bundle
 
     def run(self, site: Site, order: WorkOrder) -> None:
-        """Run a study's program until it exits or must end. The node gives it this order again."""
+        """Run a study's program until it exits or must end. The program gets the same order from the node."""
         study = order.study
         workspace = workspace_path(self.directory, study)
         try:
@@ -73,9 +86,11 @@ class ProgramRunner:
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
                 program.start_training(workspace, self.socket)
-                if (status := self._wait(site, order, program)) is None:
+                status = self._wait(site, order, program)
+                if status is None:
                     return
-                failure, info = program.failure(), info_decoder.decode(site.ask("GET", "/v1/site"))
+                failure = program.failure()
+                info = info_decoder.decode(site.ask("GET", "/v1/site"))
         except NodeGoneError:
             raise
         except OperatorError as error:
@@ -84,39 +99,59 @@ class ProgramRunner:
             return
         finally:
             self._kill_orphans()
-        number = info.work if info.work_study == study.digest else None
+
         if status:
             log.warning("study %s: %s", study.name, failure)
-        if number is None or (not status and number != order.number):
+
+        pending_work = info.work
+        if pending_work is None or info.work_study != study.digest:
             return
-        if status < 0 and self._retried_work != number:  # a failure would cost this site its round
-            self._retried_work = number
+        has_completed_order = status == 0 and pending_work != order.number
+        if has_completed_order:
             return
-        report_code_failure(site, number, bundle, failure)
-        site.fail(str(failure), number)
+        was_killed = status < 0
+        if was_killed and self._retried_work != pending_work:  # retry once: a failure would cost this site its round
+            self._retried_work = pending_work
+            return
+
+        report_code_failure(site, pending_work, bundle, failure)
+        site.fail(str(failure), pending_work)
 
     def _kill_orphans(self) -> None:
-        """Kill the processes that this one has adopted because a program's subreaper was killed."""
+        """Kill the processes that this process has adopted because a program's subreaper was killed."""
         with self._server_apps_lock:
-            kill_descendants(exclude=[program.pid for program, _ in self._server_apps.values() if program.pid])
+            server_app_pids = [program.pid for program, _ in self._server_apps.values() if program.pid]
+            kill_descendants(exclude=server_app_pids)
 
     def _wait(self, site: Site, order: WorkOrder, program: Program) -> int | None:
         """Return the exit status, or None if the program must be ended."""
-        study, unneeded_since, deadline = order.study, math.inf, system_clock() + INITIAL_MODEL_TIMEOUT_S
-        while (status := program.wait(POLL_INTERVAL_S)) is None:
+        study = order.study
+        unneeded_since = math.inf
+        deadline = system_clock() + INITIAL_MODEL_TIMEOUT_S
+        while True:
+            status = program.wait(POLL_INTERVAL_S)
+            if status is not None:
+                return status
+
             self.approvals.require(study)  # the operator may revoke the approval at any time
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
-                if order.kind == "first" and info.work == order.number and system_clock() > deadline:
+                awaits_initial_model = order.kind == "first" and info.work == order.number
+                if awaits_initial_model and system_clock() > deadline:
                     raise OperatorError(f"the program has no initial model after {INITIAL_MODEL_TIMEOUT_S:g} s")
+
                 state = fetch_study_state(site, self.approvals, study)
                 is_open = state is LocalStudyState.ACTIVE
-                is_needed = info.work_study == study.digest or (is_open and info.work is None)
-                unneeded_since = math.inf if is_needed else min(unneeded_since, system_clock())
+                has_work = info.work_study == study.digest
+                is_between_rounds = is_open and info.work is None
+                if has_work or is_between_rounds:
+                    unneeded_since = math.inf
+                else:
+                    unneeded_since = min(unneeded_since, system_clock())
+
                 grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
                 if state is LocalStudyState.REFUSED or system_clock() > unneeded_since + grace_s:
                     return None
-        return status
 
     def start_server_apps(self) -> None:
         """Start the thread that runs the ServerApp of each Flower study that this site has started."""
@@ -124,7 +159,8 @@ class ProgramRunner:
 
     def _serve(self) -> None:
         with Site(self.socket) as site:
-            while not threading.Event().wait(SERVER_APP_POLL_INTERVAL_S):
+            while True:
+                threading.Event().wait(SERVER_APP_POLL_INTERVAL_S)  # nothing sets the event, so this only sleeps
                 try:
                     with self._server_apps_lock:
                         self._poll_server_apps(site)
@@ -132,43 +168,65 @@ class ProgramRunner:
                     log.debug("can't follow the Flower studies: %s", error)
 
     def _poll_server_apps(self, site: Site) -> None:
-        for key, (program, _) in [*self._server_apps.items()]:  # first, because the list below needs a leader
-            if fetch_study_state(site, self.approvals, program.study) is LocalStudyState.REFUSED:
-                self._server_apps.pop(key)[0].close()
+        # Refusals come first, because the list of followed studies needs a leader.
+        for start_id, server_app in list(self._server_apps.items()):
+            if fetch_study_state(site, self.approvals, server_app.program.study) is LocalStudyState.REFUSED:
+                self._close_server_app(start_id)
 
-        followed = {each.id: each for each in followed_decoder.decode(site.ask("GET", "/v1/server-apps"))}
-        for key in self._server_apps.keys() - followed.keys():
-            self._server_apps.pop(key)[0].close()
+        studies = followed_decoder.decode(site.ask("GET", "/v1/server-apps"))
+        studies_by_id = {followed.id: followed for followed in studies}
+        for start_id in self._server_apps.keys() - studies_by_id.keys():
+            self._close_server_app(start_id)
 
-        for each in followed.values():
-            if (each.rounds or each.is_finished) and (outcome := self._poll_server_app(site, each)):
-                site.ask("POST", "/v1/server-apps", msgspec.json.encode(outcome))
+        for followed in studies_by_id.values():
+            if followed.rounds or followed.is_finished:
+                outcome = self._poll_server_app(site, followed)
+                if outcome is not None:
+                    site.ask("POST", "/v1/server-apps", msgspec.json.encode(outcome))
 
     def _poll_server_app(self, site: Site, followed: FollowedStudy) -> ServerAppOutcome | None:
-        """Keep a ServerApp running, and return its outcome once it has one."""
-        program, starts = self._server_apps.get(followed.id, (None, 0))
-        status = program and program.wait(0)
-        folder = server_folder(workspace_path(self.directory, followed.study), followed.id)
+        """Keep a ServerApp running; return its outcome, or None while it runs. A killed ServerApp is restarted once."""
+        server_app = self._server_apps.get(followed.id)
+        status = None
+        if server_app is not None:
+            status = server_app.program.wait(timeout_s=0)
+        was_killed = status is not None and status < 0
+        workspace = workspace_path(self.directory, followed.study)
+        folder = server_folder(workspace, followed.id)
+
         try:
             if fetch_study_state(site, self.approvals, followed.study) is LocalStudyState.REFUSED:
                 raise OperatorError(f"this site has refused the study {followed.study.name}")
-            if program is None or ((status or 0) < 0 and starts == 1):
-                if program is not None:
-                    self._server_apps.pop(followed.id)[0].close()
-                program, _ = self._prepare(site, followed.study)
-                self._server_apps[followed.id] = program, starts + 1
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-                with (folder / "server-app.log").open("wb") as output:
-                    program.start(["appliance.trainer.flower.follower", followed.id], folder, self.socket, output)
+            if server_app is None:
+                self._start_server_app(site, followed, folder, starts=1)
+                return None
+            if was_killed and server_app.starts == 1:
+                self._close_server_app(followed.id)
+                self._start_server_app(site, followed, folder, starts=2)
                 return None
         except NodeGoneError:
             raise
         except (OperatorError, OSError) as error:
-            return ServerAppOutcome(followed.id, "failed", str(error)[:1000])
+            return ServerAppOutcome(id=followed.id, kind="failed", text=str(error)[:_MAX_ERROR_LENGTH])
         if status is None:
             return None
 
-        program.save_output()  # before the outcome, which ends ``study wait``
-        if status in (0, STUDY_ENDED_STATUS):
-            return ServerAppOutcome(followed.id, "stopped" if status else "agreed", str(folder))
-        return ServerAppOutcome(followed.id, "failed", str(program.failure()))
+        server_app.program.save_output()  # before the outcome, which ends ``study wait``
+        if status == 0:
+            return ServerAppOutcome(id=followed.id, kind="agreed", text=str(folder))
+        if status == STUDY_ENDED_STATUS:
+            return ServerAppOutcome(id=followed.id, kind="stopped", text=str(folder))
+        failure = server_app.program.failure()
+        return ServerAppOutcome(id=followed.id, kind="failed", text=str(failure))
+
+    def _start_server_app(self, site: Site, followed: FollowedStudy, folder: Path, starts: int) -> None:
+        program, _ = self._prepare(site, followed.study)
+        self._server_apps[followed.id] = _ServerApp(program=program, starts=starts)
+
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with (folder / "server-app.log").open("wb") as output:
+            program.start(["appliance.trainer.flower.follower", followed.id], folder, self.socket, output)
+
+    def _close_server_app(self, start_id: str) -> None:
+        server_app = self._server_apps.pop(start_id)
+        server_app.program.close()

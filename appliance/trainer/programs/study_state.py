@@ -17,16 +17,17 @@ _policy_decoder = msgspec.json.Decoder(IdlePolicy)
 
 class LocalStudyState(Enum):
     ACTIVE = auto()
-    """It is open or has work, or the node can't tell."""
+    """The study is open or has work, or the node can't tell."""
     INACTIVE = auto()
-    """It is paused or finished, for example."""
+    """The study is paused or finished, for example."""
     ABSENT = auto()
-    """It was deleted, or its start is not committed yet."""
+    """The study was deleted, or its start is not committed yet."""
     REFUSED = auto()
+    """This site has refused the study, or does not approve it."""
 
 
 def fetch_study_state(site: Site, approvals: Approvals, study: Study) -> LocalStudyState:
-    """Return a study's state. If the configuration approves it, only the node knows of a refusal."""
+    """Return a study's state. If the configuration approves the study, only the node knows of a refusal."""
     try:
         approvals.require(study)
     except OperatorError:
