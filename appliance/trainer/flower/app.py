@@ -26,10 +26,13 @@ from appliance.trainer.programs.module_names import describe_shadowed_modules
 with contextlib.suppress(ImportError):  # the one private name, without which later releases create no message
     from flwr.supercore.task_identity import TaskIdentity
 
-    TaskIdentity.run_id = TaskIdentity.node_id = TaskIdentity.task_id = 1
+    TaskIdentity.run_id = 1
+    TaskIdentity.node_id = 1
+    TaskIdentity.task_id = 1
 
 FIRST_NODE_ID = 100
 NO_TRAINING = "the ServerApp sends no training message to {} nodes; check its minimum number of nodes"
+_SERVER_NODE_ID = 1
 _TTL_S = 1e9
 _RECORD_TYPES = {"ArrayRecord": ArrayRecord, "ConfigRecord": ConfigRecord, "MetricRecord": MetricRecord}
 
@@ -41,17 +44,20 @@ class App:
         code = Path(read_setup()["code"])
         project = tomllib.loads((code / "pyproject.toml").read_text(encoding="utf-8-sig"))
         self._settings = project.get("tool", {}).get("flwr", {}).get("app", {})
-        if not {"serverapp", "clientapp"} <= self._settings.get("components", {}).keys():
+        components = self._settings.get("components", {})
+        if not {"serverapp", "clientapp"} <= components.keys():
             fail("pyproject.toml must name a serverapp and a clientapp under [tool.flwr.app.components]")
-        defaults = dict(flatten(self._settings.get("config", {})))
+
+        config = self._settings.get("config", {})
+        defaults = dict(flatten(config))
         overrides = dict(flatten(overrides))
         if unknown := overrides.keys() - defaults.keys():
             fail(f"--run-config: [tool.flwr.app.config] of pyproject.toml has no key {min(unknown)}")
         self._run_config = defaults | overrides
 
         sys.path.insert(0, str(code))
-        entries = [str(each).partition(":")[0] for each in self._settings["components"].values()]
-        if problem := describe_shadowed_modules(code, entries=entries):
+        modules = [str(reference).partition(":")[0] for reference in components.values()]
+        if problem := describe_shadowed_modules(code, entries=modules):
             fail(problem)
 
     def context(self, node_id: int, node_config: Mapping[str, Any], state: Records | None = None) -> Any:
@@ -65,11 +71,23 @@ class App:
 
     def call_client(self, message: plan.Message, content: Any, context: Any) -> Any:
         """Return the content of the ClientApp's reply. Flower's ``ClientApp`` handles mods and ``NumPyClient``."""
-        route = 1, uuid.uuid4().hex, 1, context.node_id, ""
-        metadata = Metadata(*route, message["group"], time.time(), _TTL_S, message["type"])
-        reply = self._component("clientapp")(Message(content=content, metadata=metadata), context)
+        metadata = Metadata(
+            run_id=1,
+            message_id=uuid.uuid4().hex,
+            src_node_id=_SERVER_NODE_ID,
+            dst_node_id=context.node_id,
+            reply_to_message_id="",
+            group_id=message["group"],
+            created_at=time.time(),
+            ttl=_TTL_S,
+            message_type=message["type"],
+        )
+        client_app = self._component("clientapp")
+        reply = client_app(Message(content=content, metadata=metadata), context)
         if reply.has_error():
             raise RuntimeError(f"the ClientApp replied with an error: {reply.error.reason}")
+
+        # A ``NumPyClient`` reports an error in its status record, with a code other than 0.
         for name, record in reply.content.config_records.items():
             if name.endswith("res.status") and record["code"]:
                 if record["code"] == Code.EVALUATE_NOT_IMPLEMENTED.value:
@@ -78,14 +96,15 @@ class App:
         return reply.content
 
     def run_server(self, grid: "LocalGrid") -> None:
-        self._component("serverapp")(grid, self.context(1, {}))
+        server_app = self._component("serverapp")
+        server_app(grid, self.context(_SERVER_NODE_ID, node_config={}))
 
     def _component(self, name: str) -> Any:
         return pkgutil.resolve_name(self._settings["components"][name])
 
 
 class LocalGrid:
-    """Flower's ``Grid``, for a subclass that answers each message itself, and sees them as rounds.
+    """Implements Flower's ``Grid``, and groups the messages into rounds. A subclass answers each message.
 
     Attributes:
         round: the number of the latest training round; 0 before the first.
@@ -95,7 +114,8 @@ class LocalGrid:
     run = types.SimpleNamespace(run_id=1, override_config={}, fab_id="", fab_version="", fab_hash="", federation="")
 
     def __init__(self, sites: int) -> None:
-        self.sites, self.round = sites, 0
+        self.sites = sites
+        self.round = 0
         self.recipients: dict[str, set[int]] = {"train": set(), "evaluate": set()}
         self._replies: dict[str, Any] = {}
         self._round_key: object = None
@@ -106,17 +126,29 @@ class LocalGrid:
         raise NotImplementedError
 
     def enter(self, site: int, step: str, round_key: object, on_new_round: Callable[[], None]) -> None:
-        """Record a message. One that trains begins a round unless it continues this one, with an equal key."""
-        is_continued = round_key == self._round_key and not self.recipients["evaluate"]
-        if step == "train" and (not is_continued or site in self.recipients["train"]):
+        """Record that a site receives a ``train`` or ``evaluate`` message.
+
+        All training messages of a round have an equal ``round_key``. ``on_new_round`` is called before a round begins.
+        """
+        if step == "train" and self._begins_round(site, round_key):
             on_new_round()
-            self.round, self._round_key = self.round + 1, round_key
+            self.round += 1
+            self._round_key = round_key
             self.recipients = {"train": set(), "evaluate": set()}
+
         if site in self.recipients[step]:
             if not self.round:
                 fail(NO_TRAINING.format(self.sites))
             fail("the ServerApp evaluates one model twice; if it stops training early, use rounds.patience instead")
         self.recipients[step].add(site)
+
+    def _begins_round(self, site: int, round_key: object) -> bool:
+        """Return whether a training message for this site is the first of a new round."""
+        if round_key != self._round_key:
+            return True
+        if self.recipients["evaluate"]:
+            return True
+        return site in self.recipients["train"]
 
     def get_node_ids(self) -> list[int]:
         return [FIRST_NODE_ID + site for site in range(self.sites)]
@@ -130,93 +162,146 @@ class LocalGrid:
         return self.pull_messages(self.push_messages(messages))
 
     def push_messages(self, messages: Iterable[Any]) -> list[str]:
-        ids = []
-        for each in messages:
-            about = each.metadata
-            ids.append(uuid.uuid4().hex)
-            about.__dict__["_message_id"] = ids[-1]  # as Flower's own grids do
+        message_ids = []
+        for flower_message in messages:
+            metadata = flower_message.metadata
+            message_id = uuid.uuid4().hex
+            message_ids.append(message_id)
+            metadata.__dict__["_message_id"] = message_id  # as Flower's own grids do
+
             with self._lock:
                 try:
-                    records = encode(each.content)
-                    message = plan.Message(type=about.message_type, group=about.group_id, records=records)
-                    content = self.answer(about.dst_node_id - FIRST_NODE_ID, message, each.content)
-                    self._replies[ids[-1]] = Message(content, reply_to=each)
+                    records = encode(flower_message.content)
+                    message = plan.Message(type=metadata.message_type, group=metadata.group_id, records=records)
+                    site = metadata.dst_node_id - FIRST_NODE_ID
+                    reply = self.answer(site, message, flower_message.content)
+                    self._replies[message_id] = Message(reply, reply_to=flower_message)
                 except Exception as error:  # a strategy would count it as one site's failure, and continue
                     fail(error)
-        return ids
+        return message_ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Any]:
-        return [self._replies.pop(each) for each in message_ids if each in self._replies]
+        replies = []
+        for message_id in message_ids:
+            if message_id in self._replies:
+                replies.append(self._replies.pop(message_id))
+        return replies
 
 
 def observe_aggregation(strategy: type, on_model: Callable[[Arrays], None]) -> None:
     """Have a strategy's class report each model that it aggregates."""
-    name = "aggregate_fit" if hasattr(strategy, "aggregate_fit") else "aggregate_train"
+    if hasattr(strategy, "aggregate_fit"):
+        name = "aggregate_fit"
+    else:
+        name = "aggregate_train"
     aggregate = getattr(strategy, name)
 
     def observed(*arguments: Any, **options: Any) -> Any:
-        model, _ = result = aggregate(*arguments, **options)
-        if hasattr(model, "tensors"):
+        result = aggregate(*arguments, **options)
+        model, _ = result
+        if hasattr(model, "tensors"):  # the strategies of flwr.server return ``Parameters``
             model = ArrayRecord(parameters_to_ndarrays(model))
         if isinstance(model, ArrayRecord):
-            on_model(arrays_in(RecordDict({"model": model})))
+            content = RecordDict({"model": model})
+            on_model(arrays_in(content))
         return result
 
     setattr(strategy, name, observed)
 
 
 def arrays_in(content: Any) -> Arrays:
-    items = (item for record in content.array_records.values() for item in record.items())
+    """Return the arrays of all ``ArrayRecord``s in a ``RecordDict``, by name."""
+    records = content.array_records.values()
+    arrays = {}
     try:
-        return {name: array.numpy() for name, array in items}
+        for record in records:
+            for name, array in record.items():
+                arrays[name] = array.numpy()
     except (TypeError, ValueError, EOFError):
         fail("the app exchanges something other than NumPy arrays, such as trees; see study new --model trees")
+    return arrays
 
 
 def encode(content: Any, *, with_arrays: bool = False) -> Records:
-    """Return a ``RecordDict`` as JSON values, in its order."""
+    """Return a ``RecordDict`` as JSON values, in its order. Without ``with_arrays``, each array becomes None."""
 
-    def plain(value: Any) -> Any:
+    def encode_value(value: Any) -> Any:
         if isinstance(value, Array):
-            return [value.dtype, [*value.shape], value.stype, plain(value.data)] if with_arrays else None
+            if not with_arrays:
+                return None
+            return [value.dtype, list(value.shape), value.stype, encode_value(value.data)]
         if isinstance(value, bytes):
             return {"bytes": base64.b64encode(value).decode()}
         if isinstance(value, np.generic):
             return value.item()
-        return [*map(plain, value)] if isinstance(value, list) else value
+        if isinstance(value, list):
+            return [encode_value(item) for item in value]
+        return value
 
-    return {name: (type(each).__name__, {k: plain(v) for k, v in each.items()}) for name, each in content.items()}
+    records: Records = {}
+    for name, record in content.items():
+        items = {key: encode_value(value) for key, value in record.items()}
+        records[name] = (type(record).__name__, items)
+    return records
 
 
 def decode(records: Records, arrays: Mapping[str, Any] | None = None) -> Any:
-    """The inverse of ``encode``. With ``arrays``, they are the items of the ``ArrayRecord``."""
-
-    def typed(value: Any) -> Any:
-        if isinstance(value, list):
-            return [*map(typed, value)]
-        return base64.b64decode(value["bytes"]) if isinstance(value, dict) else value
-
-    def items(kind: str, values: Any) -> dict[str, Any]:
+    """Return the ``RecordDict`` of encoded records. If ``arrays`` are given, they fill its ``ArrayRecord``."""
+    decoded = {}
+    for name, (kind, encoded) in records.items():
+        record_type = _RECORD_TYPES[kind]
         if kind != "ArrayRecord":
-            return {key: typed(value) for key, value in values.items()}
-        if arrays is not None:
-            return {key: each if isinstance(each, Array) else Array(each) for key, each in arrays.items()}
-        return {key: Array(each[0], tuple(each[1]), each[2], typed(each[3])) for key, each in values.items()}
+            items = {key: _decode_value(value) for key, value in encoded.items()}
+        elif arrays is None:
+            items = {key: _decode_array(value) for key, value in encoded.items()}
+        else:
+            items = {key: _as_flower_array(array) for key, array in arrays.items()}
+        decoded[name] = record_type(items)
+    return RecordDict(decoded)
 
-    return RecordDict({name: _RECORD_TYPES[kind](items(kind, values)) for name, (kind, values) in records.items()})
+
+def _decode_value(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_decode_value(item) for item in value]
+    if isinstance(value, dict):
+        return base64.b64decode(value["bytes"])
+    return value
 
 
-def serialize(arrays: Arrays) -> dict[str, Any]:
-    """Return arrays that the replies of many sites can share."""
+def _decode_array(encoded: list[Any]) -> Array:
+    dtype, shape, stype, data = encoded
+    return Array(dtype, tuple(shape), stype, _decode_value(data))
+
+
+def _as_flower_array(array: object) -> Array:
+    return array if isinstance(array, Array) else Array(array)
+
+
+def copy_content(content: Any) -> Any:
+    """Return a deep copy of a ``RecordDict``."""
+    return decode(encode(content, with_arrays=True))
+
+
+def serialize(arrays: Arrays) -> dict[str, Array]:
+    """Convert arrays to Flower's ``Array`` once, so that the replies of many sites can share them."""
     return {name: Array(values) for name, values in arrays.items()}
 
 
 def with_dtypes(arrays: Arrays, dtypes: Mapping[str, str]) -> Arrays:
-    """Return arrays in this order and with these dtypes. Integers are rounded."""
-    rounded = {name: arrays[name] if np.dtype(dtypes[name]).kind == "f" else np.rint(arrays[name]) for name in dtypes}
-    return {name: np.asarray(values).astype(dtypes[name]) for name, values in rounded.items()}
+    """Return the arrays that ``dtypes`` names, in its order and with its dtypes. Integers are rounded."""
+    converted = {}
+    for name, dtype in dtypes.items():
+        values = arrays[name]
+        if np.dtype(dtype).kind != "f":
+            values = np.rint(values)
+        converted[name] = np.asarray(values).astype(dtype)
+    return converted
 
 
 def flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the dotted key and the value of each item in nested tables."""
     for key, value in table.items():
-        yield from flatten(value, f"{prefix}{key}.") if isinstance(value, dict) else [(prefix + key, value)]
+        if isinstance(value, dict):
+            yield from flatten(value, prefix=f"{prefix}{key}.")
+        else:
+            yield prefix + key, value

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.flower.plan import ALL_SITES, Message, differing_keys
@@ -20,77 +21,152 @@ _ROBUST = f'it compares single updates. {_REPLACE}, with privacy.exchange = "sea
 _ADAPTIVE = f"its formula is not that of fedadam and fedyogi here. {_REPLACE}"
 _PRIVATE = "it clips updates or adds noise at the server, and a study has no server. A privacy measure is never dropped"
 _REFUSED_STRATEGIES = {
-    **dict.fromkeys(("DifferentialPrivacy", "DPFedAvg"), _PRIVATE),
-    **dict.fromkeys(("FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum", "Bulyan"), _ROBUST),
-    **dict.fromkeys(("FedAdam", "FedYogi", "FedAdagrad"), _ADAPTIVE),
+    "DifferentialPrivacy": _PRIVATE,
+    "DPFedAvg": _PRIVATE,
+    "FedMedian": _ROBUST,
+    "FedTrimmedAvg": _ROBUST,
+    "Krum": _ROBUST,
+    "MultiKrum": _ROBUST,
+    "Bulyan": _ROBUST,
+    "FedAdam": _ADAPTIVE,
+    "FedYogi": _ADAPTIVE,
+    "FedAdagrad": _ADAPTIVE,
     "QFedAvg": "it weights each update by the site's loss and norm, which secure aggregation hides",
 }
-"""By the beginning of a class's name."""
+"""The reason to reject a strategy, by the prefix of its class's name."""
 
 
 def require_supported_strategy(strategies: Sequence[str]) -> None:
     """Raise OperatorError if a strategy, or one of its base classes, is known to differ from a study's."""
     for prefix, reason in _REFUSED_STRATEGIES.items():
-        if name := next((each for each in strategies if each.startswith(prefix)), ""):
-            raise OperatorError(f"the app uses {name}: {reason}")
+        for name in strategies:
+            if name.startswith(prefix):
+                raise OperatorError(f"the app uses {name}: {reason}")
 
 
 def identify_aggregation(runs: Sequence[Recording]) -> tuple[str, float, float]:
-    """Return the metric that weights the updates, the server learning rate and the momentum. Raises OperatorError."""
-    rounds = [each for each in runs[0]["rounds"][1:] if each["results"]]
+    """Return the metric that weights the updates, the server learning rate and the momentum.
+
+    The metric is "" if all updates have the same weight. Raises OperatorError.
+    """
+    first_run = runs[0]
+    rounds = _rounds_with_results(first_run)
     if not rounds:
         raise OperatorError("the ServerApp never sends an aggregated model, so its strategy is unknown; run two rounds")
-    for key in rounds[0]["means"]:
-        # In units of the rounding error: the mean change, the previous step, and this step.
-        rows = np.vstack([row for run in runs for row in _scaled_steps(run, key, runs[0]["epsilon"])])
-        inputs, steps = rows[:, :2], rows[:, 2]
+
+    for weight_key in rounds[0]["means"]:
+        blocks: list[NDArray[np.float64]] = []
+        for run in runs:
+            blocks.extend(_scaled_steps(run, weight_key, first_run["epsilon"]))
+        rows = np.vstack(blocks)
         if not np.isfinite(rows).all():
             break
-        fitted = np.linalg.lstsq(inputs, steps, rcond=None)[0]
-        for rate, momentum in ((1.0, 0.0), fitted.round(2), fitted.round(4), fitted.round(7)):
-            if abs(inputs @ [rate, momentum] - steps).max() <= 1 and rate > 0 and 0 <= momentum < 1:
-                return key, float(rate), abs(float(momentum))
-    name = next(iter(runs[0]["strategies"]), "the ServerApp")
+        if server_step := _fit_server_step(rows):
+            rate, momentum = server_step
+            return weight_key, rate, momentum
+
+    strategies = first_run["strategies"]
+    name = strategies[0] if strategies else "the ServerApp"
     raise OperatorError(
         f"{name} computes neither FedAvg nor FedAvgM of all updates, weighted by an integer metric: it may filter, "
         "reweight or clip them, or add noise, which a study would drop"
     )
 
 
-def _scaled_steps(run: Recording, key: str, epsilon: Sequence[float]) -> Iterator[Any]:
-    previous: Any = 0.0
-    for each in (each for each in run["rounds"][1:] if each["results"]):
-        base, results, precision = np.array(each["base"]), np.array(each["results"]), np.array(epsilon)
-        magnitude = np.maximum(abs(base), each["magnitude"]) + abs(results).max(0) + 1e-30
-        # Integers may be truncated.
-        error = (each["recipients"]["train"] + 8) * np.maximum(precision, 1e-7) * magnitude + (precision == 0)
-        change = np.array(each["means"].get(key, np.nan)) - base
-        yield from (np.c_[change, previous + 0 * base, result - base] / error[:, None] for result in results)
-        previous = results[-1] - base
+def _rounds_with_results(run: Recording) -> list[Any]:
+    """Return the training rounds whose aggregated model is known."""
+    return [round_ for round_ in run["rounds"][1:] if round_["results"]]
+
+
+def _fit_server_step(rows: NDArray[np.float64]) -> tuple[float, float] | None:
+    """Return a learning rate and a momentum that reproduce the rows of ``_scaled_steps``, or None if none do."""
+    inputs = rows[:, :2]
+    steps = rows[:, 2]
+    fitted = np.linalg.lstsq(inputs, steps, rcond=None)[0]
+
+    fedavg = (1.0, 0.0)
+    for rate, momentum in (fedavg, fitted.round(2), fitted.round(4), fitted.round(7)):
+        predicted_steps = inputs @ [rate, momentum]
+        is_within_rounding_error = abs(predicted_steps - steps).max() <= 1
+        is_in_range = rate > 0 and 0 <= momentum < 1
+        if is_within_rounding_error and is_in_range:
+            return float(rate), abs(float(momentum))  # rounding may give -0.0
+    return None
+
+
+def _scaled_steps(run: Recording, weight_key: str, epsilon: Sequence[float]) -> Iterator[NDArray[np.float64]]:
+    """Yield an array [sampled values, 3] for each aggregated model, in units of each value's rounding error.
+
+    The columns are the mean change of the updates, the ServerApp's previous step, and its step to this model.
+    ``epsilon`` is the relative precision of each sampled value, and 0 for an integer.
+    """
+    precision = np.array(epsilon)
+    truncation_error = np.where(precision == 0, 1.0, 0.0)  # integers may be truncated
+    previous_step = np.zeros(())
+    for round_ in _rounds_with_results(run):
+        base = np.array(round_["base"])
+        results = np.array(round_["results"])
+
+        input_magnitude = np.maximum(abs(base), round_["magnitude"])
+        magnitude = input_magnitude + abs(results).max(axis=0) + 1e-30  # never 0, because the error is a divisor
+        roundings = round_["recipients"]["train"] + 8  # one for each update, and a margin
+        relative_error = roundings * np.maximum(precision, 1e-7)
+        error = relative_error * magnitude + truncation_error
+
+        mean = np.array(round_["means"].get(weight_key, np.nan))
+        previous_step = np.broadcast_to(previous_step, base.shape)
+        for result in results:
+            columns = np.column_stack([mean - base, previous_step, result - base])
+            yield columns / error[:, None]
+        previous_step = results[-1] - base
 
 
 def common_messages(runs: Sequence[Recording], sites: int, accepted: Collection[str]) -> list[dict[str, Message]]:
     """Return each round's messages, which must depend neither on the site nor on the replies. Raises OperatorError."""
-    one, other = (
-        [{step: each[step] for step in ("train", "evaluate") if step in each} for each in run["rounds"]] for run in runs
-    )
-    if [*map(set, one)] != [*map(set, other)]:
+    first_run, second_run = runs
+    first_rounds = _messages_by_round(first_run)
+    second_rounds = _messages_by_round(second_run)
+
+    first_steps = [set(messages) for messages in first_rounds]
+    second_steps = [set(messages) for messages in second_rounds]
+    if first_steps != second_steps:
         raise OperatorError(
             "the ServerApp's rounds depend on the results; remove its early stopping, and set rounds.patience"
         )
-    fewest = min(each["recipients"]["train"] for run in runs for each in run["rounds"][1:])
+
+    training_rounds = first_run["rounds"][1:] + second_run["rounds"][1:]
+    fewest = min(round_["recipients"]["train"] for round_ in training_rounds)
     if fewest < sites and ALL_SITES not in accepted:
         raise OperatorError(
             f"the app samples clients, {fewest} of {sites} in a round; to train at all sites, add --accept {ALL_SITES}"
         )
-    pairs = ((left[step], right[step]) for left, right in zip(one, other, strict=True) for step in left)
-    varying = {key for pair in pairs for key in differing_keys(*pair)}
-    causes = dict.fromkeys(varying, "the results, the time or chance")
-    causes |= dict.fromkeys([key for run in runs for key in run["by_site"]], "the site")
+
+    causes = {}
+    for first_messages, second_messages in zip(first_rounds, second_rounds, strict=True):
+        for step, message in first_messages.items():
+            for key in differing_keys(message, second_messages[step]):
+                causes[key] = "the results, the time or chance"
+    for run in runs:
+        for key in run["by_site"]:
+            causes[key] = "the site"
+
     if keys := causes.keys() - accepted:
         key = min(keys)
         raise OperatorError(
             f"the config value {key} depends on {causes[key]}; to give all sites the values of one synthetic run, add "
             f"--accept {key}"
         )
-    return one
+    return first_rounds
+
+
+def _messages_by_round(run: Recording) -> list[dict[str, Message]]:
+    """Return the messages of each round, by step."""
+    rounds = []
+    for round_ in run["rounds"]:
+        messages = {}
+        if "train" in round_:
+            messages["train"] = round_["train"]
+        if "evaluate" in round_:
+            messages["evaluate"] = round_["evaluate"]
+        rounds.append(messages)
+    return rounds

@@ -12,42 +12,57 @@ STUDY_ENDED_STATUS = 3
 """The follower's exit status if the study has fewer rounds than the ServerApp."""
 PROGRESS_FILE = ".rounds"
 """The number of the study's models that the follower had seen when it last had to wait."""
+_HEADER_LENGTH_BYTES = 8
 
 Arrays = dict[str, NDArray[Any]]
 
 
 def start_folder(workspace: Path, start_id: str) -> Path:
     """Return the directory with the ClientApp's state and replies in one start of a study."""
-    return workspace / f"client-{start_id.partition('-')[2]}"
+    _, _, suffix = start_id.partition("-")
+    return workspace / f"client-{suffix}"
 
 
 def server_folder(workspace: Path, start_id: str) -> Path:
     """Return the ServerApp's working directory."""
-    return workspace / f"server-{start_id.partition('-')[2]}"
+    _, _, suffix = start_id.partition("-")
+    return workspace / f"server-{suffix}"
 
 
 def write_arrays(path: Path, arrays: Arrays) -> None:
-    """Write arrays in their order, like safetensors but with NumPy's dtypes. The app's interpreter may lack that."""
-    header, end = {}, 0
-    for name, each in arrays.items():
-        header[name] = {"dtype": each.dtype.str, "shape": each.shape, "data_offsets": [end, end := end + each.nbytes]}
-    encoded = json.dumps(header).encode()
+    """Write arrays in their order, with the layout of safetensors but NumPy's names of dtypes.
+
+    The app's interpreter may lack the safetensors package.
+    """
+    header = {}
+    start = 0
+    for name, array in arrays.items():
+        end = start + array.nbytes
+        header[name] = {"dtype": array.dtype.str, "shape": array.shape, "data_offsets": [start, end]}
+        start = end
+
+    encoded_header = json.dumps(header).encode()
+    header_length = len(encoded_header).to_bytes(_HEADER_LENGTH_BYTES, "little")
     with path.open("wb") as file:
-        file.write(len(encoded).to_bytes(8, "little") + encoded)
-        file.writelines(each.tobytes() for each in arrays.values())
+        file.write(header_length + encoded_header)
+        file.writelines(array.tobytes() for array in arrays.values())
 
 
 def parse_arrays(content: bytes) -> Arrays:
     """Return the arrays of ``write_arrays``, or of a committed model."""
-    start = 8 + int.from_bytes(content[:8], "little")
-    header = {name: each for name, each in json.loads(content[8:start]).items() if name != "__metadata__"}
-    data = memoryview(content)[start:]
-    return {
-        name: np.frombuffer(data[slice(*each["data_offsets"])], each["dtype"].replace("F32", "<f4")).reshape(
-            each["shape"]
-        )
-        for name, each in header.items()
-    }
+    header_length = int.from_bytes(content[:_HEADER_LENGTH_BYTES], "little")
+    header_end = _HEADER_LENGTH_BYTES + header_length
+    header = json.loads(content[_HEADER_LENGTH_BYTES:header_end])
+    data = memoryview(content)[header_end:]
+
+    arrays = {}
+    for name, entry in header.items():
+        if name == "__metadata__":
+            continue
+        start, end = entry["data_offsets"]
+        dtype = entry["dtype"].replace("F32", "<f4")  # a committed model has safetensors' name for float32
+        arrays[name] = np.frombuffer(data[start:end], dtype).reshape(entry["shape"])
+    return arrays
 
 
 def read_arrays(path: Path) -> Arrays:

@@ -11,6 +11,7 @@ _SYS_CREATE_RULESET = 444
 _SYS_ADD_RULE = 445
 _SYS_RESTRICT_SELF = 446
 
+_NO_FLAGS = 0
 _CREATE_RULESET_VERSION = 1
 _RULE_PATH_BENEATH = 1
 _PR_SET_NO_NEW_PRIVS = 38
@@ -44,13 +45,16 @@ def restrict_writes(writable: Iterable[Path]) -> None:
     if version >= 3:
         access |= _ACCESS_TRUNCATE
 
-    attributes = struct.pack("=Q", access)
-    ruleset = _syscall(_SYS_CREATE_RULESET, attributes, len(attributes), 0)
+    attributes = struct.pack("=Q", access)  # struct landlock_ruleset_attr
+    ruleset = _syscall(_SYS_CREATE_RULESET, attributes, len(attributes), _NO_FLAGS)
     try:
         for directory in writable:
             _allow(ruleset, directory, access)
-        ctypes.CDLL(None).prctl(_PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
-        _syscall(_SYS_RESTRICT_SELF, ruleset, 0)
+
+        enable = ctypes.c_ulong(1)
+        unused = ctypes.c_ulong(0)
+        ctypes.CDLL(None).prctl(_PR_SET_NO_NEW_PRIVS, enable, unused, unused, unused)
+        _syscall(_SYS_RESTRICT_SELF, ruleset, _NO_FLAGS)
     finally:
         os.close(ruleset)
 
@@ -58,13 +62,20 @@ def restrict_writes(writable: Iterable[Path]) -> None:
 def _allow(ruleset: int, directory: Path, access: int) -> None:
     descriptor = os.open(directory, os.O_PATH)
     try:
-        _syscall(_SYS_ADD_RULE, ruleset, _RULE_PATH_BENEATH, struct.pack("=Qi", access, descriptor), 0)
+        rule = struct.pack("=Qi", access, descriptor)  # struct landlock_path_beneath_attr
+        _syscall(_SYS_ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, _NO_FLAGS)
     finally:
         os.close(descriptor)
 
 
 def _syscall(*arguments: int | bytes) -> int:
-    converted = [ctypes.c_long(each) if isinstance(each, int) else each for each in arguments]
+    converted: list[ctypes.c_long | bytes] = []
+    for argument in arguments:
+        if isinstance(argument, int):
+            converted.append(ctypes.c_long(argument))
+        else:
+            converted.append(argument)
+
     result: int = ctypes.CDLL(None, use_errno=True).syscall(*converted)
     if result < 0:
         code = ctypes.get_errno()

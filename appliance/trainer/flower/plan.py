@@ -11,11 +11,11 @@ ALL_SITES = "all-sites"
 """The value of ``--accept`` that replaces client sampling."""
 
 Records = dict[str, tuple[str, Any]]
-"""A ``RecordDict`` as JSON: the type and the items of each record. An ``ArrayRecord`` has only its dtypes."""
+"""A ``RecordDict`` as JSON: the type's name and the items of each record. Arrays are usually left out."""
 
 
 class Message(TypedDict):
-    """A message of the ServerApp. Its ``ArrayRecord`` is an index of ``Plan.dtypes``."""
+    """A message of the ServerApp. In a plan, an index of ``Plan.dtypes`` replaces the items of its ``ArrayRecord``."""
 
     type: str
     group: str
@@ -23,12 +23,13 @@ class Message(TypedDict):
 
 
 class Plan(TypedDict):
-    """
+    """The content of ``PLAN_FILE``.
+
     Attributes:
         run_config: the values that override those of the app's ``pyproject.toml``.
         accepted: the config keys whose recorded values are used although they vary, and perhaps ``ALL_SITES``.
         sites: the number of nodes that the ServerApp sees.
-        weight_key, count_key: the metrics that weight an update and an evaluation. Updates are equal without one.
+        weight_key, count_key: the metrics that weight an update and an evaluation; "" for equal weights.
         server_learning_rate, momentum: the ServerApp's step. FedAvg has 1 and 0.
         metrics: the study's name for each of the app's evaluation metrics.
         dtypes: the arrays' names in their order, with their dtypes. Flower's mean turns integers into floats.
@@ -52,24 +53,65 @@ def read_plan(code: Path) -> Plan:
     return plan
 
 
+def is_fedavg(plan: Plan) -> bool:
+    """Return whether the ServerApp's next model is simply the mean of the updates."""
+    return plan["server_learning_rate"] == 1 and plan["momentum"] == 0
+
+
+def message_step(message: Message) -> str:
+    """Return a message's type without its action: "train" for both "train" and "train.finetune"."""
+    return message["type"].partition(".")[0]
+
+
 def config_values(records: Records) -> dict[tuple[str, str], Any]:
     """Return all values but the arrays, by record and key."""
-    configs = {name: items for name, (kind, items) in records.items() if kind != "ArrayRecord"}
-    return {(name, key): value for name, items in configs.items() for key, value in items.items()}
+    values = {}
+    for name, (kind, items) in records.items():
+        if kind != "ArrayRecord":
+            for key, value in items.items():
+                values[name, key] = value
+    return values
 
 
 def differing_keys(one: Message, other: Message) -> set[str]:
-    """Return the config keys in which two messages differ."""
-    left, right = ({**config_values(each["records"]), ("", "message type"): each["type"]} for each in (one, other))
-    return {key for name, key in left | right if repr(left.get((name, key))) != repr(right.get((name, key)))}
+    """Return the config keys in which two messages differ, and "message type" if their types differ."""
+    left = _compared_values(one)
+    right = _compared_values(other)
+
+    keys = set()
+    for name, key in left | right:
+        left_value = left.get((name, key))
+        right_value = right.get((name, key))
+        if repr(left_value) != repr(right_value):  # as text, NaN equals NaN, and 1 differs from 1.0
+            keys.add(key)
+    return keys
+
+
+def _compared_values(message: Message) -> dict[tuple[str, str], Any]:
+    """Return a message's config values, with its type as a value that belongs to no record."""
+    values = config_values(message["records"])
+    values["", "message type"] = message["type"]
+    return values
 
 
 def metric_items(records: Records) -> dict[tuple[str, str], Any]:
-    """Return a reply's values. Those of a ``NumPyClient`` are in several records, beside its status."""
-    return {(name, key): value for (name, key), value in config_values(records).items() if "res.status" not in name}
+    """Return a reply's values by record and key, without the status record of a ``NumPyClient``."""
+    values = config_values(records)
+    return {(name, key): value for (name, key), value in values.items() if "res.status" not in name}
 
 
 def scalar_metrics(records: Records) -> dict[str, float]:
-    """Return a reply's numbers by key. That of a ``MetricRecord`` takes precedence."""
-    items = sorted(metric_items(records).items(), key=lambda item: records[item[0][0]][0])
-    return {key: value for (_, key), value in items if type(value) in (int, float)}
+    """Return a reply's numbers by key. If several records have a key, a ``MetricRecord`` takes precedence."""
+
+    def record_kind(location: tuple[str, str]) -> str:
+        name, _ = location
+        kind, _ = records[name]
+        return kind
+
+    values = metric_items(records)
+    numbers = {}
+    for name, key in sorted(values, key=record_kind):  # "MetricRecord" sorts after "ConfigRecord"
+        value = values[name, key]
+        if type(value) in (int, float):  # isinstance would accept a bool
+            numbers[key] = value
+    return numbers

@@ -22,7 +22,7 @@ ADVICE = (
     f"or allow all writes with --accept {FILE_WRITES}"
 )
 _SYSTEM_DIRECTORIES = (Path("/dev"), Path("/proc"))
-"""Shared memory and GPU drivers need them."""
+"""Shared memory and GPU drivers need to write in these directories."""
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _ENTRY_EVENTS = {
     "os.chmod": ((0, 2),),
@@ -44,14 +44,20 @@ def protect_files(scratch: Path, *others: Path) -> Callable[[], bool]:
     """
     temporary = Path(tempfile.mkdtemp(dir=scratch)).resolve()
     _set_temporary_directory(temporary)
-    writable = [path.resolve() for path in (scratch, *others, *_SYSTEM_DIRECTORIES, *_prepare_caches(temporary))]
+    caches = _prepare_caches(temporary)
+    directories = [scratch, *others, *_SYSTEM_DIRECTORIES, *caches]
+    writable = [directory.resolve() for directory in directories]
 
     landlock.restrict_writes(writable)
     denied: set[Path] = set()
     sys.addaudithook(functools.partial(_deny_writes, writable, denied))
     redirection = WriteRedirection(writable, temporary / "copies")
     redirection.install()
-    return lambda: bool(denied) or redirection.has_copies
+
+    def has_intercepted_writes() -> bool:
+        return bool(denied) or redirection.has_copies
+
+    return has_intercepted_writes
 
 
 def may_be_denied_write(error: Exception) -> bool:
@@ -62,13 +68,14 @@ def may_be_denied_write(error: Exception) -> bool:
 
 def _set_temporary_directory(directory: Path) -> None:
     # A data loader creates Unix sockets there, whose paths have at most 107 bytes.
-    short_path = f"/proc/{os.getpid()}/fd/{os.open(directory, os.O_PATH)}"
+    descriptor = os.open(directory, os.O_PATH)
+    short_path = f"/proc/{os.getpid()}/fd/{descriptor}"
     os.environ["TMPDIR"] = short_path
     tempfile.tempdir = short_path
 
 
 def _prepare_caches(temporary: Path) -> list[Path]:
-    """Give libraries temporary caches; return those of the site that must stay writable."""
+    """Give libraries temporary caches, and return the site's cache directories that must stay writable."""
     for variable in ("HF_MODULES_CACHE", "MPLCONFIGDIR", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"):
         os.environ[variable] = str(temporary / variable.lower())
 
@@ -83,27 +90,44 @@ def _prepare_caches(temporary: Path) -> list[Path]:
 
 
 def _deny_writes(writable: Sequence[Path], denied: set[Path], event: str, arguments: tuple[Any, ...]) -> None:
+    """An audit hook that raises PermissionError for a change outside ``writable``, and adds the path to ``denied``."""
     for path in _changed_paths(event, arguments):
-        if not any(map(path.is_relative_to, writable)):
-            if "__pycache__" not in path.parts:  # imports work without it
-                denied.add(path)
-            raise PermissionError(errno.EACCES, f"{path} is read-only. {ADVICE}")
+        if any(path.is_relative_to(directory) for directory in writable):
+            continue
+        if "__pycache__" not in path.parts:  # imports work without it
+            denied.add(path)
+        raise PermissionError(errno.EACCES, f"{path} is read-only. {ADVICE}")
 
 
 def _changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:
+    """Return the absolute paths that an audit event is about to change."""
     if event in _ENTRY_EVENTS:
-        return [_resolve_entry(arguments[path], arguments[dir_fd]) for path, dir_fd in _ENTRY_EVENTS[event]]
+        paths = []
+        for path_index, dir_fd_index in _ENTRY_EVENTS[event]:
+            paths.append(_resolve_entry(arguments[path_index], arguments[dir_fd_index]))
+        return paths
     if event in ("os.setxattr", "os.removexattr"):
-        return [_resolve_entry(arguments[0], -1)]
+        return [_resolve_entry(arguments[0], dir_fd=-1)]
 
-    is_write = event == "os.truncate" or (event == "open" and arguments[2] & _WRITE_FLAGS)
-    if is_write and not isinstance(arguments[0], int):
-        return [Path(os.fsdecode(arguments[0])).resolve()]
-    return []
+    if event == "open":
+        flags = arguments[2]
+        is_write = bool(flags & _WRITE_FLAGS)
+    else:
+        is_write = event == "os.truncate"
+    if not is_write:
+        return []
+
+    file = arguments[0]
+    if isinstance(file, int):  # a descriptor, which is open already
+        return []
+    return [Path(os.fsdecode(file)).resolve()]
 
 
-def _resolve_entry(name: Any, dir_fd: int) -> Path:
-    """Return an absolute path, without following a link at its end."""
+def _resolve_entry(name: int | str | bytes | os.PathLike[str], dir_fd: int) -> Path:
+    """Return the absolute path of a name or a descriptor, without following a link at the end of a name.
+
+    A negative ``dir_fd`` stands for the working directory.
+    """
     if isinstance(name, int):
         return Path(f"/proc/self/fd/{name}").resolve()
 

@@ -81,20 +81,25 @@ class WriteRedirection:
             self._redirect_os_function(name, self._for_removal)
 
         with contextlib.suppress(ImportError):  # Python can be built without SQLite
-            for module in map(importlib.import_module, ("sqlite3", "sqlite3.dbapi2")):
+            for name in ("sqlite3", "sqlite3.dbapi2"):
+                module = importlib.import_module(name)
                 vars(module)["connect"] = functools.partial(self._connect, module.connect)
         sys.meta_path.insert(0, self)
 
     def _redirect_os_function(self, name: str, locate: Callable[[Any], Any]) -> None:
+        """Replace a function of ``os`` with a wrapper that first maps its path with ``locate``."""
         function = getattr(os, name)
+        follows_links_by_default = name != "lstat"
 
+        @functools.wraps(function)
         def call(path: Any, *arguments: Any, **options: Any) -> Any:
-            follows_links = options.get("follow_symlinks", name != "lstat")
-            if options.get("dir_fd") is None and (follows_links or not _is_link(path)):
-                path = locate(path)
+            follows_links = options.get("follow_symlinks", follows_links_by_default)
+            if options.get("dir_fd") is None:
+                if follows_links or not _is_link(path):
+                    path = locate(path)
             return function(path, *arguments, **options)
 
-        redirected = staticmethod(functools.wraps(function)(call))  # like a built-in, it binds to no instance
+        redirected = staticmethod(call)  # like a built-in, it binds to no instance
         setattr(os, name, redirected)
         for functions in (os.supports_dir_fd, os.supports_effective_ids, os.supports_fd, os.supports_follow_symlinks):
             if function in functions:
@@ -104,8 +109,8 @@ class WriteRedirection:
         """Return whether a path exists without the redirection."""
         return self._real_access(path, os.F_OK) or _is_link(path)
 
-    def _copy_path(self, file: Any) -> Path | None:
-        """Return None for a descriptor, a file object or a writable path."""
+    def _copy_path(self, file: object) -> Path | None:
+        """Return where a file's copy belongs; None for a descriptor, a file object or a writable path."""
         if not isinstance(file, str | bytes | os.PathLike):
             return None
         if getattr(self._thread, "is_resolving", False):  # realpath calls os.lstat
@@ -113,36 +118,48 @@ class WriteRedirection:
 
         self._thread.is_resolving = True
         try:
-            path = Path(os.path.realpath(os.fsdecode(file)))
+            name = os.fsdecode(file)
+            path = Path(os.path.realpath(name))
         finally:
             self._thread.is_resolving = False
 
-        if any(map(path.is_relative_to, self._writable)):
+        if any(path.is_relative_to(directory) for directory in self._writable):
             return None
         return self._copies / path.relative_to("/")
 
-    def _existing_copy(self, file: Any) -> str | bytes | None:
-        copy = self._copy_path(file) if self.has_copies else None
+    def _existing_copy(self, file: object) -> str | bytes | None:
+        """Return the path of a file's copy, or None if the file has no copy."""
+        if not self.has_copies:
+            return None
+        copy = self._copy_path(file)
         if copy is None or not self._exists(copy):
             return None
         return bytes(copy) if isinstance(file, bytes) else str(copy)
 
     def _for_reading(self, file: Any) -> Any:
+        """Return the path of a file's copy, or else ``file``. An original directory takes precedence over its copy."""
         copy = self._existing_copy(file)
-        if copy is None or (os.path.isdir(copy) and self._exists(file)):
+        if copy is None:
+            return file
+        if os.path.isdir(copy) and self._exists(file):
             return file
         return copy
 
     def _for_removal(self, file: Any) -> Any:
-        return file if self._exists(file) else self._for_reading(file)
+        """Return the path to remove. Only a file without an original is redirected."""
+        if self._exists(file):
+            return file
+        return self._for_reading(file)
 
     def _for_metadata(self, file: Any) -> Any:
+        """Return the path whose metadata to change. A protected file or directory gets a copy first."""
         copy = self._copy_path(file)
         if copy is not None and os.path.isdir(file):
             copy.mkdir(parents=True, exist_ok=True)
         return self._for_writing(file, keeps_content=True)
 
     def _for_writing(self, file: Any, *, keeps_content: bool = False) -> Any:
+        """Return the path to write instead of ``file``. With ``keeps_content``, a new copy starts as the original."""
         copy = self._copy_path(file)
         if copy is None:
             return file
@@ -155,7 +172,7 @@ class WriteRedirection:
     def _open(self, file: Any, mode: str = "r", *arguments: Any, **options: Any) -> Any:
         if options.get("opener"):  # it decides which file is opened
             path = file
-        elif set(mode).isdisjoint("wax+"):
+        elif set(mode).isdisjoint("wax+"):  # read-only
             path = self._for_reading(file)
         else:
             path = self._for_writing(file, keeps_content="w" not in mode)
@@ -169,7 +186,9 @@ class WriteRedirection:
             copy.mkdir(parents=True, exist_ok=True)
 
     def _replace(self, src: Any, dst: Any, **options: Any) -> None:
-        self._real_replace(self._for_writing(src, keeps_content=True), self._for_writing(dst), **options)
+        source = self._for_writing(src, keeps_content=True)
+        target = self._for_writing(dst)
+        self._real_replace(source, target, **options)
 
     def _listdir(self, path: Any = None) -> list[Any]:
         if self._existing_copy(path) is None:
@@ -189,8 +208,9 @@ class WriteRedirection:
     def _connect(self, connect: Callable[..., Any], database: Any, *arguments: Any, **options: Any) -> Any:
         """Open a copy of a SQLite database. In WAL mode, even a reader writes files beside it."""
         path = os.fsdecode(database)
-        uri = urlsplit(path) if path.startswith("file:") else None
-        if uri is not None:
+        uri = None
+        if path.startswith("file:"):
+            uri = urlsplit(path)
             path = unquote(uri.path)
 
         copy = self._copy_path(path)
@@ -200,7 +220,10 @@ class WriteRedirection:
         if not copy.exists():
             for suffix in ("", "-wal", "-journal"):
                 self._for_writing(os.path.realpath(path) + suffix, keeps_content=True)
-        location = str(copy) if uri is None else f"file:{quote(str(copy))}?{uri.query}"
+
+        location = str(copy)
+        if uri is not None:
+            location = f"file:{quote(location)}?{uri.query}"
         return connect(location, *arguments, **options)
 
     def find_spec(self, name: str, path: Sequence[str] | None, _: object = None, /) -> ModuleSpec | None:
@@ -214,13 +237,16 @@ class WriteRedirection:
 
         def execute_and_redirect(module: ModuleType) -> None:
             execute(module)
-            function, parameter = _NATIVE_WRITERS[name]
-            setattr(module, function, self._redirected(getattr(module, function), parameter))
+            function_name, parameter = _NATIVE_WRITERS[name]
+            write = getattr(module, function_name)
+            setattr(module, function_name, self._redirected(write, parameter))
 
-        spec.loader.exec_module = execute_and_redirect  # type: ignore[method-assign]
+        spec.loader.exec_module = execute_and_redirect  # type: ignore[method-assign]  # only this module's loader
         return spec
 
     def _redirected(self, write: Callable[..., Any], parameter: str) -> Callable[..., Any]:
+        """Return a wrapper of ``write`` that redirects the path in the named parameter."""
+
         @functools.wraps(write)
         def redirected(*arguments: Any, **options: Any) -> Any:
             call = inspect.signature(write).bind(*arguments, **options)
