@@ -4,7 +4,7 @@ import contextlib
 import json
 import tempfile
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
 
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.jobs.site_python import trainer_python
@@ -13,12 +13,11 @@ from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import Study
-from appliance.trainer.flower.capture import (
-    require_supported_strategy,
-)
+from appliance.trainer.flower.capture import require_supported_strategy
 from appliance.trainer.programs.program import Program, SiteSettings
 
 _ACTIVITY = "running the ServerApp against synthetic replies"
+_RUNS = ("falling", "rising")
 
 
 class RecordingJob(Job[list[Any]], frozen=True):
@@ -56,30 +55,42 @@ class RecordingJob(Job[list[Any]], frozen=True):
 
     def run(self, caller: Caller) -> list[Any]:
         if self.config is None:
-            site = SiteSettings(Data(shards=self.sites), Machine())
+            site = SiteSettings(data=Data(shards=self.sites), machine=Machine())
         else:
             site = SiteSettings.of_node(self.config, self.study)
-            site = site.with_python(site.machine.python or trainer_python(self.config))
-        return _record(self.study, self.bundle, site.with_python(self.python), self.sites, caller)
+            python = site.machine.python or trainer_python(self.config)
+            site = site.with_python(python)
+        site = site.with_python(self.python)
+
+        recordings = []
+        with tempfile.TemporaryDirectory(prefix="p2pfl-node.flower.") as scratch:
+            for number, run in enumerate(_RUNS):
+                caller.progress(_ACTIVITY, number, len(_RUNS))
+                recording = self._record(run, site, Path(scratch))
+                require_supported_strategy(recording["strategies"])
+                recordings.append(recording)
+        return recordings
+
+    def _record(self, run: str, site: SiteSettings, scratch: Path) -> Any:
+        """Record one run. Each run has its own process, because a ServerApp may keep its strategy in a module."""
+        recording_path = scratch / f"{run}.json"
+        program = Program(self.study, self.bundle, site, scratch)
+        with contextlib.closing(program), open(scratch / "log", "wb") as log:
+            arguments = ["appliance.trainer.flower.recording", run, self.sites]
+            program.start(arguments, workspace=scratch / run, socket=scratch / "none", output=log)
+            status = program.wait(timeout_s=None)
+            if status or not recording_path.exists():
+                _raise_failure(program, scratch)
+        return json.loads(recording_path.read_bytes())
 
 
-def _record(study: Study, bundle: Bundle, site: SiteSettings, sites: int, caller: Caller) -> list[Any]:
-    """Each run has its own process, because a ServerApp may keep its strategy in a module."""
-    runs = []
-    with tempfile.TemporaryDirectory(prefix="p2pfl-node.flower.") as name:
-        scratch = Path(name)
-        for number, run in enumerate(("falling", "rising")):
-            caller.progress(_ACTIVITY, number, 2)
-            with (
-                contextlib.closing(Program(study, bundle, site, scratch)) as program,
-                open(scratch / "log", "wb") as log,
-            ):
-                program.start(["appliance.trainer.flower.recording", run, sites], scratch / run, scratch / "none", log)
-                if program.wait(None) or not (scratch / f"{run}.json").exists():
-                    with contextlib.suppress(FileNotFoundError):  # such a strategy may fail on synthetic replies
-                        require_supported_strategy(json.loads((scratch / "strategies.json").read_bytes()))
-                    failure = program.failure()
-                    raise OperatorError(f"the app fails at this site: {failure}" if failure.exception else failure.text)
-            runs.append(json.loads((scratch / f"{run}.json").read_bytes()))
-            require_supported_strategy(runs[-1]["strategies"])
-    return runs
+def _raise_failure(program: Program, scratch: Path) -> NoReturn:
+    """Raise OperatorError with the reason why a run has left no recording."""
+    with contextlib.suppress(FileNotFoundError):  # an unsupported strategy may fail on synthetic replies
+        strategies = json.loads((scratch / "strategies.json").read_bytes())
+        require_supported_strategy(strategies)
+
+    failure = program.failure()
+    if failure.exception:
+        raise OperatorError(f"the app fails at this site: {failure}")
+    raise OperatorError(failure.text)

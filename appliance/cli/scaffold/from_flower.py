@@ -24,10 +24,25 @@ from appliance.trainer.flower.capture import (
     common_messages,
     identify_aggregation,
 )
-from appliance.trainer.flower.plan import ALL_SITES, FILE_WRITES, PLAN_FILE, Plan, metric_items, scalar_metrics
+from appliance.trainer.flower.plan import (
+    ALL_SITES,
+    FILE_WRITES,
+    PLAN_FILE,
+    Plan,
+    Records,
+    is_fedavg,
+    metric_items,
+    scalar_metrics,
+)
 
 _ERROR_METRIC = re.compile(r"err|r?mse|mae|mape|perplexity|distance", re.IGNORECASE)
 _PROPORTION = re.compile(r"(.* )?(acc|accuracy|f1|auroc|average precision)( epoch)?", re.IGNORECASE)
+_BUILTIN_METRICS = {
+    "loss": re.compile(r"(.* )?loss( .*)?", re.IGNORECASE),
+    "accuracy": re.compile(r"(.* )?acc(uracy)?( epoch)?", re.IGNORECASE),
+}
+"""For each metric that every study has, the names under which an app may report it."""
+_MAX_METRIC_NAME_LENGTH = 36
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,12 +57,15 @@ class FlowerChoices:
 
 
 def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: LocalSite, target: Target) -> Draft:
-    """Raises OperatorError if a study can't reproduce the app."""
+    """Draft a study from the app in ``folder``. Raises OperatorError if a study can't reproduce the app."""
     if not (folder / "pyproject.toml").is_file():
         raise OperatorError(f"--flower: {folder} has no pyproject.toml, so it is not a Flower app")
+
     files, omitted = collect_files(folder, choices.include, out)
-    bundle = Bundle(files | {PLAN_FILE: json.dumps({"run_config": choices.run_config, "accepted": choices.accepted})})
-    study = Study(out.stem, task=TaskSettings(FLOWER_TASK, target.data, bundle=bundle.digest))
+    settings = {"run_config": choices.run_config, "accepted": choices.accepted}
+    bundle = Bundle(files | {PLAN_FILE: json.dumps(settings)})
+    task = TaskSettings(name=FLOWER_TASK, data=target.data, bundle=bundle.digest)
+    study = Study(name=out.stem, task=task)
     job = RecordingJob(
         config=site.config,
         study=study,
@@ -57,62 +75,137 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
         may_write=FILE_WRITES in choices.accepted,
     )
     runs = run_job(job, site, digest=choices.digest)
+
+    plan = _derive_plan(runs, choices, target.members)
+    report = _report(plan, runs[0])
+    text = _render(out.stem, plan, runs[0]["min_sites"], target)
+    bundled_files = files | {PLAN_FILE: _format_plan(plan)}
+    return with_bundle(Draft(text=text, report=report), bundled_files, folder, omitted)
+
+
+def _derive_plan(runs: Sequence[Recording], choices: FlowerChoices, sites: int) -> Plan:
     weight_key, rate, momentum = identify_aggregation(runs)
-    rounds = common_messages(runs, target.members, choices.accepted)
-    replies = [each["records"] for kind, each in runs[0]["real"].items() if kind.startswith("evaluate")]
-    values = {key: value for reply in replies for key, value in scalar_metrics(reply).items()}
-    count_key = next((key for key in ("num-examples", "num_examples", weight_key) if key in values), "")
-    plan = Plan(
+    rounds = common_messages(runs, sites, choices.accepted)
+
+    values: dict[str, float] = {}
+    for reply in _evaluation_replies(runs[0]):
+        values.update(scalar_metrics(reply))
+
+    count_key = _find_count_key(values, weight_key)
+    metrics = {}
+    if count_key:
+        del values[count_key]
+        metrics = _name_metrics(values)
+
+    return Plan(
         run_config=choices.run_config,
         accepted=sorted(choices.accepted),
-        sites=target.members,
+        sites=sites,
         weight_key=weight_key,
         count_key=count_key,
         server_learning_rate=rate,
         momentum=momentum,
-        metrics=_name_metrics({key: each for key, each in values.items() if count_key not in ("", key)}),
+        metrics=metrics,
         dtypes=runs[0]["dtypes"],
         rounds=rounds,
     )
-    dropped = {key for reply in replies for _, key in metric_items(reply)} - {*plan["metrics"], count_key}
-    differences = [*_differences(plan, runs[0], sorted(dropped))]
-    strategy = "FedAvg" if (rate, momentum) == (1, 0) else f"FedAvgM (learning rate {rate:g}, momentum {momentum:g})"
-    report = [
-        ("app", f"{len(rounds) - 1} rounds of {strategy}, weighted {f'by {weight_key}' if weight_key else 'equally'}"),
-        *(("" if index else "differs", f"{text[0].upper()}{text[1:]}.") for index, text in enumerate(differences)),
-    ]
-    draft = Draft(_render(out.stem, plan, runs[0]["min_sites"], target), report)
-    return with_bundle(draft, files | {PLAN_FILE: _format_plan(plan)}, folder, omitted)
+
+
+def _evaluation_replies(run: Recording) -> list[Records]:
+    """Return the records of the ClientApp's real replies to evaluation messages."""
+    return [reply["records"] for message_type, reply in run["real"].items() if message_type.startswith("evaluate")]
+
+
+def _find_count_key(values: Mapping[str, float], weight_key: str) -> str:
+    """Return the key of the metric that weights an evaluation, or "" if there is none."""
+    for key in ("num-examples", "num_examples", weight_key):
+        if key in values:
+            return key
+    return ""
 
 
 def _name_metrics(values: Mapping[str, float]) -> dict[str, str]:
-    """Return the study's name for each metric that it has room for. The node takes some names to be fractions."""
+    """Return the study's name for each of the app's metrics, as far as a study has room for them."""
     names: dict[str, str] = {}
     for key, value in values.items():
-        name = " ".join(re.sub(r"[^A-Za-z0-9]", " ", key).split())[:36].strip()
-        name += " %" * bool(_PROPORTION.fullmatch(name) and not 0 <= value <= 1)
-        name = name.lower() if _PROPORTION.fullmatch(name) or name.lower() == "loss" else name
+        name = _metric_name(key, value)
         if name and name not in names.values():
             names[key] = name
-    for builtin, pattern in (("loss", r"(.* )?loss( .*)?"), ("accuracy", r"(.* )?acc(uracy)?( epoch)?")):
-        found = [key for key, name in names.items() if re.fullmatch(pattern, name, re.IGNORECASE)]
-        if found and builtin not in names.values():
-            names[found[0]] = builtin
-    custom = [key for key, name in names.items() if name not in ("loss", "accuracy")]
-    return {key: name for key, name in names.items() if key not in custom[MAX_CUSTOM_METRICS:]}
+
+    for builtin, pattern in _BUILTIN_METRICS.items():
+        matching_keys = [key for key, name in names.items() if pattern.fullmatch(name)]
+        if matching_keys and builtin not in names.values():
+            names[matching_keys[0]] = builtin
+
+    custom_keys = [key for key, name in names.items() if name not in _BUILTIN_METRICS]
+    for key in custom_keys[MAX_CUSTOM_METRICS:]:
+        del names[key]
+    return names
 
 
-def _differences(plan: Plan, run: Recording, dropped: Sequence[str]) -> Iterator[str]:
+def _metric_name(key: str, value: float) -> str:
+    """Return a name from the letters and digits of a metric's key, or "" if the key has none."""
+    words = re.findall(r"[A-Za-z0-9]+", key)
+    name = " ".join(words)[:_MAX_METRIC_NAME_LENGTH].strip()
+
+    if _PROPORTION.fullmatch(name):
+        if 0 <= value <= 1:
+            return name.lower()
+        return f"{name} %"  # the node would take the plain name to be a fraction
+    if name.lower() == "loss":
+        return "loss"
+    return name
+
+
+def _report(plan: Plan, run: Recording) -> list[tuple[str, str]]:
+    """Return the label and the text of each line that describes the app, and how the study differs from it."""
+    if is_fedavg(plan):
+        strategy = "FedAvg"
+    else:
+        strategy = f"FedAvgM (learning rate {plan['server_learning_rate']:g}, momentum {plan['momentum']:g})"
+    weight_key = plan["weight_key"]
+    weighting = f"by {weight_key}" if weight_key else "equally"
+    rounds = len(plan["rounds"]) - 1
+    report = [("app", f"{rounds} rounds of {strategy}, weighted {weighting}")]
+
+    for index, difference in enumerate(_differences(plan, run)):
+        label = "differs" if index == 0 else ""
+        sentence = difference[0].upper() + difference[1:] + "."
+        report.append((label, sentence))
+    return report
+
+
+def _dropped_metrics(plan: Plan, run: Recording) -> list[str]:
+    """Return the sorted keys of the evaluation metrics that the study does not use."""
+    replied: set[str] = set()
+    for reply in _evaluation_replies(run):
+        replied.update(key for _, key in metric_items(reply))
+    used = {*plan["metrics"], plan["count_key"]}
+    return sorted(replied - used)
+
+
+def _differences(plan: Plan, run: Recording) -> Iterator[str]:
+    """Yield each way in which the study differs from running the app with Flower."""
     if ALL_SITES in plan["accepted"]:
         yield "all sites train in each round"
-    replied = {key for real in run["real"].values() for _, key in metric_items(real["records"])}
-    if texts := [key for key in plan["accepted"] if key in replied]:
+
+    replied: set[str] = set()
+    for reply in run["real"].values():
+        replied.update(key for _, key in metric_items(reply["records"]))
+    texts = [key for key in plan["accepted"] if key in replied]
+    if texts:
         yield f"the ServerApp reads only this site's {', '.join(texts)}; check that {PLAN_FILE} reveals nothing of it"
-    if frozen := [key for key in plan["accepted"] if key not in (ALL_SITES, FILE_WRITES, *texts)]:
-        yield f"all sites get the recorded values of {', '.join(frozen)}"
-    if any("evaluate" in each for each in plan["rounds"]):
+    config_keys = [key for key in plan["accepted"] if key not in (ALL_SITES, FILE_WRITES, *texts)]
+    if config_keys:
+        yield f"all sites get the recorded values of {', '.join(config_keys)}"
+
+    if any("evaluate" in messages for messages in plan["rounds"]):
         yield "all sites evaluate, and the study shows the weighted means of their metrics"
-    yield "training metrics stay at the sites" + (f", and so do {', '.join(dropped)}" if dropped else "")
+    if dropped := _dropped_metrics(plan, run):
+        yield f"training metrics stay at the sites, and so do {', '.join(dropped)}"
+    else:
+        yield "training metrics stay at the sites"
+
     yield "arrays are exchanged as float32"
     yield "an update that is far larger than the others is scaled down, and status says so"
     yield 'the weights are exact only with sealed updates, or privacy.site_metrics = "shared"'
@@ -125,36 +218,63 @@ def _differences(plan: Plan, run: Recording, dropped: Sequence[str]) -> Iterator
 
 
 def _format_plan(plan: Plan) -> str:
-    """Return JSON with one line for each round, for those who review it."""
-    head = "".join(f"{json.dumps(key)}: {json.dumps(value)},\n" for key, value in plan.items() if key != "rounds")
-    return f'{{\n{head}"rounds": [\n' + ",\n".join(map(json.dumps, plan["rounds"])) + "\n]}\n"
+    """Return the plan as JSON with one line for each round, so that it is easy to review."""
+    text = "{\n"
+    for key, value in plan.items():
+        if key != "rounds":
+            text += f"{json.dumps(key)}: {json.dumps(value)},\n"
+
+    text += '"rounds": [\n'
+    text += ",\n".join(json.dumps(messages) for messages in plan["rounds"])
+    return text + "\n]}\n"
 
 
 def _render(name: str, plan: Plan, min_sites: int, target: Target) -> str:
-    names = [*plan["metrics"].values()]
-    watch = next((each for each in ("loss", "accuracy", *names) if each in names), "loss")
-    watch = watch.replace("average precision", "average_precision")
-    is_builtin = watch in ("loss", "accuracy", "f1", "auroc", "average_precision")
-    rate, momentum = plan["server_learning_rate"], plan["momentum"]
-    step = pair("strategy", "fedavgm") + pair("server_learning_rate", rate) + pair("momentum", momentum)
-    needs_quorum = max(MIN_UPDATES, target.members // 2 + 1) < min_sites <= target.members
-    return "".join(
-        [
-            render_head(name, target),
-            pair("name", FLOWER_TASK),
-            comment("The app has all hyperparameters. To change one, run study new again."),
-            "\n[rounds]\n",
-            pair("last", len(plan["rounds"]) - 1, "as in the app"),
-            pair("watch", watch, "selects the best model; Flower's is the latest"),
-            "" if is_builtin else pair("better", "lower" if _ERROR_METRIC.search(watch) else "higher", "check this"),
-            pair("quorum", min_sites, "the strategy's minimum number of nodes") if needs_quorum else "",
-            pair("interval_s", 0.0, "the minimum time between two rounds"),
-            pair("deadline_s", 3600.0, "how long a round waits for a slow site"),
-            pair("grace_s", 120.0, "and for one that is down"),
-            "\n[aggregation]\n",
-            step * ((rate, momentum) != (1, 0)),
-            pair("most_drop", 1.0, "no automatic rollback, as in Flower"),
-            "\n[privacy]\n",
-            render_privacy(target, has_norms=True),
-        ]
-    )
+    """Return the text of the study file. ``min_sites`` is the strategy's minimum number of nodes."""
+    text = render_head(name, target)
+    text += pair("name", FLOWER_TASK)
+    text += comment("The app has all hyperparameters. To change one, run study new again.")
+
+    text += "\n[rounds]\n"
+    text += _render_rounds(plan, min_sites, target.members)
+
+    text += "\n[aggregation]\n"
+    if not is_fedavg(plan):
+        text += pair("strategy", "fedavgm")
+        text += pair("server_learning_rate", plan["server_learning_rate"])
+        text += pair("momentum", plan["momentum"])
+    text += pair("most_drop", 1.0, "no automatic rollback, as in Flower")
+
+    text += "\n[privacy]\n"
+    text += render_privacy(target, has_norms=True)
+    return text
+
+
+def _render_rounds(plan: Plan, min_sites: int, members: int) -> str:
+    text = pair("last", len(plan["rounds"]) - 1, "as in the app")
+
+    watch = _watched_metric(plan)
+    text += pair("watch", watch, "selects the best model; Flower's is the latest")
+    has_known_direction = watch in ("loss", "accuracy", "f1", "auroc", "average_precision")
+    if not has_known_direction:
+        better = "lower" if _ERROR_METRIC.search(watch) else "higher"
+        text += pair("better", better, "check this")
+
+    default_quorum = max(MIN_UPDATES, members // 2 + 1)
+    if default_quorum < min_sites <= members:
+        text += pair("quorum", min_sites, "the strategy's minimum number of nodes")
+
+    text += pair("interval_s", 0.0, "the minimum time between two rounds")
+    text += pair("deadline_s", 3600.0, "how long a round waits for a slow site")
+    text += pair("grace_s", 120.0, "and for one that is down")
+    return text
+
+
+def _watched_metric(plan: Plan) -> str:
+    """Return the value of ``rounds.watch``: the loss, or else the accuracy, or else the app's first metric."""
+    names = list(plan["metrics"].values())
+    if not names or "loss" in names:
+        return "loss"
+    if "accuracy" in names:
+        return "accuracy"
+    return names[0].replace("average precision", "average_precision")
