@@ -147,8 +147,8 @@ class DiscardUpdate:
     """Delete the pending update, whose round is committed. Must complete before a later ``Train`` starts.
 
     Attributes:
-        key_id: the id of the leader key under which updates were aggregated. This update is among them if it was
-            accepted under that key. Empty if none were aggregated, or if the key is unknown.
+        key_id: the id of the leader key under which the round's updates were aggregated. The pending update counted if
+            it was accepted under that key. Empty if no updates were aggregated, or if the key is unknown.
     """
 
     update_id: bytes
@@ -180,7 +180,7 @@ class SubmitRequest:
 
 @dataclass(frozen=True, slots=True)
 class RemoveModels:
-    """Delete these models from disk. A list of models to retain would miss one that is stored concurrently."""
+    """Delete these models from disk. Listing the models to retain instead would miss a model stored concurrently."""
 
     digests: frozenset[Digest]
 

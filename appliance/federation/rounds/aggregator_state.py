@@ -71,13 +71,14 @@ class RoundState(RoundParticipation):
         collector: collects the sites' updates; None if the round needs none.
         digest: the digest of the proposed model; empty until it has been computed.
         stored_by: the nodes that have stored the proposed model durably.
-        members: the cluster size when the round closed.
+        members: the number of sites that the round's log entry records.
         missing: the members that had not contributed when the round closed, with their reasons.
         base_metrics: the metrics of the round's base model.
         rollback: if set, the updates are discarded and this earlier model becomes the current global model again.
         samples: the total number of training samples in an unmasked sum.
-        trained_at, delivery_at: when the last site reported its update, and when delivery last began.
-        sum_times: the times of the round up to its masked sum, if this leader collected that.
+        trained_at: the time at which the last site reported its update; -inf until a site has.
+        delivery_at: the time at which the delivery of updates last began; -inf until it has.
+        sum_times: the times of the round up to its masked sum, if this leader collected the sum.
     """
 
     collector: UpdateCollector | None = None
@@ -93,16 +94,18 @@ class RoundState(RoundParticipation):
     sum_times: RoundTimes | None = None
 
     def times(self, now: Monotonic) -> RoundTimes | None:
-        """Return the times of the round so far; None if it collects no updates, or another leader did."""
+        """Return the times of the round so far; None if it needs no updates, or another leader collected them."""
         if self.collector is not None:
             trained_at = max(self.trained_at, self.opened_at)
-            return RoundTimes(
-                training_s=trained_at - self.opened_at, transfer_s=now - max(trained_at, self.delivery_at)
-            )
-        earlier = self.sum_times
-        return earlier and RoundTimes(
-            training_s=earlier.training_s, transfer_s=earlier.transfer_s + now - self.opened_at
-        )
+            transfer_began_at = max(trained_at, self.delivery_at)
+            return RoundTimes(training_s=trained_at - self.opened_at, transfer_s=now - transfer_began_at)
+
+        if self.sum_times is None:
+            return None
+
+        # Unmasking began at ``opened_at``, and counts as transfer.
+        transfer_s = self.sum_times.transfer_s + now - self.opened_at
+        return RoundTimes(training_s=self.sum_times.training_s, transfer_s=transfer_s)
 
     @property
     def is_final_evaluation(self) -> bool:
@@ -128,18 +131,18 @@ class RoundState(RoundParticipation):
     def evaluated_head(self) -> EvaluatedModel | None:
         """The base model with its metrics; None if no site has reported any."""
         head = self.plan.head
-        masked_sum = self.plan.masked_sum
         if head is None or self.base_metrics is None:
             return None
-        absent, members = (
-            (self.missing, self.members) if masked_sum is None else (masked_sum.absent, masked_sum.site_count)
-        )
+
+        masked_sum = self.plan.masked_sum
+        if masked_sum is None:
+            absent = frozenset(self.missing)
+            members = self.members
+        else:
+            absent = frozenset(masked_sum.absent)
+            members = masked_sum.site_count
         return EvaluatedModel(
-            version=head.version,
-            digest=head.digest,
-            metrics=self.base_metrics,
-            absent=frozenset(absent),
-            members=members,
+            version=head.version, digest=head.digest, metrics=self.base_metrics, absent=absent, members=members
         )
 
     def describe_missed_quorum(self, quorum: int) -> str:
@@ -151,29 +154,41 @@ class RoundState(RoundParticipation):
             )
         return (
             f"{self.plan.name} reached its deadline with {self.accepted_count} of the {quorum} updates that "
-            "it needs, "
-            "and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
+            "it needs, and is reopened; check p2pfl-node status for missing sites, or raise rounds.deadline_s"
         )
 
     def record_message(self, member: NodeName, message: MemberMessage, now: Monotonic) -> None:
         """Record a member's status, or its acknowledgement if it is for the proposed model."""
         if isinstance(message, ModelStoredAck):
-            self.stored_by |= {member} if message.digest == self.digest else set()
+            if message.digest == self.digest:
+                self.stored_by.add(member)
             return
-        finished = len(self.finished)
+
+        had_finished = member in self.finished
         self.record_status(member, message, now)
-        is_awaited = not self.digest and self.collector is not None and self.collector.cohort is None
-        if len(self.finished) > finished and is_awaited:
-            self.trained_at = now
+        has_just_finished = member in self.finished and not had_finished
+
+        if has_just_finished and self.collector is not None:
+            awaits_training = not self.digest and self.collector.cohort is None
+            if awaits_training:
+                self.trained_at = now
 
     def build_proposal(self, cluster: str, leader: NodeName, term: Term) -> ModelProposal:
         """Build the leader statement that proposes the round's result."""
-        kind: Literal["model", "sum", "opened", "earlier"] = "model"
-        if self.rollback is not None or (self.collector is None and self.plan.masked_sum is None):
+        is_rollback = self.rollback is not None
+        has_updates = self.collector is not None or self.plan.masked_sum is not None
+
+        kind: Literal["model", "sum", "opened", "earlier"]
+        if is_rollback or not has_updates:
             kind = "earlier"
+        elif self.produces_masked_sum:
+            kind = "sum"
         elif self.plan.uses_secagg:
-            kind = "sum" if self.produces_masked_sum else "opened"
-        version = self.plan.version(is_rollback=self.rollback is not None)
+            kind = "opened"  # the model that results from unmasking the sum
+        else:
+            kind = "model"
+
+        version = self.plan.version(is_rollback=is_rollback)
         return ModelProposal(
             cluster=cluster, leader=leader, term=term, round=self.round, version=version, digest=self.digest, kind=kind
         )
@@ -182,7 +197,12 @@ class RoundState(RoundParticipation):
         """Build the log entry that must be committed before the sum can be unmasked."""
         cohort = None if self.collector is None else self.collector.cohort
         assert cohort is not None  # noqa: S101 - a masked sum always has a cohort
-        epsilon = (self.is_unaccounted and unaccounted_epsilon(self.plan)) or self.epsilon
+
+        epsilon = self.epsilon
+        if self.is_unaccounted:
+            # The entry has no field for this flag. Where the protocol allows, a special epsilon stands for it.
+            epsilon = unaccounted_epsilon(self.plan) or self.epsilon
+
         return masked_sum_entry(
             cohort,
             term,
@@ -197,8 +217,9 @@ class RoundState(RoundParticipation):
         """Build the next entry of the study's lineage. The I/O adapter fills in its wall time."""
         plan = self.plan
         rollback = self.rollback
+        model = plan.model_entry(term, leader, self.members, is_rollback=rollback is not None)
         model = replace(
-            plan.model_entry(term, leader, self.members, is_rollback=rollback is not None),
+            model,
             digest=self.digest,
             duration_s=now - self.opened_at,
             judged=self.base_metrics,
@@ -210,19 +231,23 @@ class RoundState(RoundParticipation):
             return replace(
                 model, rolled_back_to=rollback.model.version, because=rollback.reason, request=rollback.request
             )
+
+        samples = 0 if self.collector is None else self.collector.samples
         model = replace(
             model,
             updates=self.accepted_count,
-            samples=0 if self.collector is None else self.collector.samples,
+            samples=samples,
             absent=self.missing,
             key_id=key_id if self.accepted_count else b"",
             times=self.times(now) or UNSET,
         )
         if plan.masked_sum is None:
             return model
+
+        epsilon_of_sum = sum_epsilon(plan, plan.masked_sum)
         return replace(
             with_masked_sum(model, plan.masked_sum),
             samples=self.samples,
             duration_s=plan.masked_sum.duration_s + model.duration_s,
-            epsilon=max(sum_epsilon(plan, plan.masked_sum), model.epsilon),
+            epsilon=max(epsilon_of_sum, model.epsilon),
         )

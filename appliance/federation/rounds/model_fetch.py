@@ -41,9 +41,11 @@ class ModelFetcher:
     def describe_wait(self, plan: RoundPlan, peers: Collection[NodeName]) -> str:
         """Describe the wait, for operators."""
         head = plan.head
-        text = f"waiting for the {'committed' if head else 'initial'} model {short_digest(plan.base)} from a peer"
+        kind = "initial" if head is None else "committed"
+        text = f"waiting for the {kind} model {short_digest(plan.base)} from a peer"
         if not peers or not self.is_exhausted(peers):
             return text
+
         text += f", and none of {len(peers)} has sent it"
         if head is None:
             return f"{text}: delete the study {plan.study.name}, and start it again"

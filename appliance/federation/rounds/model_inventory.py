@@ -10,8 +10,8 @@ class ModelInventory:
     """The digests of the durably stored models.
 
     Attributes:
-        stored: all of them. The aggregator and the participant read this set.
-        undecided: those that may yet be committed, each with the term in which it was stored or acknowledged.
+        stored: every stored model. The aggregator and the participant read this set.
+        undecided: the models that may yet be committed, each with the term in which it was stored or acknowledged.
     """
 
     def __init__(self, stored: Collection[Digest], term: Term) -> None:
@@ -24,7 +24,11 @@ class ModelInventory:
         A model stored in term T is proposed in term T. Once an entry of a later term is committed, an entry of T that
         does not precede it can never be committed (Raft paper, section 5.4: terms in a log never decrease).
         """
-        self.undecided = {d: t for d, t in self.undecided.items() if t >= term and d not in committed}
+        self.undecided = {
+            digest: stored_term
+            for digest, stored_term in self.undecided.items()
+            if stored_term >= term and digest not in committed
+        }
 
     def obsolete(self, needed: Collection[Digest]) -> frozenset[Digest]:
         """Return the models that are neither needed nor undecided."""
@@ -38,11 +42,15 @@ class ModelInventory:
 
 def models_in_use(aggregator: AggregatorView) -> frozenset[Digest]:
     """Return the models that the current round or commit needs, even if their study has been deleted."""
-    plan = aggregator.plan
+    digests: set[Digest] = set()
+    if aggregator.plan is not None and not aggregator.can_switch_study:
+        digests.update(aggregator.plan.required_models)
+    if aggregator.rollback is not None:
+        digests.add(aggregator.rollback.model.digest)
+
     current = aggregator.current_round
-    rollbacks = [aggregator.rollback]
-    needed = set() if plan is None or aggregator.can_switch_study else set(plan.required_models)
     if current is not None:
-        needed.add(current.digest)
-        rollbacks.append(current.rollback)
-    return frozenset(needed.union(rollback.model.digest for rollback in rollbacks if rollback is not None))
+        digests.add(current.digest)
+        if current.rollback is not None:
+            digests.add(current.rollback.model.digest)
+    return frozenset(digests)

@@ -30,6 +30,7 @@ class ParticipantPhase(Enum):
 
 
 FAILURE_RETRY_S = 10.0
+"""The initial delay before a participant retries after a failure to train or to store a model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,17 +99,21 @@ class ActiveTraining:
         """
         if self.job is None:
             return None
-        action: StopTraining | PauseTraining | None = None
-        if (
-            excluded
-            or self.job[0] <= committed_round
-            or (announcement is not None and self.job != _job_key(announcement))
-        ):
+
+        job_round, _base, _study = self.job
+        is_committed = job_round <= committed_round
+        is_replaced = announcement is not None and self.job != _job_key(announcement)
+
+        action: StopTraining | PauseTraining
+        if excluded or is_committed or is_replaced:
             action = StopTraining()
         elif self.outside_hours is not None:
             action = PauseTraining()
+        else:
+            return None
+
         # A stop may follow a pause, but not the reverse.
-        if action is None or action == self._interruption or isinstance(self._interruption, StopTraining):
+        if action == self._interruption or isinstance(self._interruption, StopTraining):
             return None
         self._interruption = action
         return action

@@ -28,15 +28,22 @@ class Rejections:
         self._by_study: dict[StudyName, _Rejection] = {}
 
     def record(self, studies: Studies, name: StudyName, reason: str) -> None:
-        self._by_study = {study: each for study, each in self._by_study.items() if study in studies.by_name}
-        if (state := studies.by_name.get(name)) is not None:
-            head = state.lineage.head
-            previous = self._by_study.get(name)
-            attempts = previous.attempts if previous is not None and previous.head == head else 0
-            self._by_study[name] = _Rejection(head=head, attempts=attempts + 1, reason=reason)
+        """Count a rejection of a study's next result, and forget the rejections of deleted studies."""
+        self._by_study = {study: rejection for study, rejection in self._by_study.items() if study in studies.by_name}
+        state = studies.by_name.get(name)
+        if state is None:
+            return
+
+        head = state.lineage.head
+        previous = self._by_study.get(name)
+        attempts = 1
+        if previous is not None and previous.head == head:
+            attempts = previous.attempts + 1
+        self._by_study[name] = _Rejection(head=head, attempts=attempts, reason=reason)
 
     def repeated_reason(self, study: StudyState) -> str:
         """Return the reason why a study's next result was rejected more than once; otherwise an empty string."""
         rejection = self._by_study.get(study.study.name)
-        is_repeated = rejection is not None and rejection.head == study.lineage.head and rejection.attempts > 1
-        return rejection.reason if rejection is not None and is_repeated else ""
+        if rejection is None or rejection.head != study.lineage.head:
+            return ""
+        return rejection.reason if rejection.attempts > 1 else ""
