@@ -40,7 +40,7 @@ class EvaluationStore:
     the final model is not evaluated again.
 
     Attributes:
-        residuals: those of regression models. They have their own file, which release 0.2 ignores.
+        residuals: the residuals of regression models. They have their own file, which release 0.2 ignores.
     """
 
     _MAGIC = b"p2pfl-node judgements 1\n"
@@ -60,24 +60,37 @@ class EvaluationStore:
         """Record the evaluation of a model as the study's latest. ``save`` makes it durable."""
         with self._lock:
             previous = self._latest.get(study)
-            by_model = {} if previous is None else previous.answers
             gain = None if previous is None else previous.gain
+            by_model = {} if previous is None else dict(previous.answers)
+
             # If this model was evaluated before, keep its entry: it may hold the metrics of personalized predictions.
-            self._put(study, LocalEvaluation(model, metrics, gain, {**by_model, model: by_model.get(model, metrics)}))
+            by_model.setdefault(model, metrics)
+            evaluation = LocalEvaluation(model=model, metrics=metrics, gain=gain, answers=by_model)
+            self._put(study, evaluation)
 
     def add_gain(self, study: StudyName, gain: Gain) -> None:
         """Record the comparison of a global model with this site's local model."""
         with self._lock:
-            previous = self._latest.get(study, LocalEvaluation(gain.model, gain.together))
-            newest = previous.gain if _is_older(gain, previous) else gain
+            previous = self._latest.get(study)
+            if previous is None:
+                previous = LocalEvaluation(model=gain.model, metrics=gain.together)
+
+            newest_gain = previous.gain if _is_older(gain, previous) else gain
             by_model = {**previous.answers, gain.model: gain.effective_metrics}
-            self._put(study, LocalEvaluation(previous.model, previous.metrics, newest, by_model))
+            evaluation = LocalEvaluation(
+                model=previous.model, metrics=previous.metrics, gain=newest_gain, answers=by_model
+            )
+            self._put(study, evaluation)
 
     def _put(self, study: StudyName, evaluation: LocalEvaluation) -> None:
-        retained = dict([*evaluation.answers.items()][-MAX_MODELS_PER_STUDY:])
-        others = [(name, each) for name, each in self._latest.items() if name != study]
-        evaluation = msgspec.structs.replace(evaluation, answers=retained)
-        self._latest = dict([*others[1 - MAX_STUDIES :], (study, evaluation)])
+        """Make a study the most recent in the store, and evict the oldest models and studies beyond the limits."""
+        models = list(evaluation.answers.items())
+        newest_models = dict(models[-MAX_MODELS_PER_STUDY:])
+        evaluation = msgspec.structs.replace(evaluation, answers=newest_models)
+
+        studies = [(name, stored) for name, stored in self._latest.items() if name != study]
+        studies.append((study, evaluation))
+        self._latest = dict(studies[-MAX_STUDIES:])
 
     def save(self) -> None:
         """Write all evaluations to disk, durably. Raises StateError."""
@@ -86,6 +99,11 @@ class EvaluationStore:
 
 def _is_older(gain: Gain, evaluation: LocalEvaluation) -> bool:
     """Return whether ``gain`` belongs to an older model than the gain stored in ``evaluation``."""
-    order = [*evaluation.answers]
-    last = None if evaluation.gain is None else evaluation.gain.model
-    return gain.model in order and last in order and order.index(gain.model) < order.index(last)
+    if evaluation.gain is None:
+        return False
+
+    oldest_first = list(evaluation.answers)
+    stored_model = evaluation.gain.model
+    if gain.model not in oldest_first or stored_model not in oldest_first:
+        return False
+    return oldest_first.index(gain.model) < oldest_first.index(stored_model)

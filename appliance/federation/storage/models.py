@@ -40,7 +40,7 @@ _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 _SUFFIX = ".safetensors"
 _REHASH_LIMIT_BYTES = 16 * 2**20
 _VERIFIED_FOR_S = 600.0
-"""A round reads its files several times. An unchanged one above the size limit is not hashed again so soon."""
+"""An unchanged file above ``_REHASH_LIMIT_BYTES`` is not hashed again for this long, as a round reads it repeatedly."""
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +76,7 @@ class ModelStore:
         self._claim(digest)
         if isinstance(self.open(digest), Absent):
             return False
+
         # The directory entry may not be durable yet, if a process was killed right after the rename.
         self._sync_directory()
         return True
@@ -84,13 +85,14 @@ class ModelStore:
         fsync_directory(self._directory)
 
     def _claim(self, digest: Digest) -> Path:
+        """Cancel any pending deletion of a model, and return its path."""
         with self._lock:
             self._marked.discard(digest)
         return self.path(digest)
 
     def open_incoming(self, size: int = 0) -> IncomingFile:
         """Return a temporary file for a model that is received in chunks. ``size`` bytes must fit on the disk."""
-        return IncomingFile(self._directory, self._claim, self._on_stored, size)
+        return IncomingFile(self._directory, claim=self._claim, on_stored=self._on_stored, size=size)
 
     def _on_stored(self, digest: Digest, file: FileBuffer) -> None:
         self._sync_directory()
@@ -103,37 +105,51 @@ class ModelStore:
     def open_unverified(self, digest: Digest) -> FileBuffer:
         """Open a model to read its header. Raises ApplianceError if it is missing."""
         try:
-            return FileBuffer(os.open(self.path(digest), os.O_RDONLY), self._directory)
+            descriptor = os.open(self.path(digest), os.O_RDONLY)
+            return FileBuffer(descriptor, self._directory)
         except OSError as error:
             raise ApplianceError(f"{digest} can't be read in {self._directory} ({error})") from None
 
     def open(self, digest: Digest) -> FileBuffer | Absent:
-        """Like ``get``, but leave the model on disk."""
+        """Return a model's file, verified against the digest, without loading it. A corrupt file is removed."""
         try:
-            file = FileBuffer(os.open(self.path(digest), os.O_RDONLY), self._directory)
+            descriptor = os.open(self.path(digest), os.O_RDONLY)
+            file = FileBuffer(descriptor, self._directory)
         except FileNotFoundError:
             return self._missing(digest)
         except OSError as error:
             raise state_error("read", self.path(digest), error) from error
-        if system_clock() < self._verified.get(_identity(digest, file), -math.inf) + _VERIFIED_FOR_S:
+
+        now = system_clock()
+        verified_at = self._verified.get(_identity(digest, file), -math.inf)
+        if now < verified_at + _VERIFIED_FOR_S:
             return file
+
         if hash_buffer(file) != digest:
             return self._remove_corrupt(digest)
         self._on_verified(digest, file)
         return file
 
     def _on_verified(self, digest: Digest, file: FileBuffer) -> None:
-        if len(file) > _REHASH_LIMIT_BYTES:
-            now = system_clock()
-            recent = {key: at for key, at in self._verified.items() if now < at + _VERIFIED_FOR_S}
-            self._verified = {**recent, _identity(digest, file): now}
+        """Remember that a large file matches its digest, and forget the verifications that have expired."""
+        if len(file) <= _REHASH_LIMIT_BYTES:
+            return
+
+        now = system_clock()
+        recent = {
+            key: verified_at for key, verified_at in self._verified.items() if now < verified_at + _VERIFIED_FOR_S
+        }
+        recent[_identity(digest, file)] = now
+        self._verified = recent
 
     def get(self, digest: Digest) -> bytes | Absent:
         """Return a model's bytes, verified against the digest. A corrupt file is removed."""
         content = read_if_exists(self.path(digest))
         if content is None:
             return self._missing(digest)
-        return content if compute_digest(content) == digest else self._remove_corrupt(digest)
+        if compute_digest(content) != digest:
+            return self._remove_corrupt(digest)
+        return content
 
     def _missing(self, digest: Digest) -> Absent:
         return Absent(f"{digest} is not in {self._directory}")
@@ -143,14 +159,14 @@ class ModelStore:
         remove_durably(path)
         reason = f"{path} did not match its digest, and was removed; {CHECK_DISK}"
         log.warning("%s", reason)  # here, because most callers only fetch the model again
-        return Absent(reason, damaged=True)
+        return Absent(reason=reason, damaged=True)
 
     def require(self, digest: Digest, description: str) -> bytes:
-        """Like ``get``, but raise ApplianceError if the model is missing. ``description`` names it in the error."""
+        """Return a model's verified bytes. Raises ApplianceError, with ``description``, if it is missing or corrupt."""
         return _require(self.get(digest), description)
 
     def require_file(self, digest: Digest, description: str) -> FileBuffer:
-        """Like ``require``, but leave the model on disk."""
+        """Return a model's verified file. Raises ApplianceError, with ``description``, if it is missing or corrupt."""
         return _require(self.open(digest), description)
 
     def has(self, digest: Digest) -> bool:
@@ -159,11 +175,8 @@ class ModelStore:
 
     def digests(self) -> frozenset[Digest]:
         """Return the digests of all stored models."""
-        return frozenset(
-            "sha256:" + path.stem
-            for path in self._directory.glob(f"*{_SUFFIX}")
-            if _DIGEST.fullmatch("sha256:" + path.stem)
-        )
+        candidates = ["sha256:" + path.stem for path in self._directory.glob(f"*{_SUFFIX}")]
+        return frozenset(digest for digest in candidates if _DIGEST.fullmatch(digest))
 
     def mark_for_deletion(self, digests: Collection[Digest]) -> None:
         """Mark models for ``delete_marked``. Storing a model clears its mark: it may be proposed again."""
@@ -177,8 +190,10 @@ class ModelStore:
             with self._lock:
                 if not self._marked:
                     break
-                remove(self.path(self._marked.pop()))
+                digest = self._marked.pop()
+                remove(self.path(digest))
             has_deleted = True
+
         if has_deleted:
             self._sync_directory()
 
@@ -190,10 +205,12 @@ class ModelStore:
         match = _DIGEST.fullmatch(digest)
         if match is None:
             raise ValueError("not a digest")
-        return self._directory / (match[1] + _SUFFIX)
+        hex_digits = match[1]
+        return self._directory / (hex_digits + _SUFFIX)
 
 
 def _identity(digest: Digest, file: FileBuffer) -> tuple[Digest, int, int]:
+    """Return a key that changes when a model's file is replaced or modified: its digest, inode and change time."""
     return digest, file.stat.st_ino, file.stat.st_ctime_ns
 
 
@@ -213,7 +230,7 @@ class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
         counts: the base model's evaluation statistics on the local validation set (``appliance.aggregation.counts``).
         epsilon: the privacy budget that the study has spent at this site.
         weights: safetensors bytes or, in an analysis, a ``Contribution``.
-        question: that of the contribution.
+        question: in an analysis, the question that the contribution answers.
     """
 
     update_id: UpdateId
@@ -238,7 +255,10 @@ _record_decoder = msgspec.msgpack.Decoder(_Record)
 
 
 class _WeightStore(ModelStore):
-    """Weights count only once a record in the same directory names them. Its fsync also makes their names durable."""
+    """A store for an update's weights that never syncs its directory.
+
+    Weights count only once a record in the same directory names them, and writing that record syncs the directory.
+    """
 
     def _sync_directory(self) -> None:
         pass
@@ -259,32 +279,41 @@ class UpdateStore:
 
     def save(self, update: PendingUpdate, weights: Digest) -> None:
         """Replace the pending update, durably. Its weights must already be stored; they are not read."""
-        record = _Record(msgspec.structs.replace(update, weights=EMPTY_VIEW), weights)
+        without_weights = msgspec.structs.replace(update, weights=EMPTY_VIEW)
+        record = _Record(update=without_weights, weights=weights)
         write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(record))
         self._remove_weights(keep=weights)
 
     def get(self) -> PendingUpdate | Absent:
-        """Return the pending update, with memory-mapped weights. An unreadable one is quarantined."""
+        """Return the pending update, with memory-mapped weights. An unreadable update is quarantined."""
         opened = self.open()
-        return opened if isinstance(opened, Absent) else msgspec.structs.replace(opened[0], weights=opened[1].view())
+        if isinstance(opened, Absent):
+            return opened
+
+        update, weights_file = opened
+        return msgspec.structs.replace(update, weights=weights_file.view())
 
     def open(self) -> tuple[PendingUpdate, FileBuffer] | Absent:
-        """Like ``get``, but return the weights separately, on disk."""
+        """Return the pending update without its weights, and their file. An unreadable update is quarantined."""
         record = self._read_record()
-        if not isinstance(record, _Record):
-            return record or Absent("there is no pending update")
+        if record is None:
+            return Absent("there is no pending update")
+        if isinstance(record, Absent):
+            return record
+
         weights = self.weights.open(record.weights)
         if isinstance(weights, Absent):
             remove_durably(self._path)
-            return Absent(weights.reason, damaged=True)
+            return Absent(reason=weights.reason, damaged=True)
         return record.update, weights
 
     def _read_record(self) -> _Record | Absent | None:
+        """Return the pending update's record; ``Absent`` if it is unreadable, and None if there is no record."""
         weight_files = self._path.parent.glob(f"*{_SUFFIX}")
         return read_checksummed(self._path, self._MAGIC, _record_decoder.decode, related=weight_files)
 
     def discard(self, update_id: bytes) -> None:
-        """Remove the pending update durably, unless another one has replaced it."""
+        """Remove the pending update durably, unless another update has replaced it."""
         record = self._read_record()
         if isinstance(record, _Record) and record.update.update_id == update_id:
             remove(self._path)
@@ -292,9 +321,13 @@ class UpdateStore:
             fsync_directory(self._path.parent)
 
     def discard_weights(self, digest: Digest) -> None:
-        """Delete weights that the trainer has written, unless the pending update has the same, as empty ones do."""
+        """Delete weights that the trainer has written, unless the pending update has weights with the same digest.
+
+        That happens with empty weights, which all have one digest.
+        """
         record = read_checksummed(self._path, self._MAGIC, _record_decoder.decode)
-        if not isinstance(record, _Record) or record.weights != digest:
+        is_in_use = isinstance(record, _Record) and record.weights == digest
+        if not is_in_use:
             self.weights.mark_for_deletion({digest})
             self.weights.delete_marked()
 
@@ -322,7 +355,7 @@ _residual_decoder = msgspec.msgpack.Decoder(Residual)
 
 
 class ResidualStore:
-    """Durably stores two residuals: that of the last aggregated update, and a tentative one for the next update.
+    """Durably stores the residual of the last aggregated update, and the tentative residual of the next update.
 
     The files share the directory of an ``UpdateStore``, which is created if missing. Raises StateError.
     """
@@ -330,14 +363,18 @@ class ResidualStore:
     _MAGIC = b"p2pfl-node residual 1\n"
 
     def __init__(self, directory: Path) -> None:
-        self._path, self._next = directory / "residual", directory / "residual.next"
+        self._path = directory / "residual"
+        self._next = directory / "residual.next"
         prepare_directory(directory)
         for path in (self._path, self._next):  # quarantine unreadable files before they are overwritten
             read_or_default(None, path, self._MAGIC, _residual_decoder.decode)
 
     def get(self) -> Residual | Absent:
-        """Return the residual of the last aggregated update. An unreadable one is quarantined."""
-        return read_checksummed(self._path, self._MAGIC, _residual_decoder.decode) or Absent("no residual is stored")
+        """Return the residual of the last aggregated update. An unreadable residual is quarantined."""
+        residual = read_checksummed(self._path, self._MAGIC, _residual_decoder.decode)
+        if residual is None:
+            return Absent("no residual is stored")
+        return residual
 
     def put_next(self, residual: Residual) -> None:
         """Replace the tentative residual, durably. ``resolve_next`` later promotes or discards it."""
@@ -352,7 +389,9 @@ class ResidualStore:
         tentative = read_checksummed(self._next, self._MAGIC, _residual_decoder.decode)
         if tentative is None or isinstance(tentative, Absent):
             return tentative
-        if (tentative.update_id, tentative.key_id) == (update_id, key_id):
+
+        was_aggregated = tentative.update_id == update_id and tentative.key_id == key_id
+        if was_aggregated:
             replace_durably(self._next, self._path)
         else:
             remove_durably(self._next)

@@ -28,13 +28,18 @@ class ResidualStore:
         self._studies: dict[StudyName, BinsByModel] = read_or_default({}, path, self._MAGIC, _decoder.decode)
 
     def get(self, study: StudyName) -> BinsByModel:
+        """Return the residuals of a study's models, oldest first; empty if the study has none."""
         return self._studies.get(study, {})
 
     def add(self, study: StudyName, residuals: Residuals) -> None:
         """Record a model's residuals durably. Raises StateError."""
         with self._lock:
-            models = [each for each in self.get(study).items() if each[0] != residuals.model]
-            retained = dict([*models[1 - MAX_MODELS_PER_STUDY :], (residuals.model, residuals.bins)])
-            others = [each for each in self._studies.items() if each[0] != study]
-            self._studies = dict([*others[1 - MAX_STUDIES :], (study, retained)])
+            models = [(model, bins) for model, bins in self.get(study).items() if model != residuals.model]
+            models.append((residuals.model, residuals.bins))
+            newest_models = dict(models[-MAX_MODELS_PER_STUDY:])
+
+            studies = [(name, by_model) for name, by_model in self._studies.items() if name != study]
+            studies.append((study, newest_models))
+            self._studies = dict(studies[-MAX_STUDIES:])
+
             write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(self._studies))

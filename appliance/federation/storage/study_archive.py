@@ -1,8 +1,8 @@
 """The studies that a site of a consortium keeps after another member has deleted them or rolled them back.
 
-Each has a directory ``NAME@INDEX`` with its models, and the file ``study``, which is written last. Removing it leaves
-the empty file ``NAME@INDEX.removed``, so that a replay of the log does not archive it again. Its evidence stays in the
-evidence store.
+Each study has a directory ``NAME@INDEX`` with its models, and the file ``study``, which is written last. Removing a
+study leaves the empty file ``NAME@INDEX.removed``, so that a replay of the log does not archive it again. The study's
+evidence stays in the evidence store.
 """
 
 import os
@@ -43,45 +43,70 @@ class StudyArchive:
     """A directory of archived studies. It writes nothing before ``enable``. Raises StateError."""
 
     def __init__(self, directory: Path, node: NodeName, models: ModelStore) -> None:
-        self._directory, self._node, self._models = directory, node, models
+        self._directory = directory
+        self._node = node
+        self._models = models
         self._since: int | None = read_or_default(None, directory / "since", _SINCE_MAGIC, _since_decoder.decode)
+        """The log index after which changes are archived; None before ``enable``."""
+
         self._items: dict[str, ArchiveItem] = {}
-        for path in filter(Path.is_dir, sorted(directory.glob("*@*"))):
-            if not _KEY.fullmatch(path.name):
-                continue
-            if self._tombstone(path.name).exists() or not any(path.glob("study*")):  # interrupted by a crash
-                self.delete_files(path.name)
-            elif record := read_or_default(None, path / "study", _STUDY_MAGIC, _study_decoder.decode):
-                self._items[path.name] = ArchiveItem(path.name, record, record.saved.to_state(), ModelStore(path))
+        for path in sorted(directory.glob("*@*")):
+            if path.is_dir() and _KEY.fullmatch(path.name):
+                self._load_item(path)
+
+    def _load_item(self, path: Path) -> None:
+        """Load an archived study from its directory, or delete its files if a crash interrupted a change to them."""
+        key = path.name
+        is_half_removed = self._tombstone(key).exists()
+        if is_half_removed or not any(path.glob("study*")):  # the file ``study`` is written last
+            self.delete_files(key)
+            return
+
+        record = read_or_default(None, path / "study", _STUDY_MAGIC, _study_decoder.decode)
+        if record is not None:
+            state = record.saved.to_state()
+            self._items[key] = ArchiveItem(key=key, record=record, state=state, models=ModelStore(path))
 
     def enable(self, index: int) -> None:
-        """Archive the changes after this log index, unless that has begun earlier.
+        """Archive the changes after this log index, unless archiving has begun at an earlier index.
 
         The log may still have deletions from before an upgrade or a migration. They were final, and must stay so.
         """
-        if self._since is None or index < self._since:  # or the log was replaced by a shorter one
+        # The index falls only if the log was replaced by a shorter log.
+        if self._since is None or index < self._since:
             prepare_directory(self._directory)
             write_checksummed(self._directory / "since", _SINCE_MAGIC, msgspec.msgpack.encode(index))
             self._since = index
 
     def add(self, record: ArchivedStudy) -> bool:
-        """Archive a study durably and return True, unless this site asked for the change or has nothing of it."""
-        key = record.key
-        if self._since is None or record.index <= self._since or record.by == self._node:
+        """Archive a study durably, and return whether this call has archived it.
+
+        A study is skipped if the change predates the archive, if this site asked for the change, if the study was
+        archived before, or if this site has neither a model of the study nor a decision on it.
+        """
+        if self._since is None or record.index <= self._since:
             return False
+        if record.by == self._node:
+            return False
+        key = record.key
         if key in self._items or self._tombstone(key).exists():
             return False
+
         state = record.saved.to_state()
         digests = self._select_models(state)
         if not digests and self._node not in state.approvals:
             return False  # such as a study that ended before this site joined
+        if state.initial.bundle:
+            digests.add(state.initial.bundle)
+
         path = self._directory / key
         models = ModelStore(path)
-        for digest in digests.union([state.initial.bundle] if state.initial.bundle else ()):
+        for digest in digests:
             self._copy_model(digest, models)
         fsync_directory(path)
+
         write_checksummed(path / "study", _STUDY_MAGIC, msgspec.msgpack.encode(record))
-        self._items[key] = ArchiveItem(key, record, state, models)
+        self._items[key] = ArchiveItem(key=key, record=record, state=state, models=models)
         return True
 
     def keep_all_models(self, directory: Path) -> None:
@@ -92,30 +117,46 @@ class StudyArchive:
         fsync_directory(directory)
 
     def _select_models(self, state: StudyState) -> set[Digest]:
-        """Return the best model, or else the newest. A node that was away and lacks it keeps all that it has."""
+        """Return the best model, or else the newest. If this node lacks that model, return all stored versions."""
         lineage = state.lineage
-        wanted = lineage.head if lineage.best is None else lineage.best[0]
+        wanted = lineage.head
+        if lineage.best is not None:
+            wanted, _metrics = lineage.best
         if wanted is not None and self._models.has(wanted.digest):
             return {wanted.digest}
-        versions = lineage.models if state.study.kind.has_model else ()
-        return {model.digest for model in versions} & self._models.digests()
+
+        if not state.study.kind.has_model:
+            return set()
+        versions = {model.digest for model in lineage.models}
+        return versions & self._models.digests()
 
     def _copy_model(self, digest: Digest, target: ModelStore) -> None:
+        """Hard-link a model into another store, or copy it if linking fails. A missing model is skipped."""
         try:
             os.link(self._models.path(digest), target.path(digest))  # needs neither time nor space
         except OSError:
-            if not target.has(digest) and not isinstance(content := self._models.open(digest), Absent):
+            if target.has(digest):
+                return
+            content = self._models.open(digest)
+            if not isinstance(content, Absent):
                 target.put_chunks(read_chunks(content), len(content))
 
     def by_name(self, studies: Studies) -> dict[str, ArchiveItem]:
         """Return the archived studies by the names that operators use, oldest first.
 
-        That is the study's name, or else its key if a study of the cluster or a newer archived one has this name.
+        A study is listed under its own name, or under its key if a study of the cluster or a newer archived study has
+        that name.
         """
         items = sorted(self._items.values(), key=lambda item: item.record.index)
-        newest: dict[StudyName, str] = {item.state.study.name: item.key for item in items}
-        names = {key: name for name, key in newest.items() if name not in studies.by_name}
-        return {names.get(item.key, item.key): item for item in items}
+        newest_keys: dict[StudyName, str] = {item.state.study.name: item.key for item in items}
+
+        named_items = {}
+        for item in items:
+            name = item.state.study.name
+            is_name_taken = name in studies.by_name or newest_keys[name] != item.key
+            listed_name = item.key if is_name_taken else name
+            named_items[listed_name] = item
+        return named_items
 
     def find(self, name: str, studies: Studies) -> ArchiveItem | None:
         """Return an archived study by its name in ``by_name``."""
@@ -127,8 +168,10 @@ class StudyArchive:
         del self._items[key]
 
     def delete_files(self, key: str) -> None:
+        """Delete an archived study's record and models."""
         with state_errors("remove", self._directory / key):
             remove_own_files(self._directory / key, _OWN_FILES)
 
     def _tombstone(self, key: str) -> Path:
+        """Return the path of the empty file that marks a study as removed."""
         return self._directory / f"{key}.removed"
