@@ -63,11 +63,13 @@ class Observations:
     find_anchor_error: Callable[[Mapping[NodeName, MemberRecord]], str] = lambda _: ""
 
     def is_signed_by(self, node: NodeName, signed: SignedRequest, membership: Membership) -> bool:
-        """Return whether a request has a node's signature, by the trust that holds under a membership."""
+        """Return whether a node has signed a request, under its trust anchor or, without anchors, the shared CA."""
         anchor = membership.anchor(node)
-        if anchor is None:
-            return not membership.is_anchored and self.is_signed(signed)
-        return self.is_certified(signed, anchor)
+        if anchor is not None:
+            return self.is_certified(signed, anchor)
+        if membership.is_anchored:
+            return False
+        return self.is_signed(signed)
 
 
 @dataclass(frozen=True, slots=True)

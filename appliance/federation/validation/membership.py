@@ -30,135 +30,196 @@ from appliance.protocol.versioning import NEW_INTERMEDIATE_VERSION, SIGNED_CHANG
 
 def validate_membership(new: Membership, context: Context) -> None:
     """Accept the initial membership, the switch to BFT mode, or one change that enough members have requested."""
-    old, authorized = context.membership, context.studies.authorized
+    old = context.membership
+    requests = context.studies.member_requests
     if context.is_bootstrap:
-        # With a shared CA, sites may reach a node at different addresses, and local configuration has precedence.
-        is_plain = new.is_anchored or all(isinstance(address, str) for address in new.voters.values())
-        require(new.key == old.key and is_plain and not new.learners, "the initial members differ from cluster.members")
+        _validate_initial_membership(new, configured=old)
         return
+
     require(not context.awaits_protocol, "the cluster's protocol must be committed first")
-    if new != old and new in requested_changes(old, context.studies.member_requests, migration=new):
+    if new != old and new in requested_changes(old, requests, migration=new):
         _validate_records(new, context)
         return
-    needs_signature = context.studies.protocol >= SIGNED_CHANGES_VERSION
+
+    # Build the membership that one authorized change would give. It differs from ``new`` if more has changed.
     if added := new.names - old.names:
         node = min(added)
         require(not old.is_anchored, f"too few members asked to add {node}")
-        expected = Membership(old.voters, {**old.learners, node: new.address(node)}, old.guarded)
-        require(
-            not needs_signature or authorized.additions.get(node) == new.address(node), f"no member asked to add {node}"
-        )
+        expected = _expect_addition(node, new, context)
     elif removed := old.names - new.names:
         node = min(removed)
         require(set(old.voters) != {node}, f"{node} is the last voter")
-        expected = old.without(node)
-        requested_by = context.studies.removals.get(node, ())
-        is_requested = may_remove(node, requested_by, old, context.studies.member_requests.demoted)
-        require(is_requested, f"too few members asked to remove {node}")
+        expected = _expect_removal(node, context)
     elif promoted := new.voters.keys() & old.learners.keys():
         node = min(promoted)
-        expected = old.with_promoted(node)
-        require(not needs_signature or node in authorized.promotions, f"{node} has not asked to become a voter")
-        is_live = node == context.local.node or node in context.local.live
-        wait_for(needs_signature or is_live, f"this node can't reach {node}, which is to become a voter")
-    else:
+        expected = _expect_promotion(node, context)
+    else:  # only the switch to BFT mode is left
         require(not old.guarded, "it adds, promotes or removes no member, and nobody may make this change alone")
-        expected = Membership(old.voters, old.learners, True)
+        expected = Membership(voters=old.voters, learners=old.learners, guarded=True)
+
     require(new == expected, "it is not a single addition, promotion or removal")
 
 
+def _validate_initial_membership(new: Membership, configured: Membership) -> None:
+    # With a shared CA, sites may reach a node at different addresses, and local configuration has precedence.
+    has_valid_entries = new.is_anchored or all(isinstance(address, str) for address in new.voters.values())
+    is_as_configured = new.key == configured.key and not new.learners
+    require(is_as_configured and has_valid_entries, "the initial members differ from cluster.members")
+
+
+def _expect_addition(node: NodeName, new: Membership, context: Context) -> Membership:
+    """Return the membership with a node added as a learner, after checking that the addition is authorized."""
+    old = context.membership
+    address = new.address(node)
+    expected = Membership(voters=old.voters, learners={**old.learners, node: address}, guarded=old.guarded)
+
+    if context.studies.protocol >= SIGNED_CHANGES_VERSION:
+        requested_address = context.studies.authorized.additions.get(node)
+        require(requested_address == address, f"no member asked to add {node}")
+    return expected
+
+
+def _expect_removal(node: NodeName, context: Context) -> Membership:
+    """Return the membership without a node, after checking that the removal is authorized."""
+    old = context.membership
+    expected = old.without(node)
+
+    requested_by = context.studies.removals.get(node, ())
+    is_requested = may_remove(node, requested_by, old, context.studies.member_requests.demoted)
+    require(is_requested, f"too few members asked to remove {node}")
+    return expected
+
+
+def _expect_promotion(node: NodeName, context: Context) -> Membership:
+    """Return the membership with a learner promoted to a voter, after checking that the promotion is authorized."""
+    expected = context.membership.with_promoted(node)
+
+    if context.studies.protocol >= SIGNED_CHANGES_VERSION:
+        require(node in context.studies.authorized.promotions, f"{node} has not asked to become a voter")
+    else:
+        is_live = node == context.local.node or node in context.local.live
+        wait_for(is_live, f"this node can't reach {node}, which is to become a voter")
+    return expected
+
+
 def deciding_members(membership: Membership, demoted: Collection[NodeName] = ()) -> set[NodeName]:
-    """Return the members whose requests count: the voters, and those that are learners only because of a restore."""
-    return membership.voters.keys() | (membership.learners.keys() & set(demoted))
+    """Return the members whose requests count: the voters, and the learners that a restore has demoted."""
+    demoted_learners = membership.learners.keys() & set(demoted)
+    return membership.voters.keys() | demoted_learners
 
 
 def requests_needed(membership: Membership, demoted: Collection[NodeName] = ()) -> int:
-    """Return how many members must ask to remove another or, with trust anchors, to admit or replace one.
+    """Return how many members must ask to remove a member or, with trust anchors, to admit or replace a member.
 
-    With anchors it is a majority, since a minority could otherwise make itself the majority. With a shared CA, f + 1.
+    With trust anchors that is a majority, since a minority could otherwise make itself the majority. With a shared CA
+    it is f + 1, where f is the number of Byzantine members that the cluster tolerates.
     """
-    count = len(deciding_members(membership, demoted))
-    return 1 + (count // 2 if membership.is_anchored else max_byzantine(count) * membership.guarded)
+    deciding_count = len(deciding_members(membership, demoted))
+    if membership.is_anchored:
+        return deciding_count // 2 + 1
+    if membership.guarded:
+        return max_byzantine(deciding_count) + 1
+    return 1
 
 
 def may_remove(
     node: NodeName, requested_by: Collection[NodeName], membership: Membership, demoted: Collection[NodeName] = ()
 ) -> bool:
-    """Return whether a member asked to leave, or enough others asked to remove it (shared CA: one for a new node)."""
+    """Return whether a member asked to leave, or enough other members asked to remove it.
+
+    With a shared CA, one request is enough to remove a new node that is not a voter yet.
+    """
+    if node in requested_by:
+        return True
+
     deciding = deciding_members(membership, demoted)
-    needed = requests_needed(membership, demoted) if membership.is_anchored or node in deciding else 1
-    return node in requested_by or len(deciding & set(requested_by)) >= needed
+    if membership.is_anchored or node in deciding:
+        needed = requests_needed(membership, demoted)
+    else:
+        needed = 1
+    supporters = deciding.intersection(requested_by)
+    return len(supporters) >= needed
 
 
 def requested_changes(
     old: Membership, requests: MembershipRequests, migration: Membership | None
 ) -> Iterator[Membership]:
-    """Yield each membership to which the committed requests authorize a step.
+    """Yield each membership that results from ``old`` by one change that the committed requests authorize.
 
     ``migration`` is the membership with trust anchors that is to replace the shared CA, if the caller knows one.
     """
-    deciding, needed = deciding_members(old, requests.demoted), requests_needed(old, requests.demoted)
+    deciding = deciding_members(old, requests.demoted)
+    needed = requests_needed(old, requests.demoted)
     for request, requesters in requests.admission_requesters().items():
-        is_applicable = old.is_anchored and request.replaces == (request.node in old.names)
-        if is_applicable and len(deciding & set(requesters)) >= needed:
+        if request.replaces:
+            is_applicable = request.node in old.names
+        else:
+            is_applicable = request.node not in old.names
+        supporters = deciding.intersection(requesters)
+        is_authorized = old.is_anchored and len(supporters) >= needed
+        if is_applicable and is_authorized:
             yield old.with_record(request.node, request.record)
+
     for node, record in sorted(requests.updates.items()):
         if node in old.names and _may_update(old, node, record):
             yield old.with_record(node, record)
+
     for node in requests.demotions:
         if node in old.voters and len(old.voters) > 1:
             yield old.with_demoted(node)
-    if (
-        migration is not None
-        and old.can_migrate_to(migration)
-        and all(requests.acceptances.get(node) == migration.key for node in old.voters)
-    ):
-        yield migration
+
+    if migration is not None and old.can_migrate_to(migration):
+        have_all_accepted = all(requests.acceptances.get(node) == migration.key for node in old.voters)
+        if have_all_accepted:
+            yield migration
 
 
 def _may_update(old: Membership, node: NodeName, record: MemberRecord) -> bool:
-    """Return whether a member may give itself this record: it keeps its root of trust, and so who controls it."""
-    current = old.anchor(node)
-    if current is None or record.anchor is None:
-        return current is None and record == MemberRecord(record.address)
-    return current.has_same_root(record.anchor) and not record.accepts_shared_ca
+    """Return whether a member may give itself this record. It must keep its root of trust, and thus who controls it."""
+    current_anchor = old.anchor(node)
+    if current_anchor is None:
+        address_only = MemberRecord(address=record.address)
+        return record == address_only
+    if record.anchor is None:
+        return False
+    return current_anchor.has_same_root(record.anchor) and not record.accepts_shared_ca
 
 
 def find_renewed_anchor(request: SiteRequest, membership: Membership, protocol: int) -> Anchor | None:
-    """Return the anchor that a member's request asks for, if only its intermediates are new.
+    """Return the anchor that a member's request asks for, if only its intermediates are new; otherwise None.
 
-    That anchor certifies the request too, since the member's certificate under the committed one may have expired.
+    That anchor certifies the request too, since the member's certificate under the committed anchor may have expired.
     """
-    current, change = membership.anchored_records.get(request.by), request.change
-    if protocol < NEW_INTERMEDIATE_VERSION or current is None or not isinstance(change, UpdateMember):
+    if protocol < NEW_INTERMEDIATE_VERSION or not isinstance(request.change, UpdateMember):
         return None
-    is_same = (change.record.address, change.record.consensus_key) == (current.address, current.consensus_key)
-    return change.record.anchor if is_same and _may_update(membership, request.by, change.record) else None
+    current = membership.anchored_records.get(request.by)
+    if current is None:
+        return None
+
+    requested = request.change.record
+    if requested.address != current.address or requested.consensus_key != current.consensus_key:
+        return None
+    if not _may_update(membership, request.by, requested):
+        return None
+    return requested.anchor
 
 
 def validate_membership_request(by: NodeName, change: Change, context: Context) -> None:
-    """Reject a member's request for a membership change that could never take effect. Others pass."""
-    old, requests = context.membership, context.studies.member_requests
+    """Reject a member's request for a membership change that could never take effect. Any other request passes."""
+    old = context.membership
+    requests = context.studies.member_requests
+
     match change:
         case AddMember():
             remedy = "p2pfl-node member add FILE, with the new member's member file"
             require(not old.is_anchored, f"each member of this cluster has its own trust anchor: {remedy}")
-        case AdmitMember(node, record, replaces, wanted) if wanted:
-            require(old.is_anchored, "this cluster has a shared CA: p2pfl-node member add NODE --host HOST")
-            require(by in deciding_members(old, requests.demoted), f"{by} is not a voter yet")
-            require(replaces == (node in old.names), f"{node} is {'not' if replaces else 'already'} a member")
-            require(record.anchor is not None and not record.accepts_shared_ca, f"{node} has no trust anchor")
-            pending = {each.node for each in requests.admissions.get(by, ())} | {node}
-            require(len(pending) <= MAX_ADMISSIONS, f"{by} has {MAX_ADMISSIONS} pending requests; withdraw one first")
-            _validate_new_record(node, record, context)
-        case RemoveMember(node, wanted) if wanted and context.studies.protocol >= SIGNED_CHANGES_VERSION:
-            require(node in old.names, f"{node} is not a member of the cluster")
-        case UpdateMember(record):
-            remedy = "a majority of the members must ask: p2pfl-node member add --replace FILE"
-            require(_may_update(old, by, record), f"it changes the trust anchor of {by}, for which {remedy}")
-            is_within_limit = requests.update_counts.get(by, 0) < MAX_UPDATES
-            require(is_within_limit, f"{by} has changed its record {MAX_UPDATES} times, so {remedy}")
-            _validate_new_record(by, record, context)
+        case AdmitMember() if change.wanted:
+            _validate_admission(by, change, context)
+        case RemoveMember(node=node) if change.wanted:
+            if context.studies.protocol >= SIGNED_CHANGES_VERSION:
+                require(node in old.names, f"{node} is not a member of the cluster")
+        case UpdateMember(record=record):
+            _validate_record_update(by, record, context)
         case Demote():
             require(set(old.voters) != {by}, f"{by} is the last voter")
             problem = find_demotion_error(by, old, requests)
@@ -167,29 +228,70 @@ def validate_membership_request(by: NodeName, change: Change, context: Context) 
             require(not old.is_anchored, "the members already have their own trust anchors")
 
 
+def _validate_admission(by: NodeName, request: AdmitMember, context: Context) -> None:
+    """Check a member's request to admit a new member, or to replace a member's trust anchor."""
+    old = context.membership
+    requests = context.studies.member_requests
+    require(old.is_anchored, "this cluster has a shared CA: p2pfl-node member add NODE --host HOST")
+    require(by in deciding_members(old, requests.demoted), f"{by} is not a voter yet")
+
+    node = request.node
+    if request.replaces:
+        require(node in old.names, f"{node} is not a member")
+    else:
+        require(node not in old.names, f"{node} is already a member")
+
+    record = request.record
+    has_own_anchor = record.anchor is not None and not record.accepts_shared_ca
+    require(has_own_anchor, f"{node} has no trust anchor")
+
+    pending_nodes = {admission.node for admission in requests.admissions.get(by, ())}
+    pending_nodes.add(node)
+    require(len(pending_nodes) <= MAX_ADMISSIONS, f"{by} has {MAX_ADMISSIONS} pending requests; withdraw one first")
+
+    _validate_new_record(node, record, context)
+
+
+def _validate_record_update(by: NodeName, record: MemberRecord, context: Context) -> None:
+    """Check a member's request to update its own record."""
+    remedy = "a majority of the members must ask: p2pfl-node member add --replace FILE"
+    keeps_root_of_trust = _may_update(context.membership, by, record)
+    require(keeps_root_of_trust, f"it changes the trust anchor of {by}, for which {remedy}")
+
+    update_count = context.studies.member_requests.update_counts.get(by, 0)
+    require(update_count < MAX_UPDATES, f"{by} has changed its record {MAX_UPDATES} times, so {remedy}")
+
+    _validate_new_record(by, record, context)
+
+
 def find_demotion_error(node: NodeName, membership: Membership, requests: MembershipRequests) -> str:
-    """Return the remedy if a voter has used up its demotions. A promotion needs no limit: each follows a demotion."""
+    """Return the problem and its remedy if a voter has used up its demotions; otherwise an empty string.
+
+    Promotions need no limit, because each follows a demotion.
+    """
     if node not in membership.voters or requests.may_demote(node):
         return ""
-    remedy = (
-        "a majority of the members must replace its trust anchor: p2pfl-node member create --replace"
-        if membership.is_anchored
-        else "the others must remove it, and add it again: p2pfl-node member remove NODE"
-    )
+
+    if membership.is_anchored:
+        remedy = "a majority of the members must replace its trust anchor: p2pfl-node member create --replace"
+    else:
+        remedy = "the others must remove it, and add it again: p2pfl-node member remove NODE"
     return f"{node} has reached the limit of {MAX_DEMOTIONS} restores, and can't vote; {remedy}"
 
 
 def _validate_new_record(node: NodeName, record: MemberRecord, context: Context) -> None:
-    parse_address(record.address)
+    parse_address(record.address)  # raises if the address is malformed
     new = context.membership.with_record(node, record)
     require(new != context.membership, f"{node} already has this record")
     _validate_records(new, context)
 
 
 def _validate_records(new: Membership, context: Context) -> None:
+    """Reject a membership that is too large, or whose trust anchors can't be in one cluster."""
     try:
         check_size(new)
     except OperatorError as error:
         raise InvalidEntryError(str(error)) from None
+
     problem = context.local.find_anchor_error(new.anchored_records)
     require(not problem, problem)

@@ -3,7 +3,7 @@
 from msgspec import UNSET
 
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import NodeName
+from appliance.common.ids import Digest, NodeName
 from appliance.federation.studies.state import StudyState
 from appliance.federation.validation.context import Context
 from appliance.federation.validation.membership import find_renewed_anchor, validate_membership_request
@@ -17,6 +17,7 @@ from appliance.protocol.operator_requests import (
     ProtocolUpgrade,
     SetStudyState,
     SignedRequest,
+    SiteRequest,
     StartStudy,
     decode_site_request,
 )
@@ -28,82 +29,130 @@ from appliance.protocol.versioning import (
 )
 
 MAX_SEQUENCE_GAP = 2**32
-"""Without a limit, one request with a stolen key could use up a member's sequence numbers for good."""
+"""How far a request's sequence number may be ahead of the member's next number.
+
+Without a limit, one request with a stolen key could use up a member's sequence numbers for good.
+"""
 
 
 def validate_request(signed: SignedRequest, context: Context) -> None:
     """Accept a member's signed request, unless it is a replay."""
     request = decode_site_request(signed)
-    is_signed = context.local.is_signed_by(request.by, signed, context.membership)
-    if not is_signed and (renewed := find_renewed_anchor(request, context.membership, context.studies.protocol)):
-        is_signed = context.local.is_certified(signed, renewed)
-    require(is_signed, "the requesting site has not signed it")
+    require(_is_signed_by_requester(signed, request, context), "the requesting site has not signed it")
     require(request.by in context.membership.names, f"{request.by} is not a member of the cluster")
-    require(not context.studies.is_replay(request.request, request.by, request.number), "the request is a replay")
+
+    is_replay = context.studies.is_replay(request.request, request.by, request.number)
+    require(not is_replay, "the request is a replay")
     if context.studies.protocol >= SIGNED_CHANGES_VERSION:
-        is_near = request.number <= context.studies.next_sequence_number(request.by) + MAX_SEQUENCE_GAP
-        require(is_near, "its sequence number is too far ahead")
-    # Protocol 1 has AddMember too, but only unsigned.
-    required_protocol = max(
-        [
-            SIGNED_CHANGES_VERSION if isinstance(request.change, AddMember) else 1,
-            *required_features(request.change).values(),
-        ]
-    )
-    require(
-        required_protocol <= context.studies.protocol,
-        f"it needs protocol {required_protocol}; see p2pfl-node member finalize --help",
-    )
+        max_number = context.studies.next_sequence_number(request.by) + MAX_SEQUENCE_GAP
+        require(request.number <= max_number, "its sequence number is too far ahead")
+
+    required_protocol = _required_protocol(request.change)
+    is_supported = required_protocol <= context.studies.protocol
+    require(is_supported, f"it needs protocol {required_protocol}; see p2pfl-node member finalize --help")
+
     require(not isinstance(request.change, AcceptProtocol), "it is valid only as part of a protocol upgrade")
-    is_learner = request.by in context.membership.learners
-    require(is_learner or not isinstance(request.change, Promote), f"{request.by} is not a learner")
+    if isinstance(request.change, Promote):
+        require(request.by in context.membership.learners, f"{request.by} is not a learner")
     validate_membership_request(request.by, request.change, context)
     if context.studies.protocol >= STUDY_SITES_VERSION:
         _validate_study_request(request.by, request.change, context)
+
     wait_for(context.local.is_current(signed), f"the certificate of {request.by} is revoked or expired")
 
 
+def _is_signed_by_requester(signed: SignedRequest, request: SiteRequest, context: Context) -> bool:
+    """Verify a request's signature under the committed membership, or under the renewed anchor that it asks for."""
+    if context.local.is_signed_by(request.by, signed, context.membership):
+        return True
+
+    renewed_anchor = find_renewed_anchor(request, context.membership, context.studies.protocol)
+    if renewed_anchor is None:
+        return False
+    return context.local.is_certified(signed, renewed_anchor)
+
+
+def _required_protocol(change: Change) -> int:
+    """Return the lowest protocol version in which a signed request may ask for this change."""
+    versions = list(required_features(change).values())
+    if isinstance(change, AddMember):
+        versions.append(SIGNED_CHANGES_VERSION)  # protocol 1 has AddMember too, but only unsigned
+    return max(versions, default=1)
+
+
 def _validate_study_request(by: NodeName, change: Change, context: Context) -> None:
-    studies = context.studies.by_name
+    """Reject a request about a study if it is outdated, or if its member does not control the study."""
     match change:
-        case StartStudy(study, _, tuple(members)):
-            is_current = members == tuple(sorted(context.sites)) and not study.privacy.sites
+        case StartStudy(study=study, members=members) if isinstance(members, tuple):
+            current_members = tuple(sorted(context.sites))
+            is_current = members == current_members and not study.privacy.sites
             require(is_current, "the members have changed meanwhile; start the study again")
-        case SetStudyState(name, to, differing, digest) if name in studies:
-            require(digest in (UNSET, studies[name].digest), f"another study has taken the name {name} meanwhile")
-            # Only the leader sees that the sites of an analysis disagree, and it need not be one of them.
-            if not (differing and to == "stop" and by == context.leader and not studies[name].study.kind.has_model):
-                _require_control(by, to, studies[name], context)
+        case SetStudyState():
+            _validate_state_change(by, change, context)
         case AuthorizeRollback(study=digest):
-            state = next((each for each in studies.values() if each.digest == digest), None)
-            if state is None:
-                raise InvalidEntryError("its study was deleted")
+            state = _get_study_by_digest(digest, context)
             _require_control(by, "roll back", state, context)
 
 
+def _validate_state_change(by: NodeName, change: SetStudyState, context: Context) -> None:
+    """Check a request to pause, resume, stop or delete a study. A request about an unknown study passes."""
+    state = context.studies.by_name.get(change.study)
+    if state is None:
+        return
+    if change.digest is not UNSET:
+        require(change.digest == state.digest, f"another study has taken the name {change.study} meanwhile")
+
+    # Only the leader sees that the sites of an analysis disagree, and it need not be one of them.
+    stops_analysis = change.to == "stop" and not state.study.kind.has_model
+    leader_reports_disagreement = by == context.leader and bool(change.differing)
+    if stops_analysis and leader_reports_disagreement:
+        return
+
+    _require_control(by, change.to, state, context)
+
+
+def _get_study_by_digest(digest: Digest, context: Context) -> StudyState:
+    for state in context.studies.by_name.values():
+        if state.digest == digest:
+            return state
+    raise InvalidEntryError("its study was deleted")
+
+
 def _require_control(by: NodeName, verb: str, state: StudyState, context: Context) -> None:
-    sites, name = state.controlling_sites(context.sites), state.study.name
-    cause = "has refused" if state.approvals.get(by) is False else "has not approved"
-    cause = cause if by in state.sites(context.sites) else "is not a site of"
-    require(by in sites, f"{by} {cause} the study {name}, so it can't {verb} it; ask {format_names(sites, 'or')}")
+    """Require that a member is among the sites that control a study. ``verb`` names its request in the error."""
+    if by not in state.sites(context.sites):
+        cause = "is not a site of"
+    elif state.approvals.get(by) is False:  # None if the site has not decided
+        cause = "has refused"
+    else:
+        cause = "has not approved"
+
+    controlling_sites = state.controlling_sites(context.sites)
+    site_names = format_names(controlling_sites, "or")
+    reason = f"{by} {cause} the study {state.study.name}, so it can't {verb} it; ask {site_names}"
+    require(by in controlling_sites, reason)
 
 
 def validate_upgrade(upgrade: ProtocolUpgrade, context: Context) -> None:
     """Accept a later protocol if all members have signed it in this term, or a new cluster is configured with it."""
-    require(
-        context.studies.protocol < upgrade.protocol <= PROTOCOL_VERSION, "the protocol is not newer, or is unknown here"
-    )
+    is_newer_and_known = context.studies.protocol < upgrade.protocol <= PROTOCOL_VERSION
+    require(is_newer_and_known, "the protocol is not newer, or is unknown here")
+
     if context.awaits_protocol and not upgrade.signatures:
         require(upgrade.protocol == context.local.bootstrap_protocol, "the protocol differs from cluster.protocol")
         return
+
     require(
         upgrade.signatures.keys() == context.membership.names,
         "not all members have signed the protocol; in a new cluster, give all nodes the same cluster.protocol",
     )
+
     for node, signed in upgrade.signatures.items():
         require(signed.at == 0, f"the signature of {node} has a timestamp, which nobody has signed")
         require(context.local.is_signed_by(node, signed, context.membership), f"the signature of {node} is not valid")
+
         request = decode_site_request(signed)
-        expected = node, AcceptProtocol(upgrade.protocol, context.term)
-        require((request.by, request.change) == expected, f"{node} has not signed this protocol in this term")
+        acceptance = AcceptProtocol(protocol=upgrade.protocol, term=context.term)
+        has_accepted = request.by == node and request.change == acceptance
+        require(has_accepted, f"{node} has not signed this protocol in this term")
         wait_for(context.local.is_current(signed), f"the certificate of {node} is revoked or expired")

@@ -27,6 +27,7 @@ def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> b
         decoded = decode_entry_payload(data)
     except RemoteError:
         return False
+
     if isinstance(decoded, SignedRequest):
         return is_signed(decoded)
     return isinstance(decoded, GlobalModel | MaskedSum | ProtocolUpgrade)
@@ -34,7 +35,16 @@ def is_well_formed(data: bytes, is_signed: Callable[[SignedRequest], bool]) -> b
 
 def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objection | None:
     """Return why this node must not sign a proposal, or None if it may. ``studies`` is not modified."""
-    context = Context(proposal.term, proposal.leader, proposal.membership, proposal.is_bootstrap, studies, local)
+    context = Context(
+        term=proposal.term,
+        leader=proposal.leader,
+        membership=proposal.membership,
+        is_bootstrap=proposal.is_bootstrap,
+        studies=studies,
+        local=local,
+    )
+
+    # The earlier entries that ``context.studies`` does not reflect yet.
     unapplied = list(proposal.unapplied)
     for entry in proposal.entries:
         try:
@@ -42,9 +52,10 @@ def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objec
                 context = _advance(context, previous)
             _validate_entry(entry, context)
         except (InvalidEntryError, RemoteError) as error:
-            return Objection(entry.index, str(error), is_invalid=True)
+            return Objection(index=entry.index, reason=str(error), is_invalid=True)
         except UnverifiedEntryError as error:
-            return Objection(entry.index, str(error), is_invalid=False)
+            return Objection(index=entry.index, reason=str(error), is_invalid=False)
+
         if entry.kind == "members":
             context = replace(context, membership=decode_membership(entry), is_bootstrap=False)
         unapplied = [entry]
@@ -52,17 +63,24 @@ def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objec
 
 
 def _validate_entry(entry: Entry, context: Context) -> None:
-    require(entry == Entry(entry.index, context.term, entry.kind, entry.data), "it is not from the leader's term")
+    """Apply the rules for an entry's kind. Raises InvalidEntryError, UnverifiedEntryError or RemoteError."""
+    expected = Entry(index=entry.index, term=context.term, kind=entry.kind, data=entry.data)
+    require(entry == expected, "it is not from the leader's term")
+
     if entry.kind == "leads":
         require(entry.data == context.leader.encode(), "it names another leader")
         return
+
     if entry.kind == "members":
         membership = decode_membership(entry)
         require(entry.data == encode_membership(membership), "its encoding is not canonical")
         validate_membership(membership, context)
         return
+
     decoded = decode_entry_payload(entry.data) if entry.kind == "data" else None
-    require(isinstance(decoded, ProtocolUpgrade) or not context.awaits_protocol, "the protocol must be committed first")
+    if not isinstance(decoded, ProtocolUpgrade):
+        require(not context.awaits_protocol, "the protocol must be committed first")
+
     match decoded:
         case ProtocolUpgrade():
             validate_upgrade(decoded, context)
@@ -80,11 +98,14 @@ def _advance(context: Context, entry: Entry) -> Context:
     """Return the context after an entry that this node has not applied yet."""
     if entry.kind not in ("data", "members"):
         return context
-    studies, local = context.studies.copy(), context.local
+
+    studies = context.studies.copy()
     if entry.kind == "members":
         membership = decode_membership(entry)
         studies.on_members_changed(membership.entries, membership.learners)
         return replace(context, studies=studies)
+
+    local = context.local
     match studies.decode_entry(entry.data):
         case CommittedChange() as request:
             studies.apply_change(request)
