@@ -12,7 +12,9 @@ from appliance.protocol.settings import ExchangeName
 
 def create_collector(plan: RoundPlan, context: LeaderContext, /) -> UpdateCollector:
     """Create the aggregator's collector for one round."""
-    return SecAggCollector(plan, context) if plan.uses_secagg else SealedCollector(plan, context)
+    if plan.uses_secagg:
+        return SecAggCollector(plan, context)
+    return SealedCollector(plan, context)
 
 
 def create_submitters(transfer: TransferActivity) -> dict[ExchangeName, UpdateSubmitter]:

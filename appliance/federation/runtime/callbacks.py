@@ -29,6 +29,10 @@ def check_model_lost(digest: Digest, core: NodeCore, models: ModelStore) -> None
 
 def absence_reason(error: Exception) -> Absence:
     """Map a failure to the absence reason that other sites see. The error text stays on this node."""
+    if isinstance(error, DiskFullError):
+        return "disk"
     if isinstance(error, StateError):
-        return "disk" if isinstance(error, DiskFullError) else "storage"
-    return "privacy" if isinstance(error, PrivacyError) else "task"
+        return "storage"
+    if isinstance(error, PrivacyError):
+        return "privacy"
+    return "task"

@@ -63,7 +63,8 @@ class WorkerThread:
     ) -> None:
         """Run ``job`` on the thread, then call ``on_done`` or ``on_error`` on the event loop."""
         if not self._closed:
-            self._jobs.put(_Job(job, on_done, on_error))  # type: ignore[arg-type]  # the queue erases each job's T
+            queued = _Job(run=job, on_done=on_done, on_error=on_error)
+            self._jobs.put(queued)  # type: ignore[arg-type]  # the queue erases each job's T
 
     async def close(self, timeout_s: float) -> bool:
         """Drop queued jobs and stop the thread; return whether it stopped in time."""
@@ -71,15 +72,18 @@ class WorkerThread:
         with contextlib.suppress(queue.Empty):
             while True:
                 self._jobs.get_nowait()
-        self._jobs.put(None)
+
+        self._jobs.put(None)  # ends the thread's loop
         await asyncio.to_thread(self._thread.join, timeout_s)
         return not self._thread.is_alive()
 
     def _run(self) -> None:
         # Before 3.14, Python does not pass a thread's name to the OS. This makes it visible in top -H and /proc.
         with contextlib.suppress(OSError):
-            Path(f"/proc/self/task/{threading.get_native_id()}/comm").write_text(self._thread.name)
-        while (job := self._jobs.get()) is not None:
+            thread_id = threading.get_native_id()
+            Path(f"/proc/self/task/{thread_id}/comm").write_text(self._thread.name)
+
+        while job := self._jobs.get():
             self._busy_since = time.monotonic()
             try:
                 result = job.run()
@@ -125,7 +129,11 @@ class Executor:
     @property
     def busy_s(self) -> float:
         """Seconds for which the oldest job in the pool or on the aggregator thread has been running; 0 when idle."""
-        return max(self._aggregator.busy_s, self._clock() - self._job_starts[0] if self._job_starts else 0.0)
+        aggregator_busy_s = self._aggregator.busy_s
+        pool_busy_s = 0.0
+        if self._job_starts:
+            pool_busy_s = self._clock() - self._job_starts[0]
+        return max(aggregator_busy_s, pool_busy_s)
 
     @property
     def has_pool_jobs(self) -> bool:
@@ -133,7 +141,8 @@ class Executor:
 
     async def to_thread(self, job: Callable[[], T]) -> T:
         """Run a job in the thread pool, and count it towards ``busy_s``."""
-        self._job_starts.append(started_at := self._clock())
+        started_at = self._clock()
+        self._job_starts.append(started_at)
         try:
             return await asyncio.to_thread(job)
         finally:
@@ -148,13 +157,17 @@ class Executor:
         self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
     ) -> None:
         """Run a job on the aggregator thread, after all jobs submitted earlier."""
-        self._aggregator.submit(job, on_done, on_error or functools.partial(self.report_fault, "aggregation"))
+        if on_error is None:
+            on_error = functools.partial(self.report_fault, "aggregation")
+        self._aggregator.submit(job, on_done, on_error)
 
     def run_in_pool(
         self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None] | None = None
     ) -> None:
         """Run a short job in the thread pool, so that it does not queue behind training."""
-        self.spawn(self._run_in_pool(job, on_done, on_error or functools.partial(self.report_fault, "state")))
+        if on_error is None:
+            on_error = functools.partial(self.report_fault, "state")
+        self.spawn(self._run_in_pool(job, on_done, on_error))
 
     async def _run_in_pool(
         self, job: Callable[[], T], on_done: Callable[[T], object], on_error: Callable[[Exception], None]
@@ -175,13 +188,19 @@ class Executor:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+
+        error = task.exception()
+        if error is not None:
             loop = asyncio.get_running_loop()
             loop.call_exception_handler({"message": "a background task failed", "exception": error})
 
     def report_fault(self, area: str, error: Exception) -> None:
         """Record an error as the fault of an area, such as ``training``."""
-        self.faults.report(Fault.from_error(area, error), None if isinstance(error, ApplianceError) else error)
+        fault = Fault.from_error(area, error)
+        unexpected = None if isinstance(error, ApplianceError) else error
+        self.faults.report(fault, unexpected)
 
     def log_rejection(self, subject: str, reason: str) -> None:
         """Log rejected input. Each message appears at most once a minute, so that a peer can't flood the log."""

@@ -12,7 +12,7 @@ from appliance.federation.storage.models import ModelStore
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The services that every handler may use. Keys and jobs are not among them: a handler asks for those itself."""
+    """The services that every handler may use. A handler that needs keys or jobs takes them as separate arguments."""
 
     core: NodeCore
     executor: Executor
@@ -27,6 +27,10 @@ class Handler:
     """Executes actions of the core, and reports their results to it. Runs on the event loop."""
 
     def __init__(self, context: Context) -> None:
-        self._core, self._executor, self._dispatch = context.core, context.executor, context.dispatch
-        self._mesh, self._consensus = context.mesh, context.consensus
-        self._models, self._clock = context.models, context.clock
+        self._core = context.core
+        self._executor = context.executor
+        self._dispatch = context.dispatch
+        self._mesh = context.mesh
+        self._consensus = context.consensus
+        self._models = context.models
+        self._clock = context.clock

@@ -18,33 +18,43 @@ from appliance.site.work_orders import WorkOrder, WorkResult
 
 def validate_result(order: WorkOrder, samples: int, weights: Buffer, open_model: Callable[[Digest], Buffer]) -> None:
     """Raise RemoteError unless a trainer's result fits its work order."""
-    if order.kind != "first" and not order.is_validation_only and not samples:
+    needs_samples = order.kind != "first" and not order.is_validation_only
+    if needs_samples and not samples:
         raise RemoteError("samples is missing: give the number of training samples")
 
     layout = _expected_layout(order, weights, open_model)
     validate_update(weights, layout)
-    if order.base is not None and any(tensor.role == "frozen" for tensor in layout):
+
+    has_frozen_tensors = any(tensor.role == "frozen" for tensor in layout)
+    if order.base is not None and has_frozen_tensors:
         validate_frozen(weights, open_model(order.base), layout)
 
 
 def _expected_layout(order: WorkOrder, weights: Buffer, open_model: Callable[[Digest], Buffer]) -> ModelLayout:
+    """Return the tensors that a result must have. The layout is empty for work that produces no weights."""
     if order.kind in ("describe", "judge"):
         return ()
     if order.base is None:
         return read_layout(weights)
-    # A described initial model may have other tensors than its base: layers can be frozen or unfrozen.
-    if order.kind == "first" and (read_description(weights) or order.study.kind.sums_histograms):
-        return read_layout(weights)
-    return update_layout(order.study, open_model(order.base), PROTOCOL_VERSION)
+
+    if order.kind == "first":
+        # A described initial model may have other tensors than its base: layers can be frozen or unfrozen.
+        if read_description(weights) or order.study.kind.sums_histograms:
+            return read_layout(weights)
+
+    base_model = open_model(order.base)
+    return update_layout(order.study, base_model, PROTOCOL_VERSION)
 
 
 def empty_statistics(order: WorkOrder) -> Counts | ColumnSums:
     """Return the statistics of a site without rows."""
-    return ColumnSums.zeros(order.columns) if order.kind == "describe" else Counts.empty_for(order)
+    if order.kind == "describe":
+        return ColumnSums.zeros(order.columns)
+    return Counts.empty_for(order)
 
 
 def shared_result(order: WorkOrder, result: WorkResult) -> tuple[int, bytes]:
-    """Return the number of samples and the statistics that enter the round."""
+    """Return the number of training samples (0 at a validation-only site) and the encoded statistics for the round."""
     if not order.is_validation_only:
         return result.samples, result.counts
     if order.kind == "describe":
@@ -53,7 +63,7 @@ def shared_result(order: WorkOrder, result: WorkResult) -> tuple[int, bytes]:
 
 
 def local_counts(order: WorkOrder, result: WorkResult) -> Counts:
-    """Return the base model's evaluation statistics, including those that never leave the site."""
+    """Return the base model's evaluation statistics, including the statistics that never leave the site."""
     empty = Counts.empty_for(order)
     parts = [empty.parsed(part) for part in (result.counts, result.kept) if part]
     return sum(parts, start=empty)
