@@ -6,7 +6,7 @@ from appliance.aggregation.model_description import read_description
 from appliance.common.errors import OperatorError
 from appliance.trainer.training.checkpoint import parse_tensors, serialize_tensors
 from appliance.trainer.training.local_layer_store import LocalLayerStore, model_key
-from appliance.trainer.training.shared_tensors import Network, is_finite
+from appliance.trainer.training.shared_tensors import ModelHolder, is_finite
 
 log = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ class LocalLayerState:
             site's untrained layers.
     """
 
-    def __init__(self, network: Network, store: LocalLayerStore | None) -> None:
+    def __init__(self, network: ModelHolder, store: LocalLayerStore | None) -> None:
         """``network`` must be newly built."""
         self._network = network
         self._store = store if network.local_names else None

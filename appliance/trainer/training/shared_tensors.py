@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Iterable, Mapping
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
@@ -29,6 +30,26 @@ from appliance.trainer.training.sample_isolation import ModuleSnapshot
 _VARIANCE_SUFFIX = "running_var"
 """BatchNorm's variance buffer, which must not be negative because its square root is taken."""
 _COPY_CHUNK_BYTES = 2**20
+
+
+class ModelHolder(Protocol):
+    """What a trainer needs to load and evaluate models, whether they are networks or trees. See ``Network``."""
+
+    layout: ModelLayout
+    local_names: tuple[str, ...]
+
+    @property
+    def module(self) -> nn.Module:
+        """The module that computes the loaded model's outputs."""
+
+    def load(self, model: bytes) -> nn.Module:
+        """Load a model and return ``module``. Raises RemoteError if the model doesn't fit the task."""
+
+    def local_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors of the local layers."""
+
+    def load_local_tensors(self, values: Mapping[str, Tensor]) -> None:
+        """Overwrite the tensors of the local layers."""
 
 
 class Network:

@@ -2,13 +2,13 @@
 
 import dataclasses
 import math
+from collections.abc import Mapping
 from threading import Event
 from typing import Any
 
 import numpy as np
-import torch
 from msgspec.structs import replace
-from torch import nn
+from torch import Tensor, nn
 
 from appliance.aggregation.column_statistics import POOLED_BUFFER
 from appliance.aggregation.count_rounding import update_weight
@@ -18,7 +18,7 @@ from appliance.aggregation.strategies.tree_boosting import SUMS_TENSOR
 from appliance.aggregation.trees.forest import GROWING_TREES, TREES_PER_ROUND, Forest
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.config.tabular_options import Options, parse_options
-from appliance.protocol.model_metadata import TensorLayout
+from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.protocol.settings import Machine
 from appliance.protocol.study import Study
 from appliance.trainer.dry_run import describe_task, format_rows
@@ -27,28 +27,37 @@ from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer, TrainingResult
-from appliance.trainer.training.shared_tensors import Network
 from appliance.trainer.trees.model import TreeModel, load_model
 from appliance.trainer.trees.score_cache import CHUNK_ROWS, CachingModel
 from appliance.trainer.trees.site_sums import SiteSums
 
 
-class TreeNetwork(Network):
-    """Stands in for a network. Its ``layout`` has only the column statistics, because the trees' tensors grow."""
+class TreeNetwork:
+    """The ``ModelHolder`` for trees.
 
-    module: CachingModel
+    Attributes:
+        empty: the forest before the first round.
+        layout: has only the column statistics, because the trees' tensors grow.
+    """
 
     def __init__(self, options: Options) -> None:
         self._options = options
         self.empty = Forest.empty(len(options.numbers), options.code_counts, len(options.classes))
         self.module = CachingModel(TreeModel(self.empty, options))
-        self.layout = (TensorLayout(name=POOLED_BUFFER, dtype="F32", shape=self.empty.pooled.shape),)
-        self.local_names = ()
+        self.layout: ModelLayout = (TensorLayout(name=POOLED_BUFFER, dtype="F32", shape=self.empty.pooled.shape),)
+        self.local_names: tuple[str, ...] = ()
 
     def load(self, model: bytes) -> nn.Module:
-        """See ``Network.load``."""
+        """See ``ModelHolder.load``."""
         self.module.model = load_model(self._options, model)
         return self.module
+
+    def local_tensors(self) -> dict[str, Tensor]:
+        """Return no tensors: trees have no local layers."""
+        return {}
+
+    def load_local_tensors(self, values: Mapping[str, Tensor]) -> None:
+        """Do nothing: trees have no local layers."""
 
 
 class TreeTrainer(Trainer):
@@ -65,7 +74,7 @@ class TreeTrainer(Trainer):
         self.evaluator.batch_size = CHUNK_ROWS
         self._sums = SiteSums(self.task, self.options)
 
-    def _new_network(self, _: torch.device | None = None) -> Network:
+    def _create_model_holder(self) -> TreeNetwork:
         return TreeNetwork(self.options)
 
     def initial_model(self, given: bytes | None = None) -> bytes:
