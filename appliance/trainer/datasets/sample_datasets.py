@@ -123,7 +123,7 @@ class Stored:
     """
 
     _loading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
-    """The context in which a batch is loaded (``device.move_task``)."""
+    """The context in which a batch is loaded (``training.device.move_task``)."""
 
     def __init__(self, dataset: Any, workers: int = 0, *, collate_fn: Callable[[list[Any]], Any] | None = None) -> None:
         self._dataset = dataset

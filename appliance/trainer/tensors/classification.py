@@ -17,7 +17,7 @@ _SUM_TOLERANCE = 0.02
 
 
 class LabelError(ValueError):
-    """A batch has an invalid label. ``sample_checks`` finds the sample."""
+    """A batch has an invalid label. ``training.sample_checks`` finds the sample."""
 
 
 def main_output(outputs: Nested) -> Nested:
