@@ -14,13 +14,14 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import Study
 from appliance.trainer.flower.capture import require_supported_strategy
+from appliance.trainer.flower.plan import Recording
 from appliance.trainer.programs.program import Program, SiteSettings
 
 _ACTIVITY = "running the ServerApp against synthetic replies"
 _RUNS = ("falling", "rising")
 
 
-class RecordingJob(Job[list[Any]], frozen=True):
+class RecordingJob(Job[list[Recording]], frozen=True):
     """Records two runs of a ServerApp.
 
     Attributes:
@@ -28,6 +29,7 @@ class RecordingJob(Job[list[Any]], frozen=True):
         may_write: whether the app may change the site's files.
     """
 
+    # Not ``Recording``: msgspec would then validate and convert values that come from the app.
     result_type: ClassVar[Any] = list[dict[str, Any]]
 
     config: Config | None
@@ -53,7 +55,7 @@ class RecordingJob(Job[list[Any]], frozen=True):
     def is_read_only(self) -> bool:
         return not self.may_write  # this also stops native code on a kernel without Landlock
 
-    def run(self, caller: Caller) -> list[Any]:
+    def run(self, caller: Caller) -> list[Recording]:
         if self.config is None:
             site = SiteSettings(data=Data(shards=self.sites), machine=Machine())
         else:
@@ -71,7 +73,7 @@ class RecordingJob(Job[list[Any]], frozen=True):
                 recordings.append(recording)
         return recordings
 
-    def _record(self, run: str, site: SiteSettings, scratch: Path) -> Any:
+    def _record(self, run: str, site: SiteSettings, scratch: Path) -> Recording:
         """Record one run. Each run has its own process, because a ServerApp may keep its strategy in a module."""
         recording_path = scratch / f"{run}.json"
         program = Program(self.study, self.bundle, site, scratch)
@@ -81,7 +83,9 @@ class RecordingJob(Job[list[Any]], frozen=True):
             status = program.wait(timeout_s=None)
             if status or not recording_path.exists():
                 _raise_failure(program, scratch)
-        return json.loads(recording_path.read_bytes())
+
+        recording: Recording = json.loads(recording_path.read_bytes())
+        return recording
 
 
 def _raise_failure(program: Program, scratch: Path) -> NoReturn:

@@ -19,16 +19,14 @@ from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, TaskSettings
 from appliance.protocol.study import Study
-from appliance.trainer.flower.capture import (
-    Recording,
-    common_messages,
-    identify_aggregation,
-)
+from appliance.trainer.flower.capture import common_messages, identify_aggregation
 from appliance.trainer.flower.plan import (
     ALL_SITES,
     FILE_WRITES,
     PLAN_FILE,
     Plan,
+    PlanSettings,
+    Recording,
     Records,
     is_fedavg,
     metric_items,
@@ -62,7 +60,7 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
         raise OperatorError(f"--flower: {folder} has no pyproject.toml, so it is not a Flower app")
 
     files, omitted = collect_files(folder, choices.include, out)
-    settings = {"run_config": choices.run_config, "accepted": choices.accepted}
+    settings = PlanSettings(run_config=choices.run_config, accepted=list(choices.accepted))
     bundle = Bundle(files | {PLAN_FILE: json.dumps(settings)})
     task = TaskSettings(name=FLOWER_TASK, data=target.data, bundle=bundle.digest)
     study = Study(name=out.stem, task=task)

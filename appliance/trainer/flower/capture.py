@@ -4,17 +4,13 @@ The aggregation is identified by what it computes, so subclasses and hand-writte
 compute something else are refused by name too, because synthetic updates may not trigger their rule.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.trainer.flower.plan import ALL_SITES, Message, differing_keys
-
-Recording = Mapping[str, Any]
-"""The result of ``appliance.trainer.flower.recording``."""
+from appliance.trainer.flower.plan import ALL_SITES, Message, RecordedRound, Recording, differing_keys
 
 _REPLACE = "To use ours instead, change the app to FedAvg, and set aggregation.strategy in the study"
 _ROBUST = f'it compares single updates. {_REPLACE}, with privacy.exchange = "sealed"'
@@ -73,7 +69,7 @@ def identify_aggregation(runs: Sequence[Recording]) -> tuple[str, float, float]:
     )
 
 
-def _rounds_with_results(run: Recording) -> list[Any]:
+def _rounds_with_results(run: Recording) -> list[RecordedRound]:
     """Return the training rounds whose aggregated model is known."""
     return [round_ for round_ in run["rounds"][1:] if round_["results"]]
 

@@ -2,8 +2,9 @@
 
 import json
 import os
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,6 +16,14 @@ PROGRESS_FILE = ".rounds"
 _HEADER_LENGTH_BYTES = 8
 
 Arrays = dict[str, NDArray[Any]]
+
+
+class _HeaderEntry(TypedDict):
+    """Describes one array of a file. ``data_offsets`` are its start and end, in bytes after the header."""
+
+    dtype: str
+    shape: Sequence[int]
+    data_offsets: list[int]
 
 
 def start_folder(workspace: Path, start_id: str) -> Path:
@@ -38,7 +47,7 @@ def write_arrays(path: Path, arrays: Arrays) -> None:
     start = 0
     for name, array in arrays.items():
         end = start + array.nbytes
-        header[name] = {"dtype": array.dtype.str, "shape": array.shape, "data_offsets": [start, end]}
+        header[name] = _HeaderEntry(dtype=array.dtype.str, shape=array.shape, data_offsets=[start, end])
         start = end
 
     encoded_header = json.dumps(header).encode()
@@ -52,7 +61,7 @@ def parse_arrays(content: bytes) -> Arrays:
     """Return the arrays of ``write_arrays``, or of a committed model."""
     header_length = int.from_bytes(content[:_HEADER_LENGTH_BYTES], "little")
     header_end = _HEADER_LENGTH_BYTES + header_length
-    header = json.loads(content[_HEADER_LENGTH_BYTES:header_end])
+    header: dict[str, _HeaderEntry] = json.loads(content[_HEADER_LENGTH_BYTES:header_end])
     data = memoryview(content)[header_end:]
 
     arrays = {}

@@ -10,7 +10,7 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 
@@ -43,6 +43,21 @@ MISSING_MODEL_TIMEOUT_S = 600.0
 """The time for a node that was away to download a committed model from its peers."""
 TOLERANCE = 1e-4
 """The largest difference from a committed array, relative to its largest value."""
+
+
+class _FollowedRound(TypedDict):
+    """The keys that the follower reads of ``work_orders.FollowedRound``. The app's interpreter may lack msgspec."""
+
+    model: str
+    metrics: dict[str, float] | None
+
+
+class _FollowedStudy(TypedDict):
+    """The keys that the follower reads of ``work_orders.FollowedStudy``."""
+
+    id: str
+    is_finished: bool
+    rounds: list[_FollowedRound]
 
 
 class FollowingGrid(LocalGrid):
@@ -143,7 +158,9 @@ class FollowingGrid(LocalGrid):
 
     def _evaluation_reply(self, message: Message, content: Any) -> Records:
         """Return this site's reply to an evaluation, with the pooled value of each metric that the study has."""
-        pooled = self._wait_for_round(self.round, needs_metrics=True)["metrics"]
+        evaluated_round = self._wait_for_round(self.round, needs_metrics=True)
+        pooled = evaluated_round["metrics"] or {}
+
         records = self._own_reply(message, content)
         for record_name, key in metric_items(records):
             metric = self.plan["metrics"].get(key)
@@ -181,14 +198,14 @@ class FollowingGrid(LocalGrid):
             time.sleep(POLL_INTERVAL_S)
         return self._committed_model
 
-    def _wait_for_round(self, number: int, *, needs_metrics: bool = False) -> Any:
+    def _wait_for_round(self, number: int, *, needs_metrics: bool = False) -> _FollowedRound:
         """Return a round once it is committed and, with ``needs_metrics``, evaluated.
 
         Exits if the study finishes before that. The trainer ends this process if the study is deleted.
         """
         rounds_seen = 0
         while True:
-            studies = json.loads(_get("/v1/server-apps") or "[]")
+            studies: list[_FollowedStudy] = json.loads(_get("/v1/server-apps") or "[]")
             for study in studies:
                 if study["id"] != self._id:
                     continue

@@ -1,8 +1,11 @@
-"""What a Flower app's ServerApp sends in each round. ``study new --flower`` records it in the study's bundle."""
+"""What a Flower app's ServerApp sends in each round: the recordings of its runs, and the plan derived from them.
+
+``study new --flower`` stores the plan in the study's bundle. Both cross between the app's interpreter and ours as JSON.
+"""
 
 import json
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, Required, TypedDict
 
 PLAN_FILE = "flower-plan.json"
 FILE_WRITES = "file-writes"
@@ -22,12 +25,92 @@ class Message(TypedDict):
     records: Records
 
 
-class Plan(TypedDict):
-    """The content of ``PLAN_FILE``.
+class RealReply(TypedDict):
+    """A reply of this site's ClientApp, whose structure the synthetic replies copy.
+
+    Attributes:
+        records: the reply without its arrays.
+        dtypes: the dtype of each array in the reply; for an evaluation, in the message.
+        changed: the names of the arrays that training has changed.
+    """
+
+    records: Records
+    dtypes: dict[str, str]
+    changed: list[str]
+
+
+class RecordedRound(TypedDict, total=False):
+    """One round of a recording. Each model is a vector of sampled values (``recording.sample``).
+
+    Round 0 does not train, so it has no ``base``, ``train``, ``means`` or ``magnitude``.
+
+    Attributes:
+        base: the model that the round trains from.
+        results: the models that the ServerApp has sent or aggregated after the round's training.
+        train, evaluate: the message that the first site received in that step, if the round has the step.
+        recipients: the number of sites that received a message, by step.
+        means: the mean of the updates, by the metric that weights it; "" stands for equal weights.
+        magnitude: for each sampled value, its largest absolute value in any update.
+    """
+
+    base: list[float]
+    results: Required[list[list[float]]]
+    train: Message
+    evaluate: Message
+    recipients: dict[str, int]
+    means: dict[str, list[float]]
+    magnitude: list[float]
+
+
+class AppFacts(TypedDict):
+    """What a recording shows about the app as a whole.
+
+    Attributes:
+        dtypes: becomes ``Plan.dtypes``.
+        strategies: the class names of the strategies in use, each followed by the names of its base classes.
+        min_sites: the largest minimum number of training nodes that a strategy has; 0 if unknown.
+        by_site: the config keys whose values differ between the sites.
+        is_initialized_by_client: present if the ServerApp asks a ClientApp for the initial model.
+        epsilon: the relative precision of each sampled value; 0 for an integer. Only a run in which the ClientApp
+            has trained has this key.
+    """
+
+    dtypes: list[dict[str, str]]
+    strategies: list[str]
+    min_sites: int
+    by_site: list[str]
+    is_initialized_by_client: NotRequired[bool]
+    epsilon: NotRequired[list[float]]
+
+
+class Recording(AppFacts):
+    """One run of a ServerApp against synthetic replies. ``recording`` writes it, and ``capture`` interprets it.
+
+    Attributes:
+        rounds: all rounds, from round 0.
+        real: the ClientApp's real reply to each type of message.
+    """
+
+    rounds: list[RecordedRound]
+    real: dict[str, RealReply]
+
+
+class PlanSettings(TypedDict):
+    """The user's choices. While an app is being recorded, ``PLAN_FILE`` has nothing else.
 
     Attributes:
         run_config: the values that override those of the app's ``pyproject.toml``.
         accepted: the config keys whose recorded values are used although they vary, and perhaps ``ALL_SITES``.
+    """
+
+    run_config: dict[str, Any]
+    accepted: list[str]
+
+
+class Plan(PlanSettings):
+    """The content of ``PLAN_FILE`` in a study's bundle.
+
+    Attributes:
         sites: the number of nodes that the ServerApp sees.
         weight_key, count_key: the metrics that weight an update and an evaluation; "" for equal weights.
         server_learning_rate, momentum: the ServerApp's step. FedAvg has 1 and 0.
@@ -36,8 +119,6 @@ class Plan(TypedDict):
         rounds: the ``train`` and ``evaluate`` messages of each round. Round 0 has at most an evaluation.
     """
 
-    run_config: dict[str, Any]
-    accepted: list[str]
     sites: int
     weight_key: str
     count_key: str

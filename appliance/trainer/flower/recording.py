@@ -34,7 +34,12 @@ from appliance.trainer.flower.app import (
 from appliance.trainer.flower.exchange_files import Arrays, read_json, write_arrays, write_json
 from appliance.trainer.flower.plan import (
     FILE_WRITES,
+    AppFacts,
     Message,
+    PlanSettings,
+    RealReply,
+    RecordedRound,
+    Recording,
     Records,
     config_values,
     differing_keys,
@@ -95,11 +100,12 @@ class RecordingGrid(LocalGrid):
         self._aggregated: NDArray[np.float64] | None = None
 
         self.replaced_texts: set[str] = set()
-        self.rounds: list[dict[str, Any]] = [{"results": []}]
-        self.facts: dict[str, Any] = {"dtypes": [], "strategies": [], "min_sites": 0, "by_site": []}
-        self.real: dict[str, Any] = {}
+        self.rounds = [RecordedRound(results=[])]
+        self.facts = AppFacts(dtypes=[], strategies=[], min_sites=0, by_site=[])
+        self.real: dict[str, RealReply] = {}
         if self._is_rising:  # the second run reuses the real replies, which take a round of local training
-            self.real = read_json(self._folder / "falling.json")["real"]
+            first_run: Recording = read_json(self._folder / "falling.json")
+            self.real = first_run["real"]
 
     def get_node_ids(self) -> list[int]:
         if threading.current_thread() is not threading.main_thread():  # flwr.server polls every 5 s
@@ -127,8 +133,12 @@ class RecordingGrid(LocalGrid):
         model = sample(arrays)
         round_key = (message["group"], model.tobytes())
         self.enter(site, step, round_key, on_new_round=lambda: self._begin_round(model))
+
         current = self.rounds[-1]
-        first_message = current.setdefault(step, message)
+        if step == "train":
+            first_message = current.setdefault("train", message)
+        else:
+            first_message = current.setdefault("evaluate", message)
         self._record(message, arrays, first_message)
 
         if message["type"] not in self.real:
@@ -210,7 +220,7 @@ class RecordingGrid(LocalGrid):
             fail(f"the ServerApp runs more than {MAX_ROUNDS} rounds")
 
         self.rounds[-1]["results"].append(model.tolist())
-        self.rounds.append({"base": model.tolist(), "results": []})
+        self.rounds.append(RecordedRound(base=model.tolist(), results=[]))
 
     def save(self) -> None:
         """End the last round, and write the recording."""
@@ -219,7 +229,7 @@ class RecordingGrid(LocalGrid):
             results.append(self._aggregated.tolist())
         self._end_round()
 
-        recording = {**self.facts, "rounds": self.rounds, "real": self.real}
+        recording = Recording(**self.facts, rounds=self.rounds, real=self.real)
         write_json(self._folder / f"{self._run}.json", recording)
 
     def _end_round(self) -> None:
@@ -265,7 +275,7 @@ class RecordingGrid(LocalGrid):
         recorded.append(dtypes)
         return len(recorded) - 1
 
-    def _call_client(self, message: Message, content: Any, sent: Arrays) -> dict[str, Any]:
+    def _call_client(self, message: Message, content: Any, sent: Arrays) -> RealReply:
         """Give the ClientApp a copy of a message with the model ``sent``, and describe its reply."""
         reply = self._app.call_client(message, copy_content(content), self._context)
         is_training = message["type"].startswith("train")
@@ -281,9 +291,9 @@ class RecordingGrid(LocalGrid):
             self.facts["epsilon"] = sample(precision).tolist()
 
         changed = [name for name, array in arrays.items() if not np.array_equal(array, sent[name])]
-        return {"records": encode(reply), "dtypes": _dtypes_of(arrays), "changed": changed}
+        return RealReply(records=encode(reply), dtypes=_dtypes_of(arrays), changed=changed)
 
-    def _move(self, name: str, values: NDArray[Any], real: dict[str, Any]) -> NDArray[Any]:
+    def _move(self, name: str, values: NDArray[Any], real: RealReply) -> NDArray[Any]:
         """Return an array after a synthetic step. Indices stay valid, and variances positive."""
         if np.dtype(real["dtypes"][name]).kind != "f":
             increments = self._random.integers(50, size=values.shape)
@@ -408,7 +418,7 @@ def main(run: str, sites: str) -> None:
 
     setup = read_setup()
     code = Path(setup["code"])
-    plan = read_plan(code)
+    plan: PlanSettings = read_plan(code)
     has_intercepted_writes = None
     if FILE_WRITES not in plan["accepted"]:
         results = Path.cwd() if run == "initial" else Path.cwd().parent

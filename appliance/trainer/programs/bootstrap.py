@@ -9,7 +9,7 @@ import runpy
 import sys
 import traceback
 from pathlib import Path
-from typing import Any, NoReturn, TypedDict
+from typing import NoReturn, TypedDict
 
 from appliance.trainer.programs.descendants import exit_with_parent, fork_under_subreaper
 from appliance.trainer.programs.failures import Failure, locate_failure
@@ -31,7 +31,7 @@ class Setup(TypedDict):
     code: str
     scratch: str
     python: str
-    node_config: dict[str, Any]
+    node_config: dict[str, str | int | float | bool]
 
 
 def read_setup() -> Setup:

@@ -1,6 +1,6 @@
 """Prints the packages that an interpreter lacks for a bundle, whose code it only parses. It needs no other module.
 
-It reads a JSON object with ``files``, ``modules`` and ``packages``, and prints one with ``errors`` and ``warnings``.
+It reads a ``Request`` from the standard input, and prints a ``Response``, both as JSON.
 """
 
 import ast
@@ -11,8 +11,30 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Mapping
+from typing import TypedDict
 
 _MAX_REQUIREMENT_LENGTH = 200
+
+
+class Request(TypedDict):
+    """What a bundle needs.
+
+    Attributes:
+        files: the text of each file of the bundle, by its relative path.
+        modules: the modules that must be importable.
+        packages: the required version of each package.
+    """
+
+    files: dict[str, str]
+    modules: list[str]
+    packages: Mapping[str, str]
+
+
+class Response(TypedDict):
+    """What this interpreter lacks. The trainer decodes it as ``program.MissingPackages``."""
+
+    errors: list[str]
+    warnings: list[str]
 
 
 def installed_version(package: str) -> str:
@@ -108,7 +130,7 @@ def _find_unmet_dependencies(pyproject: str) -> Iterator[str]:
 
 
 def main() -> None:
-    request = json.load(sys.stdin)
+    request: Request = json.load(sys.stdin)
     errors: list[str] = []
     warnings: list[str] = []
 
@@ -122,7 +144,7 @@ def main() -> None:
         warnings += _find_missing_imports(request["files"])
         warnings += _find_unmet_dependencies(request["files"].get("pyproject.toml", ""))
 
-    json.dump({"errors": errors, "warnings": warnings}, sys.stdout)
+    json.dump(Response(errors=errors, warnings=warnings), sys.stdout)
 
 
 if __name__ == "__main__":

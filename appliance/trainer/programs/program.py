@@ -99,7 +99,7 @@ def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> Mi
     runs_program = task_type(task).runs_program
     modules = task_type(task).program_imports
     packages = task.packages if runs_program else {}  # ``task_code`` checks the packages of other tasks
-    request = {"files": dict(bundle.files), "modules": modules, "packages": packages}
+    request = probe.Request(files=dict(bundle.files), modules=list(modules), packages=packages)
 
     try:
         output = subprocess.run(  # noqa: S603 - the operator's own Python
@@ -184,7 +184,9 @@ class Program:
 
     def _environment(self, socket: Path) -> dict[str, str]:
         site = self._site
-        setup = {"code": self._code, "scratch": self.scratch, "python": site.python, "node_config": site.node_config}
+        setup = bootstrap.Setup(
+            code=str(self._code), scratch=str(self.scratch), python=site.python, node_config=site.node_config
+        )
         environment = {
             "OMP_NUM_THREADS": str(site.machine.threads),  # an inherited value takes precedence
             **_inherited_environment(),
@@ -192,7 +194,7 @@ class Program:
             "PYTHONUNBUFFERED": "1",
             "P2PFL_SITE": str(socket.absolute()),
             STUDY_VARIABLE: f"{self.study.name}@{self.study.digest}",
-            bootstrap.SETUP_VARIABLE: json.dumps(setup, default=str),
+            bootstrap.SETUP_VARIABLE: json.dumps(setup),
             "FLWR_TELEMETRY_ENABLED": "0",
             "FLWR_DISABLE_UPDATE_CHECK": "1",
             "FLWR_HOME": str(self.scratch / "flwr"),
