@@ -4,8 +4,6 @@ import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
-from msgspec import UNSET
-
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data
 from appliance.tables.value_matching import CodeList, normalize_value
@@ -19,26 +17,35 @@ class ColumnMapping:
 
     Attributes:
         decimal, date_format: the site's settings for ambiguous numbers and dates; empty if not set.
-        sheet: the sheet of a workbook; empty for the first.
+        sheet: the name of a workbook's sheet; empty for the first sheet.
         is_legacy: whether to read as version 0.3 does, for a study that has recorded no later rules.
     """
 
     def __init__(self, data: Data | None = None) -> None:
-        self.has_dataset, self.is_legacy = data is not None, False
-        self.sheet = "" if data is None else data.sheet or ""
-        columns = {} if data is None or data.columns is UNSET else data.columns
-        values = {} if data is None or data.values is UNSET else data.values
-        self.decimal: str = "" if data is None or data.decimal is UNSET else data.decimal
-        self.date_format = "" if data is None or data.date_format is UNSET else data.date_format
+        self.has_dataset = data is not None
+        self.is_legacy = False
+        self._optional = frozenset[str]()
+
+        self.sheet = ""
+        self.decimal = ""
+        self.date_format = ""
+        columns: Mapping[str, str | bool] = {}
+        values: Mapping[str, Mapping[str, object]] = {}
+        if data is not None:
+            self.sheet = data.sheet or ""
+            self.decimal = data.decimal or ""
+            self.date_format = data.date_format or ""
+            columns = data.columns or {}
+            values = data.values or {}
+
         self._site_names = {normalize_value(name): local for name, local in columns.items()}
         self._study_names = {normalize_value(str(local)): name for name, local in columns.items() if local}
-        self._values = {
-            normalize_value(name): {normalize_value(local): str(study_value) for local, study_value in codes.items()}
-            for name, codes in values.items()
-        }
-        self._codes = {name: CodeList(codes) for name, codes in self._values.items()}
+
         self._exact = {normalize_value(name): codes for name, codes in values.items()}
-        self._optional = frozenset[str]()
+        self._values: dict[str, dict[str, str]] = {}
+        for name, codes in self._exact.items():
+            self._values[name] = {normalize_value(code): str(study_value) for code, study_value in codes.items()}
+        self._codes = {name: CodeList(codes) for name, codes in self._values.items()}
 
     def with_rules(self, *, is_legacy: bool) -> "ColumnMapping":
         """Return a copy with the reading rules of a study."""
@@ -53,7 +60,7 @@ class ColumnMapping:
         return result
 
     def may_lack(self, column: str) -> bool:
-        """Return whether a file may lack a study column. One that node.toml maps is expected."""
+        """Return whether a file may lack a study column: the column is optional, and node.toml does not map it."""
         return column in self._optional and normalize_value(column) not in self._site_names
 
     def site_name(self, column: str) -> str | None:
@@ -74,19 +81,24 @@ class ColumnMapping:
         key = normalize_value(column)
         if key not in self._values:
             return [None] * len(cells)
-        codes = [self._codes[key].find(normalize_value(cell)) for cell in cells]
+
         exact = {} if self.is_legacy else self._exact[key]
-        return [
-            None if code is None else str(exact.get(cell.strip(), self._values[key][code]))
-            for cell, code in zip(cells, codes, strict=True)
-        ]
+        translated: list[str | None] = [None] * len(cells)
+        for index, cell in enumerate(cells):
+            code = self._codes[key].find(normalize_value(cell))
+            if code is not None:
+                # An entry with the cell's exact spelling takes precedence.
+                value = exact.get(cell.strip(), self._values[key][code])
+                translated[index] = str(value)
+        return translated
 
     def unused_entries(self, has_column: Callable[[str], bool], optional: str = "") -> Iterator[str]:
-        """Yield a warning for each entry that names no column of a file, except those of the column ``optional``."""
+        """Yield a warning for each entry that names no column of a file. The column ``optional`` is skipped."""
         skipped = normalize_value(optional)
         for name, local in self._site_names.items():
             if local and name != skipped and not has_column(str(local)):
                 yield escape_unprintable(f"columns.{name} in node.toml has no effect: the table has no column {local}")
+
         for name in self._values:
             if name == skipped or name in self._site_names:
                 continue
@@ -102,10 +114,8 @@ class ColumnMapping:
 def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
     """Return a hint on mapping an unexpected value in node.toml."""
     similar = get_close_matches(value, listed, n=1)
-    example = (
-        f'values."{escape_unprintable(column)}" = '
-        f'{{ "{truncate_value(value)}" = "{truncate_value(similar[0]) if similar else "..."}" }}'
-    )
+    suggestion = truncate_value(similar[0]) if similar else "..."
+    example = f'values."{escape_unprintable(column)}" = {{ "{truncate_value(value)}" = "{suggestion}" }}'
     return f"If this site uses different codes for the listed values, map them in node.toml, under this data: {example}"
 
 

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 
 def deduplicate_names(names: Sequence[str]) -> list[str]:
-    """Make names unique by appending the column number to empty or repeated ones."""
-    seen = dict[str, None]()
+    """Make names unique by appending the column number to empty or repeated names."""
+    seen = dict[str, None]()  # an ordered set
     for index, name in enumerate(names, start=1):
-        candidate = name
-        while not candidate or candidate in seen:
-            candidate = f"{candidate or 'column'} {index}"
+        candidate = name or f"column {index}"
+        while candidate in seen:
+            candidate = f"{candidate} {index}"
         seen[candidate] = None
     return list(seen)
 

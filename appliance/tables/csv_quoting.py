@@ -2,6 +2,7 @@
 
 import csv
 from collections.abc import Iterator
+from itertools import islice
 
 import numpy as np
 
@@ -13,7 +14,9 @@ _CHUNK_CHARS = 2**20
 MAX_FIELD_CHARS = 2**30
 """The maximum length of a field, in characters."""
 csv.field_size_limit(MAX_FIELD_CHARS)  # the default of 131,072 rejects longer fields
-_QUOTE, _NEWLINE = ord('"'), ord("\n")
+_QUOTE = ord('"')
+_NEWLINE = ord("\n")
+_WHITESPACE = (ord(" "), ord("\t"), _NEWLINE)
 _EXCERPT_CHARS = 20
 
 
@@ -21,16 +24,19 @@ def validate_quotes(stream: ByteStream, encoding: TextEncoding, separator: str) 
     """Raise OperatorError, naming the line, if a quote is misplaced. An unclosed quote would merge several rows."""
     if _quotes_look_valid(stream, encoding, separator):
         return
-    path, width = stream.path, 0
+
+    path = stream.path
+    width = 0
     for line, values in _strict_records(stream, encoding, separator):
         if values is None:
-            raise OperatorError(
-                f"{path}: line {line}: {_unclosed_quote_message(_text_after_quote(stream, encoding, separator, line))}"
-            )
-        width = width or len(values)
+            unclosed = _text_after_quote(stream, encoding, separator, line)
+            raise OperatorError(f"{path}: line {line}: {_unclosed_quote_message(unclosed)}")
+        if not width:
+            width = len(values)
         for value in values:
             if contains_rows(value, separator, width):
                 raise OperatorError(f"{path}: line {line}: {_unclosed_quote_message(value)}")
+
     # A quote after a space is literal unless the reader skips spaces, so the two interpretations may differ.
     record_pairs = zip(
         _strict_records(stream, encoding, separator),
@@ -38,7 +44,8 @@ def validate_quotes(stream: ByteStream, encoding: TextEncoding, separator: str) 
         strict=False,
     )
     for (line, values), (_, trimmed_values) in record_pairs:
-        if trimmed_values is None or [*map(str.strip, values or ())] != [*map(str.strip, trimmed_values)]:
+        stripped = list(map(str.strip, values or ()))
+        if trimmed_values is None or list(map(str.strip, trimmed_values)) != stripped:
             raise OperatorError(f"{path}: line {line} has a space before a quote; remove such spaces")
 
 
@@ -61,8 +68,7 @@ def _unclosed_quote_message(value: str) -> str:
     first_line = value.splitlines()[0] if value else ""
     return (
         f"the quote before {first_line[:_EXCERPT_CHARS]!r} is not closed at the end of that value; remove it, "
-        "or double the "
-        'quotes within a value ("")'
+        'or double the quotes within a value ("")'
     )
 
 
@@ -71,18 +77,27 @@ def contains_rows(value: str, separator: str, width: int) -> bool:
 
     Multi-line prose does not qualify, because its commas are followed by spaces.
     """
-    newlines, separators = value.count("\n"), value.count(separator)
-    if not newlines or not separators or separators != newlines * (width - 1):
+    newlines = value.count("\n")
+    separators = value.count(separator)
+    if not newlines or not separators:
         return False
-    return not any(part[:1].isspace() for part in value.split(separator)[1:])
+    if separators != newlines * (width - 1):
+        return False
+
+    after_separators = value.split(separator)[1:]
+    is_prose = any(part[:1].isspace() for part in after_separators)
+    return not is_prose
 
 
 def _text_after_quote(stream: ByteStream, encoding: TextEncoding, separator: str, line: int) -> str:
-    """Return the text after the first unclosed opening quote in a line."""
+    """Return the text after the first unclosed opening quote in a line; the whole line if it has no such quote."""
     with open_text(stream, encoding) as file:
-        text = next(text for number, text in enumerate(file, start=1) if number == line).rstrip("\r\n")
+        from_line = islice(file, line - 1, None)
+        text = next(from_line).rstrip("\r\n")
+
     for value in text.split(separator):
-        if value.startswith('"') and (len(value) == 1 or not value.endswith('"')):
+        is_closed = len(value) > 1 and value.endswith('"')
+        if value.startswith('"') and not is_closed:
             return value[1:]
     return text
 
@@ -94,19 +109,28 @@ def _quotes_look_valid(stream: ByteStream, encoding: TextEncoding, separator: st
     """
     is_boundary = np.zeros(256, bool)
     is_boundary[[ord(separator), _NEWLINE, ord("\r"), _QUOTE]] = True
+
+    # A position is inside a quoted field if an odd number of quotes precede it.
     quote_count = 0
     for content in _overlapping_chunks(stream, encoding):
-        quotes = np.flatnonzero(content[1:-1] == _QUOTE) + 1
+        interior = content[1:-1]
+        quotes = np.flatnonzero(interior == _QUOTE) + 1
         is_closing = (np.arange(len(quotes)) + quote_count) % 2 == 1
-        if not is_boundary[content[np.where(is_closing, quotes + 1, quotes - 1)]].all():
+        outer_neighbours = content[np.where(is_closing, quotes + 1, quotes - 1)]
+        if not is_boundary[outer_neighbours].all():
             return False
-        newlines = np.flatnonzero(content[1:-1] == _NEWLINE) + 1
-        is_quoted = (np.searchsorted(quotes, newlines) + quote_count) % 2 == 1
-        if is_quoted.any():
-            separators = np.flatnonzero(content[1:-1] == ord(separator)) + 1
-            quoted_separators = separators[(np.searchsorted(quotes, separators) + quote_count) % 2 == 1]
-            if (~np.isin(content[quoted_separators + 1], [ord(" "), ord("\t"), _NEWLINE])).any():
+
+        newlines = np.flatnonzero(interior == _NEWLINE) + 1
+        quotes_before_newlines = np.searchsorted(quotes, newlines) + quote_count
+        is_quoted_newline = quotes_before_newlines % 2 == 1
+        if is_quoted_newline.any():
+            separators = np.flatnonzero(interior == ord(separator)) + 1
+            quotes_before_separators = np.searchsorted(quotes, separators) + quote_count
+            quoted_separators = separators[quotes_before_separators % 2 == 1]
+            is_prose = np.isin(content[quoted_separators + 1], _WHITESPACE).all()
+            if not is_prose:
                 return False
+
         quote_count += len(quotes)
     return quote_count % 2 == 0
 

@@ -12,11 +12,11 @@ import pyarrow as pa
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.tables.byte_stream import ByteStream
+from appliance.tables.byte_stream import ZIP_MAGIC, ByteStream
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.csv_reader import CsvFile
 from appliance.tables.excel_reader import ExcelFile
-from appliance.tables.parquet_reader import ParquetFile, ParquetFolder
+from appliance.tables.parquet_reader import PARQUET_MAGIC, ParquetFile, ParquetFolder
 from appliance.tables.private_csv import PrivateCsvFile
 from appliance.tables.table_file import TableFile
 
@@ -65,23 +65,28 @@ def open_table(path: Path, mapping: ColumnMapping, expected: Collection[str] | N
     int96_unit = "" if expected is None else "us"
     if path.is_dir():
         return ParquetFolder(path, int96_unit)
+
     with path.open("rb") as file:
         magic = file.read(4)
-    if magic == b"PAR1":
+    if magic == PARQUET_MAGIC:
         return ParquetFile(path, int96_unit)
-    if magic == b"PK\x03\x04":
+    if magic == ZIP_MAGIC:
         with zipfile.ZipFile(path) as archive:
             members = set(archive.namelist())
         if "xl/workbook.xml" in members:
             return ExcelFile(path, mapping, expected)
-        for member in members & _OTHER_ZIP_FORMATS.keys():
-            raise _unsupported(path, _OTHER_ZIP_FORMATS[member])
+        if markers := members & _OTHER_ZIP_FORMATS.keys():
+            raise _unsupported(path, _OTHER_ZIP_FORMATS[markers.pop()])
+
     stream = ByteStream(path)
     head = stream.head()
     for pattern, name in _OTHER_FORMATS.items():
         if re.match(pattern, head, re.DOTALL):
             raise _unsupported(path, name)
-    return CsvFile(stream) if expected is None else PrivateCsvFile(stream, expected)
+
+    if expected is None:
+        return CsvFile(stream)
+    return PrivateCsvFile(stream, expected)
 
 
 def _unsupported(path: Path, name: str) -> OperatorError:
@@ -94,12 +99,15 @@ def read_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise OperatorError(f"{path} can't be read ({error.strerror or _first_line(error)})") from None
+        reason = error.strerror or _first_line(error)
+        raise OperatorError(f"{path} can't be read ({reason})") from None
     except (zipfile.BadZipFile, lzma.LZMAError, zlib.error, EOFError) as error:
         raise OperatorError(f"{path} is a damaged archive or workbook ({_first_line(error)})") from None
-    except (pa.ArrowException, UnicodeError, NotImplementedError) as error:  # the last: a ZIP compression method
+    except (pa.ArrowException, UnicodeError, NotImplementedError) as error:
+        # zipfile raises NotImplementedError for an unknown compression method.
         raise OperatorError(f"{path}: {_first_line(error)}") from None
 
 
 def _first_line(error: Exception) -> str:
-    return escape_unprintable(str(error).partition("\n")[0])
+    first_line, _, _ = str(error).partition("\n")
+    return escape_unprintable(first_line)

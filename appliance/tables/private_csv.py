@@ -6,6 +6,7 @@ import re
 from array import array
 from collections.abc import Collection, Iterator, Sequence
 from itertools import chain, islice
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.csv
@@ -23,106 +24,186 @@ _UNCLOSED_QUOTE = 'has a quote that is not closed at the end of its value; remov
 _NOT_UTF_8 = "is not UTF-8; save the file as CSV UTF-8"
 
 
+class _HeaderCandidate(NamedTuple):
+    """A record that may be the header.
+
+    Attributes:
+        rank: the highest rank wins: the most expected names, then the earliest line, then the most fields.
+        leading: the file's records, up to and including the candidate.
+    """
+
+    rank: tuple[int, int, int]
+    separator: str
+    leading: list[Record]
+
+
 class PrivateCsvFile(CsvFile):
-    """The well-formed records of a CSV file, in memory. The others are listed in ``invalid_lines``."""
+    """The well-formed records of a CSV file, in memory. Malformed records are listed in ``invalid_lines``."""
 
     def __init__(self, stream: ByteStream, expected: Collection[str]) -> None:
         """``expected`` are names in the header. Raises OperatorError."""
-        TableFile.__init__(self, stream.path)  # that of CsvFile infers the format from the rows
-        self._stream, head = stream, stream.head()
-        self._codec = unicode_encoding(head[: max(2, len(re.split(rb"[\r\n]", head)[0]))])
-        self.encoding = TextEncoding(self._codec, True, has_bom=head.startswith("\ufeff".encode(self._codec)))
+        TableFile.__init__(self, stream.path)  # the constructor of CsvFile would infer the format from the rows
+        self._stream = stream
+
+        head = stream.head()
+        first_line = re.split(rb"[\r\n]", head)[0]
+        sample_bytes = max(2, len(first_line))  # at least one UTF-16 code unit
+        self._codec = unicode_encoding(head[:sample_bytes])
+        has_bom = head.startswith("\ufeff".encode(self._codec))
+        self.encoding = TextEncoding(name=self._codec, has_quotes=True, has_bom=has_bom)
+
         self._legacy_lines = set[int]()
-        self._positions, self._block_bytes = array("q"), BLOCK_BYTES
-        self._content = self._copy_rows(self._read_header(expected))
-        first_rows = [*self.cells(range(min(SAMPLE_RECORDS, len(self._positions)))).values()]
-        # These two serve only warnings and the output of predictions.
+        self._positions = array("q")
+        self._block_bytes = BLOCK_BYTES
+        header_line = self._read_header(expected)
+        self._content = self._copy_rows(header_line)
+
+        # What the first rows show serves only warnings and the output of predictions.
+        sample_rows = range(min(SAMPLE_RECORDS, len(self._positions)))
+        first_rows = list(self.cells(sample_rows).values())
         self.likely_numeric = numeric_positions(first_rows)
         self.decimal_mark = self._guess_decimal_mark(first_rows)
 
     def _lines(self) -> Iterator[str]:
+        """Yield the file's lines. A line that is invalid as UTF-8 is decoded as Windows-1252."""
         errors = "surrogateescape" if self._codec == "utf-8" else "replace"
         with io.TextIOWrapper(self._stream.open(), self._codec, errors, newline="") as file:
-            file.read(int(self.encoding.has_bom))
+            if self.encoding.has_bom:
+                file.read(1)
             for line, text in enumerate(file, start=1):
-                yield text if text.isascii() or not _UNDECODED.search(text) else self._decode_cp1252(line, text)
+                if not text.isascii() and _UNDECODED.search(text):
+                    yield self._decode_cp1252(line, text)
+                else:
+                    yield text
 
     def _decode_cp1252(self, line: int, text: str) -> str:
+        """Decode a line's bytes again as Windows-1252, and record that the line needed it."""
         text = text.encode(errors="surrogateescape").decode("cp1252", "replace")
         self._legacy_lines.add(line)
         if self.encoding.ambiguous_line is None and not self.encoding.has_bom:
-            self.encoding = TextEncoding("cp1252", True, line if is_ambiguous_in_cp1252(text) else None)
+            ambiguous_line = line if is_ambiguous_in_cp1252(text) else None
+            self.encoding = TextEncoding(name="cp1252", has_quotes=True, ambiguous_line=ambiguous_line)
         return text
 
     def _read_header(self, expected: Collection[str]) -> int:
-        """Take the first record with the expected names as the header, and return its last line."""
-        first = next(self._lines(), "")
-        directive = SEPARATOR_DIRECTIVE.fullmatch(first)
-        self.declares_separator, self.line_end = bool(directive), first[len(first.rstrip("\r\n")) :] or "\n"
-        candidates = []
-        for separator in directive[1] if directive else reversed(SEPARATORS):
-            reader, leading = csv.reader(self._lines(), delimiter=separator), list[Record]()
-            for values in islice(filter(None, reader), bool(directive), SAMPLE_RECORDS):
-                leading.append((reader.line_num, values))
-                rank = count_names(values, expected), -reader.line_num, len(values)
-                candidates.append((rank, separator, leading.copy()))
+        """Take the first record with the most expected names as the header, and return the number of its last line."""
+        first_line = next(self._lines(), "")
+        content = first_line.rstrip("\r\n")
+        self.line_end = first_line.removeprefix(content) or "\n"
+        directive = SEPARATOR_DIRECTIVE.fullmatch(first_line)
+        self.declares_separator = directive is not None
+
+        separators = directive[1] if directive else reversed(SEPARATORS)
+        candidates: list[_HeaderCandidate] = []
+        for separator in separators:
+            candidates += self._header_candidates(separator, expected)
         if not candidates:
             raise OperatorError(f"{self.path} is empty")
-        _, self.separator, leading = max(candidates, key=lambda each: each[0])
-        self.set_header(leading, len(leading) - 1)
+
+        best = max(candidates, key=lambda candidate: candidate.rank)
+        self.separator = best.separator
+        self.set_header(best.leading, header=len(best.leading) - 1)
         self.default_decimal = "." if self.separator == "," else ""
-        return leading[-1][0]
+        header_line, _ = best.leading[-1]
+        return header_line
+
+    def _header_candidates(self, separator: str, expected: Collection[str]) -> Iterator[_HeaderCandidate]:
+        """Yield a candidate for each of the file's first records, as this separator splits them."""
+        reader = csv.reader(self._lines(), delimiter=separator)
+        records = (values for values in reader if values)
+        start = 1 if self.declares_separator else 0
+
+        leading = list[Record]()
+        for values in islice(records, start, SAMPLE_RECORDS):
+            leading.append((reader.line_num, values))
+            rank = (count_names(values, expected), -reader.line_num, len(values))
+            yield _HeaderCandidate(rank=rank, separator=separator, leading=leading.copy())
 
     def _copy_rows(self, header_line: int) -> pa.Buffer:
-        sink, width, notes = pa.BufferOutputStream(), len(self.names), list[Record]()
-        sink.write(self.separator.join(map(str, range(width))).encode() + b"\n")
-        for line, last, text, count in self._split_records(header_line):
+        """Return the well-formed rows as UTF-8 CSV whose columns are named by index, and record the other lines."""
+        width = len(self.names)
+        header = self.separator.join(str(index) for index in range(width))
+        sink = pa.BufferOutputStream()
+        sink.write(header.encode() + b"\n")
+
+        notes = list[Record]()
+        for line, last_line, text, num_values in self._split_records(header_line):
             if "\0" in text:
                 self.invalid_lines[_NOT_UTF_8].append(line)
-            elif count == width and text.strip("\r\n"):
-                if self._legacy_lines and not self._legacy_lines.isdisjoint(range(line, last + 1)):
+            elif num_values == width and text.strip("\r\n"):
+                if self._legacy_lines and self._legacy_lines.intersection(range(line, last_line + 1)):
                     self.legacy_rows.append(len(self._positions))
                 self._positions.append(line)
-                self._block_bytes = max(self._block_bytes, 2 * sink.write(text.encode()))
+                row_bytes = sink.write(text.encode())
+                self._block_bytes = max(self._block_bytes, 2 * row_bytes)
             elif text.strip():
                 values = next(csv.reader([text], delimiter=self.separator))
-                is_unsplit_row = any(values[0].count(each) >= max(2, width - 1) for each in SEPARATORS)
-                if (is_footer(values) and not is_unsplit_row) or not text.strip("-+ \r\n"):
+                if self._is_note(text, values):
                     notes.append((line, values))
                 else:
                     reason = f"does not have the header's {width} values; correct the line, or remove it"
                     self.invalid_lines[reason].append(line)
+
         self.warn_left_out("as notes", notes)
         return sink.getvalue()
 
+    def _is_note(self, text: str, values: Sequence[str]) -> bool:
+        """Return whether a record with the wrong number of values is a note or a line of dashes, rather than a row."""
+        is_rule = not text.strip("-+ \r\n")
+        if is_rule:
+            return True
+
+        min_separators = max(2, len(self.names) - 1)
+        is_unsplit_row = any(values[0].count(separator) >= min_separators for separator in SEPARATORS)
+        return is_footer(values) and not is_unsplit_row
+
     def _split_records(self, header_line: int) -> Iterator[tuple[int, int, str, int]]:
         """Yield the first and the last line, the text and the number of values of each record with valid quotes."""
-        source, unread, taken = islice(self._lines(), header_line, None), list[str](), list[str]()
-        line, spaced_quote = header_line + 1, re.compile(rf'(^|[{self.separator}]) +"')
+        source = islice(self._lines(), header_line, None)
+        unread = list[str]()  # a stack of lines to read again
+        taken = list[str]()  # the lines of the current record
 
         def take() -> str:
-            taken.append(unread.pop() if unread else next(source, ""))
-            return taken[-1]
+            """Add the next line to the current record, and return the line; "" at the end of the file."""
+            text = unread.pop() if unread else next(source, "")
+            taken.append(text)
+            return text
 
+        line = header_line + 1
         while text := take():
             if '"' not in text:
                 yield line, line, text, text.count(self.separator) + 1
-            elif (values := self._parse(chain([text], iter(take, "")))) is None:
-                self.invalid_lines[_UNCLOSED_QUOTE].append(line)
-                unread += reversed(taken[1:])
-                del taken[1:]
-            elif len(taken) > 1 and self._may_be_several_rows(values):
-                raise OperatorError(f"{self.path}: line {line} {_UNCLOSED_QUOTE}")
-            elif ' "' in text and spaced_quote.search(text) and values != self._parse(iter(taken), skip_spaces=True):
-                self.invalid_lines["has a space before a quote; remove such spaces"].append(line)
             else:
-                yield line, line + len(taken) - 1, "".join(taken), len(values)
+                following_lines = iter(take, "")
+                values = self._parse(chain([text], following_lines))
+                if values is None:
+                    # Only the first line is invalid. The lines that its quote has consumed are read again.
+                    self.invalid_lines[_UNCLOSED_QUOTE].append(line)
+                    unread += reversed(taken[1:])
+                    del taken[1:]
+                elif len(taken) > 1 and self._may_be_several_rows(values):
+                    raise OperatorError(f"{self.path}: line {line} {_UNCLOSED_QUOTE}")
+                elif ' "' in text and self._depends_on_spaces(taken, values):
+                    self.invalid_lines["has a space before a quote; remove such spaces"].append(line)
+                else:
+                    last_line = line + len(taken) - 1
+                    yield line, last_line, "".join(taken), len(values)
+
             line += len(taken)
             taken.clear()
 
+    def _depends_on_spaces(self, lines: Sequence[str], values: list[str]) -> bool:
+        """Return whether a record has other values if the spaces before an opening quote are skipped."""
+        spaced_quote = rf'(^|[{self.separator}]) +"'
+        if not re.search(spaced_quote, lines[0]):
+            return False
+        return values != self._parse(iter(lines), skip_spaces=True)
+
     def _parse(self, lines: Iterator[str], *, skip_spaces: bool = False) -> list[str] | None:
+        """Return the values of the first record in ``lines``, or None if its quotes are invalid."""
         try:
-            values = next(csv.reader(lines, delimiter=self.separator, strict=True, skipinitialspace=skip_spaces))
+            reader = csv.reader(lines, delimiter=self.separator, strict=True, skipinitialspace=skip_spaces)
+            values = next(reader)
         except csv.Error:
             return None
         return [value.strip(" ") for value in values]
@@ -131,15 +212,18 @@ class PrivateCsvFile(CsvFile):
         width = len(self.names)
         return len(values) != width or any(contains_rows(value, self.separator, width) for value in values)
 
-    def _text_options(self, columns: Collection[int]) -> tuple[object, object, object]:
-        types = dict.fromkeys(map(str, columns), pa.string())
+    def _text_options(
+        self, columns: Collection[int]
+    ) -> tuple[pyarrow.csv.ReadOptions, pyarrow.csv.ParseOptions, pyarrow.csv.ConvertOptions]:
+        """Return PyArrow's options for reading these columns as text."""
+        types = {str(index): pa.string() for index in columns}
         return (
             pyarrow.csv.ReadOptions(block_size=self._block_bytes),
             pyarrow.csv.ParseOptions(delimiter=self.separator, newlines_in_values=True),
             pyarrow.csv.ConvertOptions(include_columns=[*types], column_types=types),
         )
 
-    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002
+    def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:  # noqa: ARG002 - no column is parsed here
         """See ``TableFile.read``. All columns are text."""
         table = pyarrow.csv.read_csv(pa.BufferReader(self._content), *self._text_options(columns))
         return dict(zip(columns, table.columns, strict=True))

@@ -13,12 +13,14 @@ class WarningLine(str):
 
 
 def warning_line(text: str, problem: DataProblem | None = None) -> WarningLine:
+    """Return a report's line that warns of ``text``."""
     line = WarningLine(f"WARNING: {text}")
     line.problem = problem
     return line
 
 
 def with_file(warning: WarningLine, file: Path) -> WarningLine:
+    """Return a warning with a file's name before it. The result has no ``problem``."""
     line = WarningLine(f"{file}: {warning}")
     line.file = file
     return line

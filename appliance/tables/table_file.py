@@ -32,7 +32,7 @@ class TableFile(ABC):
         default_decimal: the decimal mark to assume if the values are ambiguous; empty if there is no default.
         decimal_mark: the decimal mark that the file appears to use.
         origin: a sentence that says which part of the file is read, if it has several.
-        unit: what ``positions`` counts.
+        unit: the word for a position in messages, "row" or "line".
         warnings: what was left out or assumed so far.
         invalid_lines: the malformed lines that were left out, by reason, if each row is read on its own.
         legacy_rows: the rows that were decoded as Windows-1252, if each row is read on its own.
@@ -42,7 +42,7 @@ class TableFile(ABC):
     origin = ""
     default_decimal = ""
     decimal_mark = "."
-    encoding = TextEncoding("utf-8", has_quotes=False)
+    encoding = TextEncoding(name="utf-8", has_quotes=False)
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -56,13 +56,13 @@ class TableFile(ABC):
 
     @abstractmethod
     def read(self, columns: Collection[int], plain_numbers: Collection[int] = ()) -> dict[int, pa.ChunkedArray]:
-        """Return columns by index, with the file's types. Those also in ``plain_numbers`` may be parsed as float32."""
+        """Return columns by index, with the file's types. Columns in ``plain_numbers`` may be parsed as float32."""
 
     @abstractmethod
     def batches(self) -> Iterator[pa.Table]:
         """Yield all columns, some rows at a time. Call ``read`` first, which validates the file."""
 
-    def typed_rows(self, column: int) -> list[int]:  # noqa: ARG002
+    def typed_rows(self, column: int) -> list[int]:  # noqa: ARG002 - for subclasses
         """Return the rows of a text column whose cells the file stores as numbers or dates."""
         return []
 
@@ -70,30 +70,40 @@ class TableFile(ABC):
         """Yield ``batches`` with further columns, which have a value for each row."""
         start = 0
         for batch in self.batches():
-            part, start = extra.slice(start, len(batch)), start + len(batch)
+            part = extra.slice(start, len(batch))
+            start += len(batch)
             schema = pa.schema([*batch.schema, *part.schema], batch.schema.metadata)
             yield pa.Table.from_arrays([*batch.columns, *part.columns], schema=schema)
+
         if start < len(extra):
             raise OperatorError(f"{self.path} changed while it was read; try again")
 
     def cells(self, rows: Collection[int]) -> dict[int, list[str]]:
         """Return all cells of some zero-based rows as stripped text."""
-        result, start, wanted = dict[int, list[str]](), 0, sorted(set(rows))
-        for batch in self.batches() if wanted else ():
-            if inside := [row - start for row in wanted if start <= row < start + len(batch)]:
-                texts = map(as_text, batch.columns)
-                columns = [[None] * len(inside) if text is None else text.take(inside).to_pylist() for text in texts]
-                for row, values in zip(inside, zip(*columns, strict=True), strict=True):
-                    result[start + row] = [(value or "").strip() for value in values]
-            start += len(batch)
-            if len(result) == len(wanted):
+        wanted = sorted(set(rows))
+        if not wanted:
+            return {}
+
+        cells = dict[int, list[str]]()
+        start = 0
+        for batch in self.batches():
+            end = start + len(batch)
+            offsets = [row - start for row in wanted if start <= row < end]
+            if offsets:
+                columns = [_take_text(column, offsets) for column in batch.columns]
+                for position, offset in enumerate(offsets):
+                    cells[start + offset] = [column[position] for column in columns]
+
+            if len(cells) == len(wanted):
                 break
-        return result
+            start = end
+        return cells
 
     @property
     def batch_rows(self) -> int:
         """The number of rows in a batch."""
-        return max(1, BATCH_CELLS // max(len(self.names), 16))
+        width = max(len(self.names), 16)
+        return max(1, BATCH_CELLS // width)
 
     def positions(self, rows: Sequence[int]) -> list[int]:
         """Return the numbers under which a person finds these zero-based rows in the file."""
@@ -101,19 +111,25 @@ class TableFile(ABC):
 
     def location(self, row: int) -> str:
         """Return the file and the position of a zero-based row, for messages."""
-        return f"{self.path}: {self.unit} {self.positions([row])[0]}"
+        (position,) = self.positions([row])
+        return f"{self.path}: {self.unit} {position}"
 
     def set_header(self, leading: Sequence[Record], header: int) -> None:
-        """Take the column names from the first records of a file, and warn of those above them."""
-        self.header = leading[header][1]
+        """Take the column names from the record ``leading[header]``, and warn of the records above it."""
+        _, self.header = leading[header]
         self.names = [name.strip() for name in self.header]
         self._first_rows = leading[header + 1 :]
-        self.warn_left_out("above the header", [each for each in leading[:header] if "".join(each[1]).strip()])
+
+        titles = [(line, values) for line, values in leading[:header] if "".join(values).strip()]
+        self.warn_left_out("above the header", titles)
 
     def find_header_line(self, name: str) -> int | None:
-        """Return the line that contains a column name, if a title was mistaken for the header."""
+        """Return the line that contains a column name, if a title was mistaken for the header; otherwise None."""
         normalized = normalize_value(name)
-        return next((line for line, values in self._first_rows if normalized in map(normalize_value, values)), None)
+        for line, values in self._first_rows:
+            if normalized in map(normalize_value, values):
+                return line
+        return None
 
     def warn_left_out(self, reason: str, records: Sequence[Record], count: int = 0) -> None:
         """Add a warning that names records which are not data. ``count`` is their number, if not all are given."""
@@ -123,10 +139,24 @@ class TableFile(ABC):
     def name_records(self, records: Sequence[Record], count: int = 0) -> str:
         """Return the positions and the first cells of some records."""
         named = [f"{self.unit} {line} ({quote_cells(values)})" for line, values in records[:MAX_NAMED_ROWS]]
+        text = ", ".join(named)
         more = max(count, len(records)) - len(named)
-        return ", ".join(named) + (f" and {more} more" if more else "")
+        if more:
+            text += f" and {more} more"
+        return text
+
+
+def _take_text(column: pa.ChunkedArray, rows: list[int]) -> list[str]:
+    """Return some cells of a column as stripped text; "" for a cell that is null, nested or binary."""
+    text = as_text(column)
+    if text is None:
+        return [""] * len(rows)
+    cells = text.take(rows).fill_null("").to_pylist()
+    return [cell.strip() for cell in cells]
 
 
 def quote_cells(values: Sequence[str], separator: str = " ") -> str:
     """Return the beginning of a row, for messages."""
-    return f"'{escape_unprintable(separator.join(filter(None, map(str.strip, values)))[:_EXCERPT_CHARS])}'"
+    filled = [value.strip() for value in values if value.strip()]
+    excerpt = separator.join(filled)[:_EXCERPT_CHARS]
+    return f"'{escape_unprintable(excerpt)}'"

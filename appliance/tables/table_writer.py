@@ -24,6 +24,8 @@ from appliance.tables.table_file import TableFile
 from appliance.tables.text_encoding import encoding_error
 
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
+_BINARY_SUFFIXES = (".parquet", ".xlsx")
+_TAB_SUFFIXES = (".tsv", ".tab")
 _UNWRITTEN_SUFFIXES = re.compile(
     r"\.(xls[bm]?|ods|jsonl?|ndjson|xml|html?|feather|arrow|ipc|orc|avro|pq|parq|h5|hdf5|pkl|pickle|npy|npz|sav|dta|xpt"
     r"|sas7bdat|rds|rda|rdata|db|sqlite3?|zip|xz|lzma|lz4|br|7z|tar|tgz|rar)"
@@ -40,10 +42,13 @@ _HARMLESS = (
 def check_target(source: Path, target: Path) -> None:
     """Raise OperatorError if ``target`` is the input or part of it, or its name gives a format that isn't written."""
     with contextlib.suppress(OSError):
-        if source.resolve() in target.resolve().parents or target.samefile(source):
+        is_inside_source = source.resolve() in target.resolve().parents
+        if is_inside_source or target.samefile(source):
             raise OperatorError(f"{target} would change the input {source}; choose another --out")
+
     suffix, compression = _suffixes(target)
-    if _UNWRITTEN_SUFFIXES.fullmatch(suffix) or (compression and suffix in {".parquet", ".xlsx"}):
+    is_compressed_binary = compression is not None and suffix in _BINARY_SUFFIXES
+    if _UNWRITTEN_SUFFIXES.fullmatch(suffix) or is_compressed_binary:
         raise OperatorError(f"{target}: the name must end in .csv, .tsv, .csv.gz, .parquet or .xlsx")
 
 
@@ -52,13 +57,17 @@ def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array
 
     The extra columns have a value for each of the table's rows, and stay empty in totals and empty rows.
     """
+    # For each row of the file, its index in the table, or null if it is not data.
     rows = pa.array(np.cumsum(table.is_data) - 1, mask=~table.is_data)
     extra = pa.table({name: column.take(rows) for name, column in extra_columns.items()})
-    file, suffix = table.file, _suffixes(target)[0]
-    if suffix in {".parquet", ".xlsx"} and file.encoding.ambiguous_line is not None:
+
+    file = table.file
+    suffix, _ = _suffixes(target)
+    if suffix in _BINARY_SUFFIXES and file.encoding.ambiguous_line is not None:
         raise encoding_error(f"{file.path}: line {file.encoding.ambiguous_line}")
     if suffix != ".parquet" and isinstance(file, ParquetFile | ParquetFolder):
-        _refuse_periods(file)
+        _reject_periods(file)
+
     try:
         with replacing(target) as path:
             if suffix == ".parquet":
@@ -68,21 +77,28 @@ def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array
             else:
                 _write_csv(file, extra, path, target)
     except OSError as error:
-        raise OperatorError(
-            f"{target} can't be written ({os.strerror(error.errno) if error.errno else error})"
-        ) from None
+        reason = os.strerror(error.errno) if error.errno else str(error)
+        raise OperatorError(f"{target} can't be written ({reason})") from None
     except UnicodeEncodeError as error:
         character = escape_unprintable(error.object[error.start])
         raise OperatorError(f"{file.path} has an encoding without {character}; save it as CSV UTF-8") from None
     except (pa.ArrowException, StateError, ValueError, OverflowError) as error:
-        raise OperatorError(f"{target} can't be written ({escape_unprintable(str(error))[:200]})") from None
+        reason = escape_unprintable(str(error))[:200]
+        raise OperatorError(f"{target} can't be written ({reason})") from None
 
 
-def _refuse_periods(file: TableFile) -> None:
+def _extension_name(field: pa.Field) -> str:
+    """Return the name of a field's Arrow extension type, whether or not that is registered; "" for a plain type."""
+    if isinstance(field.type, pa.BaseExtensionType):
+        return str(field.type.extension_name)
+    metadata: dict[bytes, bytes] = field.metadata or {}
+    return metadata.get(b"ARROW:extension:name", b"").decode(errors="replace")
+
+
+def _reject_periods(file: TableFile) -> None:
     """Raise OperatorError for a pandas period, whose stored number only pandas can turn into a date."""
     for field in next(file.batches()).schema:
-        extension = (field.metadata or {}).get(b"ARROW:extension:name", b"").decode(errors="replace")
-        if getattr(field.type, "extension_name", extension) == "pandas.period":
+        if _extension_name(field) == "pandas.period":
             raise OperatorError(
                 f"{file.path}: {escape_unprintable(field.name)} holds pandas periods, which only Parquet keeps; "
                 "write .parquet, or convert the column to dates or text"
@@ -90,9 +106,10 @@ def _refuse_periods(file: TableFile) -> None:
 
 
 def _suffixes(path: Path) -> tuple[str, str | None]:
-    """Return the suffix that names a file's format, and its compression."""
+    """Return the suffix that names a file's format, and its compression or None: (".csv", "gzip") for a.csv.gz."""
     compression = _COMPRESSIONS.get(path.suffix.lower())
-    return (Path(path.stem) if compression else path).suffix.lower(), compression
+    uncompressed = Path(path.stem) if compression else path
+    return uncompressed.suffix.lower(), compression
 
 
 def _write_parquet(file: TableFile, extra: pa.Table, path: Path) -> None:
@@ -103,25 +120,45 @@ def _write_parquet(file: TableFile, extra: pa.Table, path: Path) -> None:
             writer.write_table(batch)
 
 
+def _choose_separator(file: TableFile, suffix: str) -> str:
+    """Return the separator for an output with this suffix: the input's separator, unless the suffix implies another."""
+    if suffix in _TAB_SUFFIXES:
+        return "\t"
+
+    input_suffix, _ = _suffixes(file.path)
+    if suffix == ".csv" and input_suffix in _TAB_SUFFIXES:
+        return ","
+    if not isinstance(file, CsvFile):
+        return ","
+
+    shows_separator = len(file.names) > 1 or file.declares_separator
+    return file.separator if shows_separator else ","
+
+
 def _write_csv(file: TableFile, extra: pa.Table, path: Path, target: Path) -> None:
+    """Write to ``path``, in the input's dialect and with the format and compression that the name ``target`` gives."""
     suffix, compression = _suffixes(target)
-    separator, line_end, mark, start = ",", "\n", ".", "\ufeff" * file.encoding.has_bom
+    separator = _choose_separator(file, suffix)
+    line_end = "\n"
+    mark = "."
+    preamble = "\ufeff" if file.encoding.has_bom else ""
     if isinstance(file, CsvFile):
-        separator = file.separator if len(file.names) > 1 or file.declares_separator else separator
-        line_end, mark = file.line_end, file.decimal_mark
-    if suffix in {".tsv", ".tab"}:
-        separator = "\t"
-    elif suffix == ".csv" and _suffixes(file.path)[0] in {".tsv", ".tab"}:
-        separator = ","
-    if isinstance(file, CsvFile) and file.declares_separator:
-        start += f"sep={separator}{line_end}"
-    header = _csv_fields(pa.chunked_array([[*file.header, *extra.column_names]]), mark, separator).to_pylist()
+        line_end = file.line_end
+        mark = file.decimal_mark
+        if file.declares_separator:
+            preamble += f"sep={separator}{line_end}"
+
+    names = pa.chunked_array([file.header + extra.column_names])
+    quoted_names = _csv_fields(names, mark, separator).to_pylist()
+    header = preamble + separator.join(quoted_names) + line_end
+
     with path.open("wb") as raw, pa.output_stream(raw, compression=compression) as sink:
-        sink.write((start + separator.join(header) + line_end).encode(file.encoding.name))
+        sink.write(header.encode(file.encoding.name))
         for batch in file.batches_with(extra):
             fields = [_csv_fields(column, mark, separator) for column in batch.columns]
             lines = pc.binary_join_element_wise(*fields, separator, null_handling="replace").to_pylist()
-            sink.write(line_end.join([*lines, ""]).encode(file.encoding.name))
+            lines.append("")  # so that the last line ends too
+            sink.write(line_end.join(lines).encode(file.encoding.name))
 
 
 def _csv_fields(column: pa.ChunkedArray, mark: str, separator: str) -> pa.ChunkedArray:
@@ -131,7 +168,20 @@ def _csv_fields(column: pa.ChunkedArray, mark: str, separator: str) -> pa.Chunke
         text = pc.replace_substring(text, ".", mark)
         if mark != separator:
             return text
-    elif is_text(column.type) and pc.any(starts := pc.match_substring_regex(text, _FORMULA_START)).as_py():
-        is_formula = pc.and_not(starts, pc.match_substring_regex(text, _HARMLESS))
-        text = pc.if_else(is_formula, pc.binary_join_element_wise("'", text, ""), text)
-    return pc.binary_join_element_wise('"', pc.replace_substring(text, '"', '""'), '"', "")
+    elif is_text(column.type):
+        text = _escape_formulas(text)
+
+    escaped = pc.replace_substring(text, '"', '""')
+    return pc.binary_join_element_wise('"', escaped, '"', "")  # the last argument is the separator
+
+
+def _escape_formulas(text: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Put an apostrophe before each cell that a spreadsheet would run as a formula."""
+    starts_like_formula = pc.match_substring_regex(text, _FORMULA_START)
+    if not pc.any(starts_like_formula).as_py():
+        return text
+
+    is_harmless = pc.match_substring_regex(text, _HARMLESS)
+    is_formula = pc.and_not(starts_like_formula, is_harmless)
+    with_apostrophe = pc.binary_join_element_wise("'", text, "")
+    return pc.if_else(is_formula, with_apostrophe, text)

@@ -50,7 +50,10 @@ class TextEncoding(NamedTuple):
 
 def is_ambiguous_in_cp1252(text: str) -> bool:
     """Return whether a string that was decoded as Windows-1252 might have been written in another code page."""
-    return "\ufffd" in text or _AMBIGUOUS_BYTES.search(text.encode("cp1252", "replace")) is not None
+    if "\ufffd" in text:
+        return True
+    content = text.encode("cp1252", "replace")
+    return _AMBIGUOUS_BYTES.search(content) is not None
 
 
 def encoding_error(where: str) -> OperatorError:
@@ -61,14 +64,18 @@ def encoding_error(where: str) -> OperatorError:
 def open_text(stream: ByteStream, encoding: TextEncoding) -> io.TextIOWrapper:
     """Open a file as text, after its byte order mark and with its line ends unchanged."""
     file = io.TextIOWrapper(stream.open(), encoding.name, newline="")
-    file.read(int(encoding.has_bom))
+    if encoding.has_bom:
+        file.read(1)
     return file
 
 
 def detect_encoding(stream: ByteStream) -> TextEncoding:
-    """Return a file's encoding: UTF-8, UTF-16 or Windows-1252. Raises OperatorError if the file has another one."""
+    """Return a file's encoding: UTF-8, UTF-16 or Windows-1252. Raises OperatorError for any other encoding."""
     head = stream.head()
-    name, has_quotes, line = unicode_encoding(head), False, 1
+    name = unicode_encoding(head)
+
+    has_quotes = False
+    line = 1
     decoder = codecs.getincrementaldecoder(name)()
     with stream.open() as file:
         try:
@@ -90,30 +97,45 @@ def detect_encoding(stream: ByteStream) -> TextEncoding:
                     f"{stream.path} has an unknown binary format; export it as CSV or Parquet"
                 ) from None
             return _scan_cp1252(stream)
-    return TextEncoding(name, has_quotes, has_bom=head.startswith("\ufeff".encode(name)))
+
+    has_bom = head.startswith("\ufeff".encode(name))
+    return TextEncoding(name=name, has_quotes=has_quotes, has_bom=has_bom)
 
 
 def unicode_encoding(head: bytes) -> str:
-    """Recognize UTF-16 by its byte order mark, or by the zero byte in each of its digits and separators."""
-    for name, bom, high, low in (
-        ("utf-16-le", codecs.BOM_UTF16_LE, head[1::2], head[::2]),
-        ("utf-16-be", codecs.BOM_UTF16_BE, head[::2], head[1::2]),
-    ):
-        if head.startswith(bom) or high.count(0) > len(high) / 4 + 4 * low.count(0):
-            return name
+    """Return "utf-16-le" or "utf-16-be" if a file's first bytes show that encoding, and otherwise "utf-8"."""
+    even_bytes = head[::2]
+    odd_bytes = head[1::2]
+    if head.startswith(codecs.BOM_UTF16_LE) or _looks_like_utf16(high=odd_bytes, low=even_bytes):
+        return "utf-16-le"
+    if head.startswith(codecs.BOM_UTF16_BE) or _looks_like_utf16(high=even_bytes, low=odd_bytes):
+        return "utf-16-be"
     return "utf-8"
 
 
+def _looks_like_utf16(*, high: bytes, low: bytes) -> bool:
+    """Return whether many high bytes are zero, as in the digits and separators of UTF-16, and few low bytes are."""
+    threshold = len(high) / 4 + 4 * low.count(0)
+    return high.count(0) > threshold
+
+
 def _scan_cp1252(stream: ByteStream) -> TextEncoding:
-    line, has_quotes, ambiguous_line = 1, False, None
+    """Return the encoding of a Windows-1252 file. Raises OperatorError if it has a byte that is undefined there."""
+    line = 1
+    has_quotes = False
+    ambiguous_line = None
     with stream.open() as file:
         while lines := file.readlines(_CHUNK_BYTES):
             content = b"".join(lines)
             if match := _UNDEFINED_BYTES.search(content):
                 line += content.count(b"\n", 0, match.start())
                 raise encoding_error(f"{stream.path}: line {line}")
-            if ambiguous_line is None and (match := _AMBIGUOUS_BYTES.search(content)):
-                ambiguous_line = line + content.count(b"\n", 0, match.start())
+
+            if ambiguous_line is None:
+                match = _AMBIGUOUS_BYTES.search(content)
+                if match:
+                    ambiguous_line = line + content.count(b"\n", 0, match.start())
+
             line += len(lines)
             has_quotes = has_quotes or b'"' in content
-    return TextEncoding("cp1252", has_quotes, ambiguous_line)
+    return TextEncoding(name="cp1252", has_quotes=has_quotes, ambiguous_line=ambiguous_line)

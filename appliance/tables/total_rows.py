@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -23,12 +24,17 @@ _TOTAL_LABEL = rf"(?i)^\W*?({_WORDS})([\s:(].*)?$|\s({_WORDS}):?\s*$|^\s*(all|ov
 _STATISTIC_LABEL = r"(?i)^\s*((min|max)(imum)?|median|sd|std|std?\.? ?dev|standard deviation|variance|n|count)\W*$"
 _MAX_CANDIDATES = 10_000
 """With more labels such as "total" than this, they are values of the column, as in "total hip replacement"."""
+_MAX_CANDIDATE_FRACTION = 0.6
+"""Labels or missing values in a larger fraction of a column's rows are no sign of totals."""
+_MAX_NESTED_SUBTOTALS = 20
+_WITHOUT_WORDS = r"^[^\pL<>]*$"
+"""A cell without letters, < and >."""
 _MAX_SUMMED_COLUMNS = 16
 _MAX_FOOTER_ROWS = 20
 _MANY_TERMS = 5
 """Fewer different numbers may add up by chance."""
 _MIN_CONFIRMED = 0.8
-"""Unless this share of the labelled rows add up, the labels are values, and the rest add up by chance."""
+"""Unless this fraction of the labelled rows add up, the labels are values, and any row that adds up does by chance."""
 Mask = NDArray[np.bool_]
 Floats = NDArray[np.float64]
 
@@ -38,12 +44,13 @@ class _Candidates:
     """The rows that may be totals. Each mask has an entry for each of ``rows``.
 
     Attributes:
-        has_label: a cell reads like "Total".
-        is_category: that label is also the value of another, complete row.
-        is_statistic: a row of the footer with a label like "Median".
-        has_gap, lacks_key: a value is missing that most rows have; the latter in a text column or the first one.
-        is_footer: the last row, or one of the unbroken run of rows with labels or gaps at the end.
-        is_edge: the first row, or one of the footer.
+        has_label: a cell of the row reads like "Total".
+        is_category: the row's label is also the value of another, complete row.
+        is_statistic: the row is in the footer, and has a label like "Median".
+        has_gap: the row lacks a value in a column that is usually filled.
+        lacks_key: the row has a gap in a key column, which is a text column or the first column.
+        is_footer: the row is the last, or is in the unbroken run of rows with labels or gaps at the end.
+        is_edge: the row is the first, or is in the footer.
     """
 
     rows: NDArray[np.intp]
@@ -56,80 +63,186 @@ class _Candidates:
     is_edge: Mask
 
 
+class _Match(NamedTuple):
+    """How well a candidate's numbers match the sums or means of a range of rows. A greater tuple is a better match.
+
+    Attributes:
+        is_majority: whether most of the candidate's numbers match.
+        columns: the number of columns that match.
+        terms: the largest number of terms in a column that matches (see ``_Sums``); 0 if no column matches.
+    """
+
+    is_majority: bool
+    columns: int
+    terms: int
+
+
 def find_totals(
     file: TableFile, probe: Mapping[int, pa.ChunkedArray], is_data: Mask, mapping: ColumnMapping
 ) -> tuple[list[int], list[int]]:
-    """Return the rows that are totals of other rows, and those that only may be."""
-    found = _find_candidates(file, probe, is_data)
-    if not (found.has_label | found.is_statistic | (found.is_edge & found.lacks_key)).any() and not found.has_gap[-1]:
-        probed = _Sums(file, [probe[index] for index in probe if index in file.likely_numeric], is_data, found, mapping)
-        _, _, terms = probed.compare(-1, [probed.before[-2]], or_mean=False)
-        if terms < 2:
+    """Return the zero-based rows that are totals of other rows, and the rows that only may be totals."""
+    candidates = _find_candidates(file, probe, is_data)
+    looks_like_total = candidates.has_label | candidates.is_statistic | (candidates.is_edge & candidates.lacks_key)
+    if not looks_like_total.any() and not candidates.has_gap[-1]:
+        # No row stands out, so read further columns only if the last row adds up in the probed columns.
+        probed_columns = [column for index, column in probe.items() if index in file.likely_numeric]
+        probed = _Sums(file, probed_columns, is_data, candidates, mapping)
+        last = len(candidates.rows) - 1
+        match = probed.compare(last, [probed.before[last]], or_mean=False)
+        if match.terms < 2:
             return [], []
+
+    columns = _read_summed_columns(file, candidates)
+    sums = _Sums(file, columns, is_data, candidates, mapping)
+    is_total, is_doubtful = _classify(candidates, sums)
+    totals = candidates.rows[is_total].tolist()
+    doubtful = candidates.rows[is_doubtful].tolist()
+
+    if totals:
+        doubtful += _footer_below(totals[-1], is_data)
+    return totals, sorted(set(doubtful) - set(totals))
+
+
+def _read_summed_columns(file: TableFile, candidates: _Candidates) -> list[pa.ChunkedArray]:
+    """Read the numeric columns. Of a wide table, read only the first and the last few that the likely totals fill."""
     numeric = sorted(file.likely_numeric)
     if len(numeric) > _MAX_SUMMED_COLUMNS:
-        telling = found.rows[found.has_label | (found.is_edge & found.has_gap)][-_MAX_FOOTER_ROWS:].tolist()
-        cells = file.cells(telling or found.rows[-1:].tolist()).values()
-        numeric = [index for index in numeric if any(values[index] for values in cells)]
+        is_likely_total = candidates.has_label | (candidates.is_edge & candidates.has_gap)
+        if is_likely_total.any():
+            rows = candidates.rows[is_likely_total][-_MAX_FOOTER_ROWS:]
+        else:
+            rows = candidates.rows[-1:]
+
+        filled = set[int]()
+        for values in file.cells(rows.tolist()).values():
+            filled.update(index for index in numeric if values[index])
+        numeric = sorted(filled)
+
+    if not numeric:
+        return []
     half = _MAX_SUMMED_COLUMNS // 2
-    columns = file.read({*numeric[:half], *numeric[-half:]}).values() if numeric else ()
-    sums = _Sums(file, columns, is_data, found, mapping)
-    is_total, is_doubtful = _with_subtotals(found, sums)
-    if not is_total.any():
-        is_total, is_doubtful_edge = _at_edges(found, sums)
-        is_doubtful |= is_doubtful_edge
-    is_doubtful |= found.has_label & ~found.is_category & (found.has_gap | (found.is_edge & sums.has_large_value))
-    is_doubtful |= found.is_statistic & (found.lacks_key | (found.is_statistic.sum() > 1))
-    is_total |= found.is_statistic & np.logical_or.accumulate(is_total & found.is_footer)
-    totals, doubtful = found.rows[is_total].tolist(), found.rows[is_doubtful].tolist()
-    if totals:
-        following = totals[-1] + 1 + np.flatnonzero(is_data[totals[-1] + 1 :])
-        if len(following) <= min(_MAX_FOOTER_ROWS, is_data[: totals[-1]].sum()):
-            doubtful += following.tolist()
-    return totals, sorted({*doubtful} - {*totals})
+    columns = file.read({*numeric[:half], *numeric[-half:]})
+    return list(columns.values())
+
+
+def _footer_below(total: int, is_data: Mask) -> list[int]:
+    """Return the data rows below the row ``total`` if they are few enough to be a footer; otherwise no rows."""
+    start = total + 1
+    below = start + np.flatnonzero(is_data[start:])
+    num_above = is_data[:total].sum()
+    if len(below) <= min(_MAX_FOOTER_ROWS, num_above):
+        return [int(row) for row in below]
+    return []
 
 
 def _find_candidates(file: TableFile, probe: Mapping[int, pa.ChunkedArray], is_data: Mask) -> _Candidates:
-    has_label, is_category, is_statistic, has_gap, lacks_key, is_footer = np.zeros((6, len(is_data)), bool)
-    rows = np.flatnonzero(is_data)
-    texts = {index: text for index, column in probe.items() if is_text(column.type) and (text := as_text(column))}
-    keys = [index for index in probe if not index or index not in file.likely_numeric]
+    """Return the first row, the footer, and the rows that have a label or lack a key."""
+    texts = {}
     for index, column in probe.items():
-        missing = (pc.is_null(strip_and_nullify(texts[index])) if index in texts else is_blank(column)).to_numpy()
-        if (missing := missing & is_data).sum() <= 0.6 * len(rows):
-            has_gap |= missing
-            lacks_key |= missing & (index in keys)
-    for text in (texts[index] for index in keys if index in texts):
-        found = matches(text, _TOTAL_LABEL) & is_data
-        if 0 < found.sum() <= min(_MAX_CANDIDATES, 0.6 * len(rows)):
-            codes = pc.dictionary_encode(text.filter(found).combine_chunks()).indices.to_numpy()
-            is_complete = ~has_gap[found]
-            has_label |= found
-            is_category[found] |= np.bincount(codes, is_complete)[codes] > is_complete
-        last = rows[-_MAX_FOOTER_ROWS:]
-        for row in last[matches(text.take(last), _STATISTIC_LABEL)].tolist():
-            is_statistic[row] |= pc.index(text, text[row]).as_py() == row
-    last = rows[: -_MAX_FOOTER_ROWS - 1 : -1]
-    is_footer[last] = np.logical_and.accumulate((has_label | is_statistic | has_gap)[last])
-    is_footer[rows[-1]] = True
+        text = as_text(column) if is_text(column.type) else None
+        if text:
+            texts[index] = text
+    keys = [index for index in probe if index == 0 or index not in file.likely_numeric]
+    key_texts = [texts[index] for index in keys if index in texts]
+
+    data_rows = np.flatnonzero(is_data)
+    last_rows = data_rows[-_MAX_FOOTER_ROWS:]
+    has_gap, lacks_key = _find_gaps(probe, texts, keys, is_data)
+    has_label, is_category = _find_labels(key_texts, is_data, has_gap)
+    is_statistic = np.zeros(len(is_data), bool)
+    for text in key_texts:
+        is_statistic[_find_statistics(text, last_rows)] = True
+
+    stands_out = has_label | is_statistic | has_gap
+    is_footer = np.zeros(len(is_data), bool)
+    is_footer[data_rows[-1]] = True
+    for row in reversed(last_rows):
+        if not stands_out[row]:
+            break
+        is_footer[row] = True
+
     is_edge = is_footer.copy()
-    is_edge[rows[0]] = True
-    # SQL's ROLLUP leaves the grouping columns of its subtotals empty.
-    rows = np.flatnonzero(is_edge | has_label | (lacks_key & (lacks_key.sum() <= _MAX_CANDIDATES)))
-    masks = has_label, is_category, is_statistic & is_footer, has_gap, lacks_key, is_footer, is_edge
-    return _Candidates(rows, *(mask[rows] for mask in masks))
+    is_edge[data_rows[0]] = True
+
+    is_candidate = is_edge | has_label
+    if lacks_key.sum() <= _MAX_CANDIDATES:
+        is_candidate |= lacks_key  # SQL's ROLLUP leaves the grouping columns of its subtotals empty
+    rows = np.flatnonzero(is_candidate)
+    return _Candidates(
+        rows=rows,
+        has_label=has_label[rows],
+        is_category=is_category[rows],
+        is_statistic=is_statistic[rows] & is_footer[rows],
+        has_gap=has_gap[rows],
+        lacks_key=lacks_key[rows],
+        is_footer=is_footer[rows],
+        is_edge=is_edge[rows],
+    )
+
+
+def _find_gaps(
+    probe: Mapping[int, pa.ChunkedArray], texts: Mapping[int, pa.ChunkedArray], keys: list[int], is_data: Mask
+) -> tuple[Mask, Mask]:
+    """Return the masks ``has_gap`` and ``lacks_key`` of ``_Candidates``, for all rows."""
+    has_gap = np.zeros(len(is_data), bool)
+    lacks_key = np.zeros(len(is_data), bool)
+    max_missing = _MAX_CANDIDATE_FRACTION * is_data.sum()
+    for index, column in probe.items():
+        if index in texts:
+            is_null = pc.is_null(strip_and_nullify(texts[index]))
+        else:
+            is_null = is_blank(column)
+
+        is_missing = is_null.to_numpy() & is_data
+        if is_missing.sum() <= max_missing:
+            has_gap |= is_missing
+            if index in keys:
+                lacks_key |= is_missing
+    return has_gap, lacks_key
+
+
+def _find_labels(key_texts: Iterable[pa.ChunkedArray], is_data: Mask, has_gap: Mask) -> tuple[Mask, Mask]:
+    """Return the masks ``has_label`` and ``is_category`` of ``_Candidates``, for all rows."""
+    has_label = np.zeros(len(is_data), bool)
+    is_category = np.zeros(len(is_data), bool)
+    max_labels = min(_MAX_CANDIDATES, _MAX_CANDIDATE_FRACTION * is_data.sum())
+    for text in key_texts:
+        is_label = matches(text, _TOTAL_LABEL) & is_data
+        if not is_label.any() or is_label.sum() > max_labels:
+            continue
+        has_label |= is_label
+
+        labels = text.filter(is_label).combine_chunks()
+        codes = pc.dictionary_encode(labels).indices.to_numpy()
+        is_complete = ~has_gap[is_label]
+        complete_rows_by_code = np.bincount(codes, weights=is_complete)
+        other_complete_rows = complete_rows_by_code[codes]
+        other_complete_rows[is_complete] -= 1
+        is_category[is_label] |= other_complete_rows > 0
+    return has_label, is_category
+
+
+def _find_statistics(text: pa.ChunkedArray, rows: NDArray[np.intp]) -> list[int]:
+    """Return the rows among ``rows`` with a label like "Median" that does not occur earlier in the column."""
+    has_label = matches(text.take(rows), _STATISTIC_LABEL)
+    statistics = []
+    for row in rows[has_label].tolist():
+        first_occurrence = pc.index(text, text[row]).as_py()
+        if first_occurrence == row:
+            statistics.append(row)
+    return statistics
 
 
 class _Sums:
     """Compares the numbers of the candidates with sums and means of other rows.
 
-    A range of rows is described, for each column, by its sum, its number of values, and its number of terms: the
-    non-zero values that differ from the one before. A multiple of a fixed price thus is a sum of one term.
+    A range of rows is an array [3, columns]. For each column, it has the sum, the number of values, and the number of
+    terms: the non-zero values that differ from the previous one. A multiple of a fixed price thus is a sum of one term.
 
     Attributes:
-        own: each candidate as a range.
-        before: the rows above each candidate, and finally all rows.
-        has_large_value: whether a candidate has a number beyond those of all rows that are not candidates.
+        own: [candidates, 3, columns]: each candidate as a range of one row.
+        before: [candidates + 1, 3, columns]: the range above each candidate, and finally the range of all rows.
+        has_large_value: for each candidate, whether it has a larger magnitude in some column than all non-candidates.
     """
 
     def __init__(
@@ -137,64 +250,114 @@ class _Sums:
         file: TableFile,
         columns: Iterable[pa.ChunkedArray],
         is_data: Mask,
-        found: _Candidates,
+        candidates: _Candidates,
         mapping: ColumnMapping,
     ) -> None:
-        is_candidate, rows = np.zeros(len(is_data), bool), found.rows
+        rows = candidates.rows
+        is_candidate = np.zeros(len(is_data), bool)
         is_candidate[rows] = True
-        own, before, spreads = [], [], []
+        mark = file.default_decimal or file.decimal_mark
+
+        own = []
+        before = []
+        spreads = []
         self.has_large_value = np.zeros(len(rows), bool)
         for column in columns:
-            values = _numbers(column, is_data, is_candidate, mapping, file.default_decimal or file.decimal_mark)
+            values = _numbers(column, is_data, is_candidate, mapping, mark)
             is_present = is_data & np.isfinite(values)
-            values, is_term = np.where(is_present, values, 0), np.zeros(len(values), bool)
-            is_term[values != 0] = np.diff(values[values != 0], prepend=0) != 0
+            values = np.where(is_present, values, 0)
+
+            summands = (values, is_present, _find_terms(values))
+            own.append([summand[rows] for summand in summands])
+            before.append([_sums_above(summand, rows) for summand in summands])
+
             others = values[is_present & ~is_candidate]
             with np.errstate(all="ignore"):
-                spreads.append(others.std() if len(others) else 0)
-                parts = values, is_present, is_term
-                before.append([np.append(0, np.cumsum(each))[[*rows, -1]] for each in parts])
-            own.append([each[rows] for each in parts])
-            self.has_large_value |= np.abs(values[rows]) > np.abs(others).max(initial=0)
+                spread = others.std() if len(others) else 0
+            spreads.append(spread)
+            largest_other = np.abs(others).max(initial=0)
+            self.has_large_value |= np.abs(values[rows]) > largest_other
+
+        # Reshaped, so that the arrays have three axes even without columns.
         self.own: Floats = np.reshape(own, (-1, 3, len(rows))).T
         self.before: Floats = np.reshape(before, (-1, 3, len(rows) + 1)).T
         self._spreads = np.array(spreads)
 
-    def compare(self, index: int, ranges: Iterable[Floats], *, or_mean: bool) -> tuple[bool, int, int]:
-        """Return whether most of a candidate's numbers are sums of one range, how many are, and their most terms."""
-        value, is_present, _ = self.own[index]
-        total, count, terms = np.stack([*ranges], axis=1)
-        step = np.array([10.0 ** -len(np.format_float_positional(each).partition(".")[2]) for each in value])
+    def compare(self, index: int, ranges: list[Floats], *, or_mean: bool) -> _Match:
+        """Return a candidate's best match with the sums of one of ``ranges``. With ``or_mean``, means match too."""
+        value, own_count, _ = self.own[index]  # each [columns]
+        total, count, terms = np.stack(ranges, axis=1)  # each [ranges, columns]
+        step = np.array([_last_digit_value(number) for number in value])
         size = np.abs(value)
+
         with np.errstate(all="ignore"):
             # A spreadsheet adds the exact values, and rounds each cell when it writes the file.
-            is_sum = np.abs(value - total) <= np.minimum(step * np.sqrt(count), 1e-3 * size) + 1e-7 * size
-            is_mean = np.abs(value - total / count) <= np.minimum(step / 2, 1e-2 * size) + 1e-7 * size
-        is_match = (is_sum | (is_mean & or_mean & (step < 1) & (count > 1))) & (value != 0)
-        # Many rows of data equal a mean that has few digits.
-        terms = np.where(is_sum | (100 * step < self._spreads), np.maximum(terms, 1), 1) * is_match
-        matching, compared = is_match.sum(axis=1), ((is_present > 0) & ((value != 0) | (total != 0))).sum(axis=1)
-        most = terms.max(axis=1, initial=0).astype(int)
-        best: tuple[bool, int, int] = max(zip(2 * matching > compared, matching, most, strict=True))
-        return best
+            float_error = 1e-7 * size
+            sum_tolerance = np.minimum(step * np.sqrt(count), 1e-3 * size) + float_error
+            mean_tolerance = np.minimum(step / 2, 1e-2 * size) + float_error
+            is_sum = np.abs(value - total) <= sum_tolerance
+            is_mean = np.abs(value - total / count) <= mean_tolerance
+
+        is_nonzero = value != 0
+        is_match = is_sum & is_nonzero
+        if or_mean:
+            has_decimals = step < 1
+            is_match |= is_mean & is_nonzero & has_decimals & (count > 1)
+
+        # Many rows of data equal a mean that has few digits, so such a mean counts as one term.
+        has_many_digits = 100 * step < self._spreads
+        counted_terms = np.where(is_sum | has_many_digits, np.maximum(terms, 1), 1)
+        counted_terms[~is_match] = 0
+        most_terms = counted_terms.max(axis=1, initial=0).astype(int)
+
+        is_present = own_count > 0
+        are_both_zero = (value == 0) & (total == 0)
+        num_compared = (is_present & ~are_both_zero).sum(axis=1)
+        num_matching = is_match.sum(axis=1)
+        has_majority = 2 * num_matching > num_compared
+        is_majority, columns, best_terms = max(zip(has_majority, num_matching, most_terms, strict=True))
+        return _Match(is_majority=is_majority, columns=columns, terms=best_terms)
+
+
+def _find_terms(values: Floats) -> Mask:
+    """Return a mask of the non-zero values that differ from the previous non-zero value."""
+    is_nonzero = values != 0
+    is_term = np.zeros(len(values), bool)
+    is_term[is_nonzero] = np.diff(values[is_nonzero], prepend=0) != 0
+    return is_term
+
+
+def _sums_above(values: Floats | Mask, rows: NDArray[np.intp]) -> NDArray[np.number]:
+    """Return the sum of the values above each of ``rows``, followed by the sum of all values."""
+    with np.errstate(all="ignore"):
+        prefix_sums = np.append(0, np.cumsum(values))
+    return np.append(prefix_sums[rows], prefix_sums[-1])
+
+
+def _last_digit_value(number: float) -> float:
+    """Return the place value of a number's last decimal: 0.01 for 3.25, and 1 for any integer."""
+    _, _, decimals = np.format_float_positional(number).partition(".")
+    return 10.0 ** -len(decimals)
 
 
 def _numbers(column: pa.ChunkedArray, is_data: Mask, is_candidate: Mask, mapping: ColumnMapping, mark: str) -> Floats:
     """Return a column's numbers, with NaN for other cells. ``mark`` is the decimal mark if nothing else shows one."""
-    if is_text(column.type) and (text := as_text(column)):
+    text = as_text(column) if is_text(column.type) else None
+    if text:
+        candidate_cells = text.filter(is_candidate).fill_null("").to_pylist()
         is_label = np.zeros(len(is_data), bool)
-        is_label[is_candidate] = [
-            not is_formatted_number((cell or "").strip()) for cell in text.filter(is_candidate).to_pylist()
-        ]
+        is_label[is_candidate] = [not is_formatted_number(cell.strip()) for cell in candidate_cells]
         column = pc.if_else(is_data & ~is_label, text, None)
+
     try:
-        numeric = NumericColumn("", column, mapping)
-        numeric.choose_decimal({mark}, "")
+        numeric = NumericColumn(name="", column=column, mapping=mapping)
+        numeric.choose_decimal(shown={mark}, default="")
         if not numeric.is_days:
             return numeric.to_numpy(pa.float64())
     except NotANumberError:
-        if is_text(column.type):  # codes such as "unknown" or "<5" among the numbers
-            plain = pc.if_else(pc.match_substring_regex(column, r"^[^\pL<>]*$"), column, None)
+        if is_text(column.type):  # try again without codes such as "unknown" or "<5"
+            is_plain = pc.match_substring_regex(column, _WITHOUT_WORDS)
+            plain = pc.if_else(is_plain, column, None)
             if plain.null_count > column.null_count:
                 return _numbers(plain, is_data, is_candidate, mapping, mark)
     except UnsupportedTypeError:
@@ -202,72 +365,161 @@ def _numbers(column: pa.ChunkedArray, is_data: Mask, is_candidate: Mask, mapping
     return np.full(len(is_data), np.nan)
 
 
-def _at_edges(found: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
-    """Return which of the first and the last rows are totals of the whole table, and which may be."""
-    is_total, is_doubtful = np.zeros((2, len(found.rows)), bool)
-    is_labelled = found.has_label & ~found.is_category
-    is_summary = found.is_edge & (is_labelled | found.is_statistic)
-    for index in np.flatnonzero(found.is_edge).tolist():
-        if found.is_footer[index]:
-            ranges = [
-                sums.before[index] - sums.own[:index][skip[:index]].sum(0) for skip in (is_total, is_total | is_summary)
-            ]
-        else:
-            ranges = [sums.before[-1] - sums.own[0] - sums.own[1:][is_summary[1:]].sum(0)]
-        lacks_key, has_gap = found.lacks_key[index], found.has_gap[index]
-        follows_total = (is_total & found.is_footer).any()
-        or_mean = is_labelled[index] or (lacks_key and follows_total)
-        is_majority, matching, terms = sums.compare(index, ranges, or_mean=bool(or_mean))
-        is_long = terms >= _MANY_TERMS
-        if is_labelled[index]:
-            is_clear = is_long or lacks_key or follows_total or (terms > 1 and (has_gap or matching > 1))
-            is_total[index] = (is_majority and is_clear) or (is_long and has_gap)
-            is_doubtful[index] = is_majority or is_long
-        else:
-            is_total[index] = is_long and is_majority and (has_gap or (matching > 1 and found.is_footer[index]))
-            is_majority, _, terms = sums.compare(index, ranges, or_mean=lacks_key)
-            is_doubtful[index] = (is_long and (has_gap or found.is_footer[index])) or (
-                is_majority and has_gap and terms > 1
-            )
+def _classify(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
+    """Return masks of the candidates that are totals, and of the candidates that may be."""
+    is_total, is_doubtful = _with_subtotals(candidates, sums)
+    if not is_total.any():
+        is_total, is_doubtful_edge = _at_edges(candidates, sums)
+        is_doubtful |= is_doubtful_edge
+
+    is_labelled = candidates.has_label & ~candidates.is_category
+    is_doubtful |= is_labelled & candidates.has_gap
+    is_doubtful |= is_labelled & candidates.is_edge & sums.has_large_value
+
+    if candidates.is_statistic.sum() > 1:
+        is_doubtful |= candidates.is_statistic
+    else:
+        is_doubtful |= candidates.is_statistic & candidates.lacks_key
+
+    follows_total = np.logical_or.accumulate(is_total & candidates.is_footer)
+    is_total |= candidates.is_statistic & follows_total
     return is_total, is_doubtful
 
 
-def _with_subtotals(found: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
-    """Return the totals if the table has subtotals, otherwise none; and the rows that may be subtotals.
+def _at_edges(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
+    """Return masks of the first and last candidates that are totals of the whole table, and that may be."""
+    is_total = np.zeros(len(candidates.rows), bool)
+    is_doubtful = np.zeros(len(candidates.rows), bool)
+    is_labelled = candidates.has_label & ~candidates.is_category
+    is_summary = candidates.is_edge & (is_labelled | candidates.is_statistic)
 
-    A row inside a table may add up by chance, so the rows are judged together.
+    for index in np.flatnonzero(candidates.is_edge).tolist():
+        is_footer = candidates.is_footer[index]
+        if is_footer:
+            ranges = [
+                _range_above(sums, index, without=is_total),
+                _range_above(sums, index, without=is_total | is_summary),
+            ]
+        else:
+            ranges = [_range_below_first(sums, without=is_summary)]
+
+        lacks_key = candidates.lacks_key[index]
+        has_gap = candidates.has_gap[index]
+        follows_total = (is_total & candidates.is_footer).any()
+        may_be_mean = is_labelled[index] or (lacks_key and follows_total)
+        match = sums.compare(index, ranges, or_mean=bool(may_be_mean))
+        has_many_terms = match.terms >= _MANY_TERMS
+        has_several_columns = match.columns > 1
+
+        if is_labelled[index] and has_many_terms:
+            is_total[index] = match.is_majority or has_gap
+            is_doubtful[index] = True
+        elif is_labelled[index] and match.is_majority:
+            is_plausible_sum = match.terms > 1 and (has_gap or has_several_columns)
+            is_total[index] = lacks_key or follows_total or is_plausible_sum
+            is_doubtful[index] = True
+        elif not is_labelled[index] and has_gap:
+            is_total[index] = has_many_terms and match.is_majority
+            loose_match = sums.compare(index, ranges, or_mean=lacks_key)
+            matches_loosely = loose_match.is_majority and loose_match.terms > 1
+            is_doubtful[index] = has_many_terms or matches_loosely
+        elif is_footer and has_many_terms:  # a complete row without a label
+            is_total[index] = match.is_majority and has_several_columns
+            is_doubtful[index] = True
+
+    return is_total, is_doubtful
+
+
+def _range_above(sums: _Sums, index: int, *, without: Mask) -> Floats:
+    """Return the range of the rows above a candidate, except the candidates in the mask ``without``."""
+    earlier = sums.own[:index]
+    excluded = earlier[without[:index]].sum(axis=0)
+    remaining: Floats = sums.before[index] - excluded
+    return remaining
+
+
+def _range_below_first(sums: _Sums, *, without: Mask) -> Floats:
+    """Return the range of the rows below the first row, except the candidates in the mask ``without``."""
+    later = sums.own[1:]
+    excluded = later[without[1:]].sum(axis=0)
+    remaining: Floats = sums.before[-1] - sums.own[0] - excluded
+    return remaining
+
+
+def _with_subtotals(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
+    """Return masks of the candidates that are totals, and that may be. Without subtotals, the first mask is all False.
+
+    A row inside a table may add up by chance, so the rows are evaluated together.
     """
-    is_total, terms = np.zeros(len(found.rows), bool), np.zeros(len(found.rows), int)
-    is_suspect = found.has_label | found.lacks_key
-    if not (is_suspect & ~found.is_edge).any():
-        return is_total, is_total.copy()
-    unlabelled = sums.before[-1] - sums.own[found.has_label].sum(0)
-    labelled = np.append(np.flatnonzero(found.has_label), len(found.rows))
-    removed, starts, has_grand_total = np.zeros_like(unlabelled), [np.zeros_like(unlabelled)], False
-    for index in np.flatnonzero(is_suspect | found.is_footer).tolist():
-        above = sums.before[index] - removed
-        ranges = [above - start for start in (starts[0], *starts[-20:])]  # subtotals may be nested
-        if found.has_label[index]:  # a total may also stand above its rows
-            following = labelled[np.searchsorted(labelled, index) + 1]
-            ranges += [unlabelled, sums.before[following] - sums.before[index] - sums.own[index]]
-        or_mean = found.has_label[index] and (found.has_gap[index] or found.is_footer[index])
-        is_total[index], _, terms[index] = sums.compare(index, ranges, or_mean=or_mean)
-        if is_total[index]:
-            removed = removed + sums.own[index]
-            starts.append(above)
-            if found.is_footer[index]:
-                without, with_all = (sums.compare(index, [each], or_mean=False) for each in (above, sums.before[index]))
-                if with_all[0] and with_all[1] >= without[1]:  # it counts the supposed subtotals as data
-                    return np.zeros_like(is_total), np.zeros_like(is_total)
-                has_grand_total |= without[0] and without[2] >= _MANY_TERMS
-    terms *= is_total
-    is_doubtful = (terms >= _MANY_TERMS) & (found.has_label | found.lacks_key)
-    expected = found.has_label if (found.has_label & is_total & ~found.is_edge).any() else is_suspect
-    is_clear = found.has_label & (found.lacks_key | (found.has_gap & (terms >= _MANY_TERMS)))
-    is_confirmed = is_total[expected].mean() >= _MIN_CONFIRMED and (
-        (terms.max() >= _MANY_TERMS and (is_total & found.is_edge).any() and is_total.sum() > 1)
-        or (terms.max() > 1 and is_clear[is_total & ~found.is_edge].all())
-    )
-    if not (is_total & ~found.is_edge).any() or not (has_grand_total or is_confirmed):
-        is_total[:] = False
-    return is_total if has_grand_total else is_total & expected, is_doubtful
+    no_rows = np.zeros(len(candidates.rows), bool)
+    is_suspect = candidates.has_label | candidates.lacks_key
+    is_inner = ~candidates.is_edge
+    if not (is_suspect & is_inner).any():
+        return no_rows, no_rows.copy()
+
+    terms, has_grand_total = _match_subtotals(candidates, sums, is_suspect)
+    adds_up = terms > 0
+    is_doubtful = is_suspect & (terms >= _MANY_TERMS)
+    is_subtotal = adds_up & is_inner
+    if not is_subtotal.any():
+        return no_rows, is_doubtful
+    if has_grand_total:
+        return adds_up, is_doubtful
+
+    has_labelled_subtotal = (is_subtotal & candidates.has_label).any()
+    expected = candidates.has_label if has_labelled_subtotal else is_suspect
+    if adds_up[expected].mean() < _MIN_CONFIRMED:
+        return no_rows, is_doubtful
+
+    has_total_at_edge = (adds_up & candidates.is_edge).any()
+    is_confirmed_by_edge = has_total_at_edge and terms.max() >= _MANY_TERMS
+    is_long_sum_with_gap = candidates.has_gap & (terms >= _MANY_TERMS)
+    is_clear = candidates.has_label & (candidates.lacks_key | is_long_sum_with_gap)
+    is_confirmed_by_labels = is_clear[is_subtotal].all() and terms.max() > 1
+    if is_confirmed_by_edge or is_confirmed_by_labels:
+        return adds_up & expected, is_doubtful
+    return no_rows, is_doubtful
+
+
+def _match_subtotals(candidates: _Candidates, sums: _Sums, is_suspect: Mask) -> tuple[NDArray[np.int64], bool]:
+    """Compare each suspect and each row of the footer with the ranges of which it may be the total.
+
+    Returns:
+        Each candidate's number of terms, 0 if it does not add up; and whether a grand total confirms the subtotals.
+        If a grand total counts the supposed subtotals as data, all candidates get 0.
+    """
+    terms = np.zeros(len(candidates.rows), np.int64)
+    has_grand_total = False
+    unlabelled = sums.before[-1] - sums.own[candidates.has_label].sum(axis=0)
+    table_end = len(candidates.rows)
+    label_indices = np.append(np.flatnonzero(candidates.has_label), table_end)
+    earlier_totals = np.zeros_like(unlabelled)
+    starts = [np.zeros_like(unlabelled)]  # the data above the table's start, and above each total so far
+
+    for index in np.flatnonzero(is_suspect | candidates.is_footer).tolist():
+        above = sums.before[index] - earlier_totals
+        ranges = [above]
+        ranges += [above - start for start in starts[-_MAX_NESTED_SUBTOTALS:]]  # subtotals may be nested
+        may_be_mean = False
+        if candidates.has_label[index]:  # a total may also stand above its rows
+            next_label = label_indices[np.searchsorted(label_indices, index) + 1]
+            until_next_label = sums.before[next_label] - sums.before[index] - sums.own[index]
+            ranges += [unlabelled, until_next_label]
+            may_be_mean = candidates.has_gap[index] or candidates.is_footer[index]
+
+        match = sums.compare(index, ranges, or_mean=may_be_mean)
+        if not match.is_majority:
+            continue
+        terms[index] = match.terms
+        earlier_totals = earlier_totals + sums.own[index]
+        starts.append(above)
+
+        if candidates.is_footer[index]:
+            without_subtotals = sums.compare(index, [above], or_mean=False)
+            with_subtotals = sums.compare(index, [sums.before[index]], or_mean=False)
+            if with_subtotals.is_majority and with_subtotals.columns >= without_subtotals.columns:
+                return np.zeros_like(terms), False
+            if without_subtotals.is_majority and without_subtotals.terms >= _MANY_TERMS:
+                has_grand_total = True
+
+    return terms, has_grand_total

@@ -6,11 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from decimal import Decimal
 
-MISSING_MARKERS = frozenset(
-    form
-    for mark in ("", " ", "NA", "N/A", "#N/A", "NaN", "NULL", "nil", "None", "?", "-", ".", "<NA>", r"\N")
-    for form in (mark, mark.lower(), mark.upper())
-)
+_WITH_ZERO_FRACTION = re.compile(r"-?\d+\.0*")
+_MARKERS = ("", " ", "NA", "N/A", "#N/A", "NaN", "NULL", "nil", "None", "?", "-", ".", "<NA>", r"\N")
+MISSING_MARKERS = frozenset([*_MARKERS, *map(str.lower, _MARKERS), *map(str.upper, _MARKERS)])
 """Strings that denote a missing value."""
 
 
@@ -20,7 +18,10 @@ def normalize_value(text: str) -> str:
     Hash buckets, and so stored models and validation splits, depend on the exact result.
     """
     text = unicodedata.normalize("NFKC", text).strip().casefold()
-    return text.partition(".")[0] if re.fullmatch(r"-?\d+\.0*", text) else text
+    if _WITH_ZERO_FRACTION.fullmatch(text):
+        whole, _, _ = text.partition(".")
+        return whole
+    return text
 
 
 def normalizer(listed: Iterable[str]) -> Callable[[str], str]:
@@ -29,14 +30,18 @@ def normalizer(listed: Iterable[str]) -> Callable[[str], str]:
 
     def normalize(text: str) -> str:
         value = normalize_value(text)
-        return unicodedata.normalize("NFKC", text).strip() if counts[value] > 1 and value.upper() != value else value
+        is_case_sensitive = counts[value] > 1 and value.upper() != value
+        if is_case_sensitive:
+            return unicodedata.normalize("NFKC", text).strip()
+        return value
 
     return normalize
 
 
 def listed_keys(listed: Collection[str]) -> list[str]:
     """Return the normalized form of each listed value."""
-    return [*map(normalizer(listed), listed)]
+    normalize = normalizer(listed)
+    return [normalize(value) for value in listed]
 
 
 _NORMALIZED_MISSING_MARKERS = frozenset(map(normalize_value, MISSING_MARKERS))
@@ -58,8 +63,9 @@ def code_value(code: str) -> Decimal | str:
     """Return what a normalized code stands for: ``-99.90`` and ``-99,9`` are one number, and ``true`` is 1."""
     if _NUMBER.fullmatch(code) and not _THOUSANDS.fullmatch(code):
         return Decimal(code.replace(",", "."))
-    day = _MIDNIGHT.fullmatch(code)
-    return day[1] if day else _BOOLEANS.get(code, code)
+    if midnight := _MIDNIGHT.fullmatch(code):
+        return midnight[1]  # the date alone
+    return _BOOLEANS.get(code, code)
 
 
 def canonical_spelling(code: str) -> str:
@@ -67,8 +73,13 @@ def canonical_spelling(code: str) -> str:
     value = code_value(code)
     if isinstance(value, str):
         return value
-    text = f"{value:f}" if value else "0"
-    return text.rstrip("0").rstrip(".") if "." in text else text
+    if value == 0:  # also -0
+        return "0"
+
+    text = f"{value:f}"
+    if "." in text:
+        return text.rstrip("0").rstrip(".")
+    return text
 
 
 class CodeList:
@@ -76,13 +87,15 @@ class CodeList:
 
     def __init__(self, codes: Iterable[str]) -> None:
         self._codes = set(codes)
-        self._by_value = dict[Decimal | str, str | None]()
+        self._by_value = dict[Decimal | str, str | None]()  # None if several codes have the value
         for code in self._codes:
             value = code_value(code)
             self._by_value[value] = None if value in self._by_value else code
 
     def find(self, code: str) -> str | None:
-        """Return the listed code with this spelling, or else the only one with this value."""
+        """Return the listed code with this spelling, or else the only listed code with this value, or else None."""
         if code in self._codes:
             return code
-        return self._by_value.get(code_value(code)) if self._codes else None
+        if not self._codes:
+            return None
+        return self._by_value.get(code_value(code))
