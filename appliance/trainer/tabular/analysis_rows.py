@@ -32,37 +32,52 @@ class TableRows:
     """The rows of ``data.path`` and ``data.held_out``, or this site's shard of them. Raises OperatorError.
 
     Attributes:
-        column_digests: the SHA-256 of each array that was returned, by what was asked for.
+        column_digests: the SHA-256 of each array that was returned, by the column's name and its listed values.
         site, findings: the site's name, and the warnings of the analysis about these rows (``SiteRows``).
     """
 
     def __init__(self, data: Data, columns: Collection[str] | None = None, *, is_legacy: bool = False) -> None:
-        """``columns`` are those that will be asked for. Without them, all are read, so the file is parsed only once."""
+        """``columns`` names the columns that will be needed. With None, all are read, to parse the file only once."""
         if data.path is None or data.source == "mnist":
             raise OperatorError(f'an analysis needs a table, not {data.source}: set source = "table" and a path')
         if data.alpha is not None:
             raise OperatorError("alpha partitions data by its label, and an analysis has none; remove alpha")
-        self.site, mapping = "", ColumnMapping(data).with_rules(is_legacy=is_legacy)
+
+        self.site = ""
+        mapping = ColumnMapping(data).with_rules(is_legacy=is_legacy)
         self._tables = [_ExactTable(path, mapping, columns) for path in (data.path, data.held_out) if path]
-        if len({table.digest for table in self._tables}) < len(self._tables):
+        digests = {table.digest for table in self._tables}
+        if len(digests) < len(self._tables):
             raise OperatorError(f"{data.held_out} equals {data.path}, so each row would count twice; remove held_out")
+
         self._arrays: dict[str, NDArray[Any]] = {}
-        self._select(self._partition(data.shards, data.seed)[data.shard])
+        shards = self._partition(data.shards, data.seed)
+        self._select(shards[data.shard])
 
     def _partition(self, shards: int, seed: int) -> list[NDArray[np.int64]]:
+        """Return the row indices of each shard. Raises OperatorError."""
         rows = sum(table.num_rows for table in self._tables)
         if shards > rows:
             raise OperatorError(f"{self._tables[0].file.path} has {rows} rows, too few for {shards} shards")
-        return [np.arange(rows)] if shards == 1 else partition(np.zeros(rows, np.uint8), shards, None, seed)
+        if shards == 1:
+            return [np.arange(rows)]
+        return partition(labels=np.zeros(rows, np.uint8), shards=shards, alpha=None, seed=seed)
 
-    def _select(self, indices: NDArray[np.int64]) -> Self:
-        self._indices, self.findings = indices, list[str]()
-        self.column_digests, self._missing = dict[str, str](), dict[str, int]()
-        return self
+    def _select(self, indices: NDArray[np.int64]) -> None:
+        """Use these rows of the whole table, and forget what was recorded about other rows."""
+        self._indices = indices
+        self.findings: list[str] = []
+        self.column_digests: dict[str, str] = {}
+        self._missing: dict[str, int] = {}
 
     def split(self, shards: int, seed: int = 0) -> list[Self]:
         """Return all shards of the whole table, which share the parsed columns."""
-        return [copy.copy(self)._select(part) for part in self._partition(shards, seed)]
+        parts = []
+        for indices in self._partition(shards, seed):
+            part = copy.copy(self)
+            part._select(indices)
+            parts.append(part)
+        return parts
 
     @property
     def count(self) -> int:
@@ -83,15 +98,22 @@ class TableRows:
     def warnings(self) -> list[str]:
         """What was left out or assumed in the columns that were read so far."""
         main, *others = self._tables
-        return [*main.warnings, *(f"{text} (in {table.file.path})" for table in others for text in table.warnings)]
+        warnings = list(main.warnings)
+        for table in others:
+            warnings += [f"{text} (in {table.file.path})" for text in table.warnings]
+        return warnings
 
     @property
     def report(self) -> list[str]:
         """The warnings, then a line for each column that was read so far."""
-        return [*map(warning_line, self.warnings)] + [
-            f"{escape_unprintable(column)}: {self.count - missing} values" + f", {missing} missing" * bool(missing)
-            for column, missing in self._missing.items()
-        ]
+        lines: list[str] = [warning_line(text) for text in self.warnings]
+        for column, missing in self._missing.items():
+            present = self.count - missing
+            line = f"{escape_unprintable(column)}: {present} values"
+            if missing:
+                line += f", {missing} missing"
+            lines.append(line)
+        return lines
 
     def numbers(self, column: str) -> NDArray[np.float64]:
         """See ``Rows``. A date is a number of days since 1970."""
@@ -109,14 +131,16 @@ class TableRows:
 
     def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:
         """See ``Rows``."""
-        listed = [*map(str, values)]
+        listed = [str(value) for value in values]
         array = self._read(f"{column!r} as {listed!r}", lambda table: table.categories(column, listed))
         self._missing[column] = int((array == MISSING).sum())
         return array
 
     def _read(self, key: str, read: Callable[["_ExactTable"], NDArray[Any]]) -> NDArray[Any]:
+        """Return the selected rows of a column, and record their digest. The whole column is cached under ``key``."""
         if key not in self._arrays:
             self._arrays[key] = np.concatenate([read(table) for table in self._tables])
+
         array: NDArray[Any] = self._arrays[key][self._indices]
         if key not in self.column_digests:
             self.column_digests[key] = hashlib.sha256(array.data).hexdigest()
@@ -135,17 +159,25 @@ class _ExactTable(Table):
         with read_errors(path):
             self._status = _file_status(path)
             self.digest = _hash_files(self._status, path)
+
         self.dates: set[str] = set()
-        super().__init__(path, (), (), mapping)
-        self._load(range(len(self.file.names)) if columns is None else self._indices(columns).values())
+        super().__init__(path, numeric_columns=(), text_columns=(), mapping=mapping)
+        if columns is None:
+            self._load(range(len(self.file.names)))
+        else:
+            self._load(self._indices(columns).values())
 
     def _select_rows(self, *, keep_empty: bool) -> None:  # noqa: ARG002 - an empty row is never a case
         super()._select_rows(keep_empty=False)
+
         first = int(self.is_data.argmax())
         cells = self.file.cells([first])[first]
-        if len(cells) > 1 and "-" in cells and set(cells) <= {"", "-"}:  # it would count as a case without values
-            self.is_data[first], self.num_rows = False, self.num_rows - 1
-            self.file.warn_left_out("as a row of units", [(self.file.positions([first])[0], cells)])
+        has_only_dashes = "-" in cells and set(cells) <= {"", "-"}
+        if len(cells) > 1 and has_only_dashes:  # the row would count as a case without values
+            self.is_data[first] = False
+            self.num_rows -= 1
+            (position,) = self.file.positions([first])
+            self.file.warn_left_out("as a row of units", [(position, cells)])
 
     @property
     def has_changed(self) -> bool:
@@ -159,6 +191,7 @@ class _ExactTable(Table):
             self._columns |= self._read_unchanged(wanted)
 
     def _read_unchanged(self, indices: Collection[int]) -> dict[int, pa.ChunkedArray]:
+        """Read some columns. Raises OperatorError if the file has changed, before or during the read."""
         with read_errors(self._path):
             columns = {} if self.has_changed else self._read(indices)
         if self.has_changed:
@@ -166,6 +199,7 @@ class _ExactTable(Table):
         return columns
 
     def _locate(self, name: str) -> int | None:
+        """Load a study column and return its index. If it is declared absent, warn and return None."""
         index = self._column_index(name)
         if index is not None:
             self._load([index])
@@ -175,53 +209,76 @@ class _ExactTable(Table):
 
     def _marks_in_file(self) -> set[str]:
         """Return the decimal marks that the file's numeric columns show."""
-        if self._shown is None:
-            loaded = {index: self._columns[index] for index in self.file.likely_numeric & self._columns.keys()}
-            others = self.file.likely_numeric - loaded.keys()
-            self._shown = self._decimal_marks(loaded | (self._read_unchanged(others) if others else {}))
-            # Semicolons suggest decimal commas, so the points may be those of codes, such as 250.1.
-            if self._shown == {"."} and isinstance(self.file, CsvFile) and self.file.separator == ";":
-                self._shown = set()
+        if self._shown is not None:
+            return self._shown
+
+        loaded = self.file.likely_numeric & self._columns.keys()
+        columns = {index: self._columns[index] for index in loaded}
+        if others := self.file.likely_numeric - loaded:
+            columns |= self._read_unchanged(others)
+        self._shown = self._decimal_marks(columns)
+
+        # Semicolons suggest decimal commas, so the points may belong to codes, such as 250.1.
+        has_semicolons = isinstance(self.file, CsvFile) and self.file.separator == ";"
+        if self._shown == {"."} and has_semicolons:
+            self._shown = set()
         return self._shown
 
     def numbers(self, name: str) -> NDArray[np.float64]:
-        if (index := self._locate(name)) is None:
+        """Return a study column as numbers, with NaN for missing values. Raises OperatorError."""
+        index = self._locate(name)
+        if index is None:
             return np.full(self.num_rows, np.nan)
+
         column = self._scan(name, index, self._columns[index])
         try:
-            self._choose_decimal(column, self._marks_in_file() if column.ambiguous_mark else set())
+            shown = self._marks_in_file() if column.ambiguous_mark else set()
+            self._choose_decimal(column, shown)
             values: NDArray[np.float64] = column.to_numpy(pa.float64())
-            if (is_infinite := np.isinf(values)).any():
-                raise NotANumberError(int(is_infinite.argmax()), "is infinite; leave it empty if it is unknown")
+            is_infinite = np.isinf(values)
+            if is_infinite.any():
+                row = int(is_infinite.argmax())
+                raise NotANumberError(row, "is infinite; leave it empty if it is unknown")
         except NotANumberError as error:
             raise self._number_error(name, index, error) from None
-        self.dates |= {name} if column.is_dates else set()
+
+        if column.is_dates:
+            self.dates.add(name)
         if column.is_days:
             column.warnings.append("holds dates or durations, which are read as days (dates: since 1970)")
-        self._column_warnings[index] = [*column.warnings, *_warn_if_empty(np.isnan(values))]
+        self._column_warnings[index] = column.warnings + _warn_if_empty(np.isnan(values))
         return values
 
     def categories(self, name: str, listed: Sequence[str]) -> NDArray[np.int64]:
+        """Return each row's index into ``listed``, or ``MISSING``. Raises OperatorError for an unlisted value."""
         codes = {value: code for code, value in enumerate(listed_keys(listed))}
         shown = escape_unprintable(", ".join(listed))[:300]
         if len(codes) < len(listed):
             raise OperatorError(f"the study lists a value of {escape_unprintable(name)} twice: {shown}")
-        if (index := self._locate(name)) is None:
+
+        index = self._locate(name)
+        if index is None:
             return np.full(self.num_rows, MISSING, np.int64)
-        values, rows = self.categorical_column(name, listed)
+
+        values, indices = self.categorical_column(name, listed)
         for position, value in enumerate(values):
             if value not in codes and not is_missing(value):
+                row = int(np.argmax(indices == position))
                 raise OperatorError(
-                    f"{self.location(int(np.argmax(rows == position)))}: {escape_unprintable(name)} is "
+                    f"{self.location(row)}: {escape_unprintable(name)} is "
                     f"{value[:40]!r}, but the study lists only {shown}. {value_mapping_hint(name, value, listed)}"
                 )
-        result: NDArray[np.int64] = np.array([codes.get(value, MISSING) for value in values], np.int64)[rows]
+        value_codes = np.array([codes.get(value, MISSING) for value in values], np.int64)
+        row_codes: NDArray[np.int64] = value_codes[indices]
+
+        doubtful = DOUBTFUL_MARKERS.intersection(values) - codes.keys()
         self._column_warnings[index] = [
             f"has {value!r}, which is read as missing. If it is a category, list it in the study, or map it"
-            for value in sorted(DOUBTFUL_MARKERS.intersection(values) - codes.keys())
-        ] + _warn_if_empty(result == MISSING)
+            for value in sorted(doubtful)
+        ]
+        self._column_warnings[index] += _warn_if_empty(row_codes == MISSING)
         self._column_warnings[index] += self.merged_spellings(name, listed)
-        return result
+        return row_codes
 
 
 def _warn_if_empty(is_absent: NDArray[np.bool_]) -> list[str]:
@@ -229,13 +286,20 @@ def _warn_if_empty(is_absent: NDArray[np.bool_]) -> list[str]:
 
 
 def _file_status(path: Path) -> dict[Path, tuple[int, ...]]:
-    statuses = {file: file.stat() for file in (sorted(visible_files(path)) if path.is_dir() else [path])}
-    return {file: (each.st_ino, each.st_size, each.st_mtime_ns, each.st_ctime_ns) for file, each in statuses.items()}
+    """Return the inode, size, modification time and change time of a file, or of each file in a directory."""
+    files = sorted(visible_files(path)) if path.is_dir() else [path]
+    statuses: dict[Path, tuple[int, ...]] = {}
+    for file in files:
+        status = file.stat()
+        statuses[file] = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+    return statuses
 
 
 def _hash_files(files: Collection[Path], root: Path) -> str:
     hasher = hashlib.sha256()
     for path in files:
         with path.open("rb") as file:
-            hasher.update(bytes(path.relative_to(root)) + hashlib.file_digest(file, "sha256").digest())
+            name = bytes(path.relative_to(root))
+            digest = hashlib.file_digest(file, "sha256").digest()
+        hasher.update(name + digest)
     return hasher.hexdigest()

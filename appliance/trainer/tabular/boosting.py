@@ -4,16 +4,17 @@ import importlib.util
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from threading import Event
-from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
 from appliance.trainer.personalization.study_loss import StudyLoss
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import MAX_DEPTH, serialize_trees
+from appliance.trainer.task import Samples
 
 _MAX_ROUNDS = 300
 _MAX_TREES = 3000
@@ -22,6 +23,7 @@ _PATIENCE = 10
 """Early stopping: the number of boosting rounds without improvement in validation loss."""
 _MIN_SAMPLES_LEAF = 10
 _MIN_PROBABILITY = 1e-15
+_PSEUDO_COUNT = 0.5
 _POLL_INTERVAL_S = 0.05
 _INSTALL_HINT = "install LightGBM with: pip install 'p2pfl-node[trees]'"
 
@@ -56,10 +58,10 @@ def fit_trees(
         OperatorError: LightGBM is not installed, or can't be loaded.
     """
     stop = Event()
-    pool = ThreadPoolExecutor(1, "trees")
+    pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix="trees")
     try:
         future = pool.submit(_fit, task, seed, threads, stop, on_round)
-        while not wait([future], _POLL_INTERVAL_S).done:
+        while not wait([future], timeout=_POLL_INTERVAL_S).done:
             if should_stop():
                 return None
         return future.result()
@@ -76,24 +78,72 @@ def _fit(task: TabularTask, seed: int, threads: int, stop: Event, on_round: Call
     except OSError as error:  # libgomp, a system library, is missing
         raise OperatorError(f"LightGBM can't be loaded ({error}); install the system package libgomp") from None
 
+    width = task.training.features.shape[1]
+    targets = task.training.targets.numpy()
+    loss = StudyLoss(task)
+    class_weights = loss.class_weights.double().numpy()
+    class_weights /= class_weights[targets].mean()  # so that the regularization keeps its strength
+
+    class_counts = np.bincount(targets, minlength=task.classes)
+    priors = class_weights * (class_counts + _PSEUDO_COUNT)
+    base_logits = np.log(priors / priors.sum())
+    if len(targets) < 2 * _MIN_SAMPLES_LEAF:
+        return serialize_trees({"tree_info": []}, base_logits, width)
+
+    params = _lightgbm_params(classes=task.classes, num_samples=len(targets), seed=seed, threads=threads)
+    is_binary = task.classes == 2
+    init_score = base_logits
+    if is_binary:
+        init_score = base_logits[1] - base_logits[0]  # the log odds of the second class
+
+    def make_dataset(samples: Samples, reference: "lightgbm.Dataset | None" = None) -> "lightgbm.Dataset":
+        labels = samples.targets.numpy()
+        return lightgbm.Dataset(
+            samples.features.numpy(),
+            labels,
+            reference=reference,
+            weight=class_weights[labels],
+            init_score=np.full((len(labels), *init_score.shape), init_score),
+            categorical_feature=list(range(task.num_numeric, width)),
+            params=params,
+        )
+
+    def validation_loss(probabilities: NDArray[np.float64], _: object) -> tuple[str, float, bool]:
+        """Return a LightGBM metric: its name, its value, and whether higher is better."""
+        if is_binary:
+            probabilities = np.column_stack([1 - probabilities, probabilities])
+        log_probabilities = np.log(probabilities.clip(min=_MIN_PROBABILITY))
+        logits = torch.from_numpy(log_probabilities).float().contiguous()
+        on_round(logits)
+        return "loss", loss(logits, task.held_out.targets), False
+
     def check_stop(_: object) -> None:
         if stop.is_set():
             raise InterruptedError
 
-    features, targets = task.training.features.numpy(), task.training.targets.numpy()
-    loss = StudyLoss(task)
-    class_weights = loss.class_weights.double().numpy()
-    class_weights /= class_weights[targets].mean()  # so that the regularization keeps its strength
-    priors = class_weights * (np.bincount(targets, minlength=task.classes) + 0.5)
-    base_logits = np.log(priors / priors.sum())
-    if len(targets) < 2 * _MIN_SAMPLES_LEAF:
-        return serialize_trees({"tree_info": []}, base_logits, features.shape[1])
-    params: dict[str, Any] = {
-        "objective": "binary" if task.classes == 2 else "multiclass",
-        "num_class": 1 if task.classes == 2 else task.classes,
+    training = make_dataset(task.training)
+    validation = make_dataset(task.held_out, reference=training)
+    early_stopping = lightgbm.early_stopping(_PATIENCE, verbose=False)
+    rounds = min(_MAX_ROUNDS, _MAX_TREES // task.classes)
+    booster = lightgbm.train(
+        params,
+        training,
+        num_boost_round=rounds,
+        valid_sets=[validation],
+        feval=validation_loss,
+        callbacks=[check_stop, early_stopping],
+    )
+    return serialize_trees(booster.dump_model(), base_logits, width)
+
+
+def _lightgbm_params(*, classes: int, num_samples: int, seed: int, threads: int) -> dict[str, object]:
+    is_binary = classes == 2
+    return {
+        "objective": "binary" if is_binary else "multiclass",
+        "num_class": 1 if is_binary else classes,
         "metric": "None",
         "learning_rate": 0.07,
-        "num_leaves": 7 if len(targets) < 2000 else 15,
+        "num_leaves": 7 if num_samples < 2000 else 15,
         "max_depth": MAX_DEPTH,
         "min_data_in_leaf": _MIN_SAMPLES_LEAF,
         "min_data_per_group": 10,
@@ -108,30 +158,3 @@ def _fit(task: TabularTask, seed: int, threads: int, stop: Event, on_round: Call
         "force_row_wise": True,  # otherwise LightGBM chooses by timing both layouts
         "verbosity": -1,
     }
-
-    def make_dataset(features: Any, targets: Any, reference: Any = None) -> Any:
-        init_score = base_logits[1] - base_logits[0] if task.classes == 2 else base_logits
-        return lightgbm.Dataset(
-            features,
-            targets,
-            reference=reference,
-            weight=class_weights[targets],
-            init_score=np.full((len(targets), *init_score.shape), init_score),
-            categorical_feature=list(range(task.num_numeric, features.shape[1])),
-            params=params,
-        )
-
-    def validation_loss(probabilities: Any, _: object) -> tuple[str, float, bool]:
-        by_class = np.column_stack([1 - probabilities, probabilities]) if task.classes == 2 else probabilities
-        logits = torch.from_numpy(np.log(by_class.clip(_MIN_PROBABILITY))).float().contiguous()
-        on_round(logits)
-        return "loss", loss(logits, task.held_out.targets), False
-
-    training = make_dataset(features, targets)
-    validation = make_dataset(task.held_out.features.numpy(), task.held_out.targets.numpy(), training)
-    early_stopping = lightgbm.early_stopping(_PATIENCE, verbose=False)
-    rounds = min(_MAX_ROUNDS, _MAX_TREES // task.classes)
-    booster = lightgbm.train(
-        params, training, rounds, [validation], feval=validation_loss, callbacks=[check_stop, early_stopping]
-    )
-    return serialize_trees(booster.dump_model(), base_logits, features.shape[1])

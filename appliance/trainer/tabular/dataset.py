@@ -29,8 +29,9 @@ class Dataset:
 
     Attributes:
         notes: the report on the file, for this site's operator.
-        group_names, groups: the values of the column ``split.group``, and each row's index into them.
-        times: the values of the column ``split.time``.
+        group_names: the distinct values of the column ``split.group``.
+        groups: each row's index into ``group_names``; None if the study does not split by group.
+        times: the values of the column ``split.time``; None if the study does not split by time.
     """
 
     path: Path
@@ -43,48 +44,76 @@ class Dataset:
 
 
 def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode = ReadMode.INFERRED) -> Dataset:
-    """Read a file's rows, except those without a label, group or time. Raises OperatorError."""
+    """Read a file's rows, except the rows without a label, group or time. Raises OperatorError."""
     split = options.split or Split()
-    group, time = split.group or "", split.time or ""
-    table = read_table(path, options, mapping, mode, identifiers=[group] if group else [], times=[time] if time else [])
-    labels, keep = (_class_labels if options.classes else _regression_targets)(table, options)
+    group_columns = [split.group] if split.group else []
+    time_columns = [split.time] if split.time else []
+    table = read_table(path, options, mapping, mode, identifiers=group_columns, times=time_columns)
+
+    if options.classes:
+        labels, keep = _class_labels(table, options)
+    else:
+        labels, keep = _regression_targets(table, options)
     if not keep.any():
         raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
     features = feature_matrix(table, options)
-    names, groups = table.identifier_column(group) if group else ([], None)
-    times = table.time_column(time) if time else None
+
+    group_names: list[str] = []
+    groups = None
+    times = None
+    split_columns = []  # each column's name, and a mask of the rows that have a value
+    if split.group:
+        group_names, groups = table.identifier_column(split.group)
+        is_named = np.array([name != "" for name in group_names])
+        split_columns.append((split.group, is_named[groups]))
+    if split.time:
+        times = table.time_column(split.time)
+        split_columns.append((split.time, ~np.isnan(times)))
+
     notes = format_report(table, options)
-    for column, is_known in (
-        (group, None if groups is None else np.array([*map(bool, names)])[groups]),
-        (time, None if times is None else ~np.isnan(times)),
-    ):
-        if is_known is not None and (unknown := keep & ~is_known).any():
-            name, keep = escape_unprintable(column), keep & is_known
-            if not keep.any():
-                raise OperatorError(f"{path}: no row has a value of {name}, which task.options.split needs")
-            first = table.location(int(unknown.argmax()))
-            text = f"{unknown.sum()} rows without {name} can't be split, and are left out; the first is {first}"
+    for column, has_value in split_columns:
+        is_left_out = keep & ~has_value
+        keep = keep & has_value
+        name = escape_unprintable(column)
+        if not keep.any():
+            raise OperatorError(f"{path}: no row has a value of {name}, which task.options.split needs")
+        if is_left_out.any():
+            first = table.location(int(is_left_out.argmax()))
+            text = f"{is_left_out.sum()} rows without {name} can't be split, and are left out; the first is {first}"
             notes.append(warning_line(text))
-    rows = slice(None) if keep.all() else keep
+
+    rows = slice(None) if keep.all() else keep  # a slice copies nothing
     labels = labels[rows]
     if not options.classes:
         notes += map(warning_line, _range_warnings(labels, options))
         labels = _clip(labels, options)
-    groups, times = None if groups is None else groups[rows], None if times is None else times[rows]
-    return Dataset(path, features[rows], labels, notes, names, groups, times)
+
+    return Dataset(
+        path=path,
+        features=features[rows],
+        labels=labels,
+        notes=notes,
+        group_names=group_names,
+        groups=None if groups is None else groups[rows],
+        times=None if times is None else times[rows],
+    )
 
 
 def validation_mask(
     dataset: Dataset, options: Options, seed: int, mode: ReadMode = ReadMode.INFERRED
 ) -> NDArray[np.bool_]:
     """Return a mask of the rows that belong to the validation set."""
-    groups, times = dataset.groups, dataset.times
-    if times is not None:
-        times = _split_times(times, groups)
-        start = (options.split or Split()).start_time
-        return times >= (holdout_split.latest_start(times, options.held_out) if start is None else start)
-    if groups is not None:
-        return holdout_split.group_mask(dataset.group_names, groups, options.held_out, seed)
+    if dataset.times is not None:
+        times = _split_times(dataset.times, dataset.groups)
+        split = options.split or Split()
+        start = split.start_time
+        if start is None:
+            start = holdout_split.latest_start(times, options.held_out)
+        return times >= start
+
+    if dataset.groups is not None:
+        return holdout_split.group_mask(dataset.group_names, dataset.groups, options.held_out, seed)
+
     label_bits = dataset.labels if options.classes else dataset.labels.view(np.uint32)
     return holdout_split.validation_mask(
         dataset.features, label_bits, options.held_out, seed, fill_empty=mode is ReadMode.INFERRED
@@ -93,37 +122,47 @@ def validation_mask(
 
 def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -> list[str]:
     """Return warnings if a separate validation file does not follow the study's split."""
-    split, warnings = options.split or Split(), []
+    split = options.split or Split()
+    warnings = []
     if training.groups is not None and validation.groups is not None:
-        ours, theirs = (
-            {dataset.group_names[index] for index in np.unique(groups)}
-            for dataset, groups in ((training, training.groups), (validation, validation.groups))
-        )
-        if shared := len(ours & theirs):
+        training_groups = {training.group_names[index] for index in np.unique(training.groups)}
+        validation_groups = {validation.group_names[index] for index in np.unique(validation.groups)}
+        if shared := len(training_groups & validation_groups):
             warnings.append(f"{shared} values of {split.group} also occur in the training file")
+
     if training.times is not None and validation.times is not None:
         last = _split_times(training.times, training.groups).max()
-        if early := int((_split_times(validation.times, validation.groups) <= last).sum()):
+        is_early = _split_times(validation.times, validation.groups) <= last
+        if early := int(is_early.sum()):
             warnings.append(f"{early} rows are no later in {split.time} than the training file")
+
     return [f"{escape_unprintable(text)}, so the metrics may be too optimistic" for text in warnings]
 
 
 def _split_times(times: NDArray[np.float64], groups: NDArray[np.int64] | None) -> NDArray[np.float64]:
-    return times if groups is None else holdout_split.first_times(times, groups)
+    """Return the time by which each row is split: its own time, or with groups the earliest time of its group."""
+    if groups is None:
+        return times
+    return holdout_split.first_times(times, groups)
 
 
 def _clip(targets: NDArray[np.float32], options: Options) -> NDArray[np.float32]:
     low, high = options.bounds
-    return targets.clip(-np.inf if low is None else low, np.inf if high is None else high)
+    minimum = -np.inf if low is None else low
+    maximum = np.inf if high is None else high
+    return targets.clip(minimum, maximum)
 
 
 def _range_warnings(targets: NDArray[np.float32], options: Options) -> list[str]:
-    (low, high), label = options.bounds, escape_unprintable(options.label)
-    outside = sum(
-        int(compare(targets, np.float32(bound)).sum())
-        for compare, bound in ((np.less, low), (np.greater, high))
-        if bound is not None
-    )
+    """Return a warning if targets lie outside the study's range, or if the range should start at zero."""
+    low, high = options.bounds
+    outside = 0
+    if low is not None:
+        outside += int(np.sum(targets < np.float32(low)))
+    if high is not None:
+        outside += int(np.sum(targets > np.float32(high)))
+
+    label = escape_unprintable(options.label)
     if outside:
         return [f"{label}: {outside} of {len(targets)} targets are outside the range, and are clipped to it"]
     if low is None and 0 <= targets.min() < targets.std():
@@ -149,16 +188,20 @@ def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bo
     """Return the class indices, and a mask of the rows that have a label."""
     values, indices = table.categorical_column(options.label, options.classes)
     classes = {name: class_index for class_index, name in enumerate(listed_keys(options.classes))}
-    is_unknown = np.array([value not in classes and not is_missing(value) for value in values])[indices]
+
+    is_unknown_value = np.array([value not in classes and not is_missing(value) for value in values])
+    is_unknown = is_unknown_value[indices]
     if is_unknown.any():
         row = int(is_unknown.argmax())
-        value, listed = values[indices[row]], escape_unprintable(", ".join(options.classes))[:300]
-        table.report_invalid(
-            int(is_unknown.sum()),
+        value = values[indices[row]]
+        listed = escape_unprintable(", ".join(options.classes))[:300]
+        message = (
             f"{table.location(row)}: {escape_unprintable(options.label)} is {value[:40]!r}, "
             f"but the study lists only {listed}. If it is another class, the study must list it: study new --class. "
-            f"{value_mapping_hint(options.label, value, options.classes)}",
-            "unknown-class",
+            f"{value_mapping_hint(options.label, value, options.classes)}"
         )
-    class_indices = np.array([classes.get(value, -1) for value in values], np.int16)[indices]
+        table.report_invalid(count=int(is_unknown.sum()), message=message, problem="unknown-class")
+
+    class_by_value = np.array([classes.get(value, -1) for value in values], np.int16)
+    class_indices = class_by_value[indices]
     return class_indices.astype(np.uint8), class_indices >= 0

@@ -31,12 +31,18 @@ def read_features(model: str | Path, table: str | Path, config: str | Path | Non
     except OSError as error:
         raise OperatorError(f"{path}: can't be read ({error.strerror}); keep it beside the exported model") from None
     except msgspec.MsgspecError:
-        task = TaskSettings()
+        task = TaskSettings()  # has no feature columns, so it is rejected below
+
     if not task_type(task).has_feature_columns:
         raise OperatorError(f"{path}: is not from a tabular model's export with --format lightgbm, onnx or torch")
-    options, mapping = parse_options(task.options), None
+    options = parse_options(task.options)
+
+    mapping = None
     if config is not None:
-        if (data := load(Path(config)).data.get(task.data)) is None:
+        data = load(Path(config)).data.get(task.data)
+        if data is None:
             raise OperatorError(f"{config}: has no dataset {task.data}")
         mapping = ColumnMapping(data)
-    return feature_matrix(read_table(Path(table), options, mapping, needs_label=False), options)
+
+    rows = read_table(Path(table), options, mapping, needs_label=False)
+    return feature_matrix(rows, options)

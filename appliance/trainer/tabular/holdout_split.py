@@ -9,7 +9,8 @@ from numpy.typing import NDArray
 from appliance.trainer.evaluation.sample_keys import earlier_copies
 
 _GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
-_MIX_MULTIPLIER_1, _MIX_MULTIPLIER_2 = np.uint64(0xBF58476D1CE4E5B9), np.uint64(0x94D049BB133111EB)
+_MIX_MULTIPLIER_1 = np.uint64(0xBF58476D1CE4E5B9)
+_MIX_MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 
 
 def validation_mask(
@@ -48,8 +49,11 @@ def group_mask(names: Sequence[str], groups: NDArray[np.int64], fraction: float,
     from _blake2 import blake2b  # noqa: PLC0415 - optional in CPython. In FIPS mode, RHEL's hashlib rejects digest_size
 
     prefix = f"held out {seed} ".encode()
-    hashes = b"".join(blake2b(prefix + name.encode(), digest_size=8, usedforsecurity=False).digest() for name in names)
-    return (np.frombuffer(hashes, "<u8") / 2.0**64 < fraction)[groups]
+    hashers = (blake2b(prefix + name.encode(), digest_size=8, usedforsecurity=False) for name in names)
+    digests = b"".join([hasher.digest() for hasher in hashers])
+    scores = np.frombuffer(digests, "<u8") / 2.0**64
+    is_validation_group = scores < fraction
+    return is_validation_group[groups]
 
 
 def first_times(times: NDArray[np.float64], groups: NDArray[np.int64]) -> NDArray[np.float64]:
@@ -60,20 +64,36 @@ def first_times(times: NDArray[np.float64], groups: NDArray[np.int64]) -> NDArra
 
 
 def latest_start(times: NDArray[np.float64], fraction: float) -> float:
-    """Return the time from which the share of rows is nearest to ``fraction``, leaving an earlier row if one exists."""
-    values, counts = np.unique(times, return_counts=True)
-    shares = counts[::-1].cumsum()[::-1] / len(times)
-    return float(values[1 + np.abs(shares[1:] - fraction).argmin()] if len(values) > 1 else values[0])
+    """Return the start of the validation period whose fraction of the rows is nearest to ``fraction``.
+
+    The earliest time is left for training, unless all rows have the same time.
+    """
+    distinct, counts = np.unique(times, return_counts=True)
+    if len(distinct) <= 1:
+        return float(distinct[0])
+
+    starts = distinct[1:]
+    rows_before = counts.cumsum()[:-1]
+    fractions = (len(times) - rows_before) / len(times)
+    nearest = np.abs(fractions - fraction).argmin()
+    return float(starts[nearest])
 
 
 def _row_scores(rows: NDArray[np.float32], labels: NDArray[np.unsignedinteger], seed: int) -> NDArray[np.float64]:
     """Return a pseudorandom number in [0, 1] for each row."""
-    key = hashlib.shake_256(f"held out {seed}".encode()).digest(8 * (rows.shape[1] + 1))
+    # One odd 64-bit factor for the label, and one for each feature.
+    num_factors = 1 + rows.shape[1]
+    key = hashlib.shake_256(f"held out {seed}".encode()).digest(8 * num_factors)
     factors = np.frombuffer(key, "<u8").astype(np.uint64) | np.uint64(1)
-    words = np.ascontiguousarray(rows).view(np.uint32)
+
     # Multilinear hashing (Carter and Wegman 1979): different rows rarely collide.
-    hashes = np.einsum("ij,j->i", words, factors[1:], dtype=np.uint64, casting="unsafe") + labels * factors[0]
-    return _splitmix64(_splitmix64(hashes) + _GOLDEN_GAMMA * earlier_copies(hashes).astype(np.uint64)) / 2.0**64
+    words = np.ascontiguousarray(rows).view(np.uint32)
+    hashes = np.einsum("ij,j->i", words, factors[1:], dtype=np.uint64, casting="unsafe")
+    hashes = hashes + labels * factors[0]
+
+    copy_numbers = earlier_copies(hashes).astype(np.uint64)
+    numbered_hashes = _splitmix64(hashes) + _GOLDEN_GAMMA * copy_numbers
+    return _splitmix64(numbered_hashes) / 2.0**64
 
 
 def _splitmix64(values: NDArray[np.uint64]) -> NDArray[np.uint64]:

@@ -3,7 +3,6 @@
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -37,6 +36,7 @@ from appliance.trainer.trees.model import load_model
 _MAX_BATCH_ROWS = 10_000
 _BATCH_VALUES = 2**22
 """The number of values in a batch at the network's widest layer."""
+_PROBABILITY_DECIMALS = 6
 _SIGNIFICANT_DIGITS = 7
 """Significant decimal digits reported for a float32."""
 
@@ -77,74 +77,108 @@ def predict(
     if threshold is not None and len(settings.classes) != 2:
         kind = f"has {len(settings.classes)}" if settings.classes else "is a regression"
         raise OperatorError(f"--threshold needs a study with two classes, and this one {kind}")
-    mapping = ColumnMapping(data) if data is not None and data.source == "table" else None
-    try:
-        table = read_table(source, settings, mapping, mode, needs_label=False)
-    except OperatorError as error:
-        if mode is ReadMode.INFERRED or (mapping is not None and mapping.decimal):
-            raise
-        # Predictions stay at the site, so the rows may settle what node.toml does not.
-        table = read_table(source, settings, mapping, needs_label=False)
-        report(warning_line(f"the format was inferred from the rows, unlike in private training: {error}"))
+
+    table = _read_source(source, settings, data, mode, report)
     rows = torch.from_numpy(feature_matrix(table, settings))
     network = _load_network(settings, model)
     if personalized is not None:
-        network = EnsembleModule(
-            network,
-            ensemble.load_local_network(
-                personalized.kind, personalized.model, functools.partial(_load_network, settings)
-            ),
-            personalized.weights,
-        )
-    outputs, lines = _forward(network, rows, settings), prediction_warnings(table, settings)
+        load = functools.partial(_load_network, settings)
+        local_network = ensemble.load_local_network(personalized.kind, personalized.model, load)
+        network = EnsembleModule(network, local_network, personalized.weights)
+    outputs = _forward(network, rows, settings)
+
+    lines = prediction_warnings(table, settings)
     if mode is ReadMode.INFERRED:  # with differential privacy, the noise can exceed any threshold
         lines += map(warning_line, _shift_warnings(rows, settings, model))
+
     if settings.classes:
-        probabilities = torch.softmax(outputs, dim=1).numpy()
-        # Rounded as in the file, so that a threshold read from it selects the rows that it appears to.
-        written = probabilities.astype(np.float64).round(6)
-        predicted = probabilities.argmax(1) if threshold is None else (written[:, 1] >= threshold).astype(np.int64)
-        names, columns = ["predicted", *settings.classes], [np.array(settings.classes)[predicted], *written.T]
+        predicted, probabilities = _classify(outputs, threshold)
+        predicted_names = np.array(settings.classes)[predicted]
+        suffixes = ["predicted", *settings.classes]
+        columns = [predicted_names, *probabilities.T]
         counts = np.bincount(predicted, minlength=len(settings.classes)).tolist()
         summary = dict(zip(settings.classes, counts, strict=True))
         cutoff = 0.5 if threshold is None else threshold
         lines += _binary_results(table, settings, rows, predicted, threshold=cutoff, find_trained=find_trained)
     else:
-        names, (columns, summary) = ["predicted", "low", "high"], _regression_columns(outputs)
-    wanted = [f"{settings.label}_{name}" for name in names]
+        suffixes = ["predicted", "low", "high"]
+        columns, summary = _regression_columns(outputs)
+
+    wanted = [f"{settings.label}_{suffix}" for suffix in suffixes]
     names = _unused_names(wanted, table.file.names)
-    lines += [
-        warning_line(escape_unprintable(f"the name {old} is taken, so the new column is {new}"))
-        for old, new in zip(wanted, names, strict=True)
-        if old != new
-    ]
+    lines += map(warning_line, _renaming_warnings(wanted, names))
     with read_errors(source):
-        write_table(table, target, dict(zip(names, map(pa.array, columns), strict=True)))
+        extra_columns = {name: pa.array(column) for name, column in zip(names, columns, strict=True)}
+        write_table(table, target, extra_columns)
+
     for line in lines:
         report(line)
     return len(rows), summary
 
 
+def _read_source(
+    source: Path, settings: Options, data: Data | None, mode: ReadMode, report: Callable[[str], None]
+) -> Table:
+    """Read the table to predict. If a private mode fails and no decimal mark is declared, infer the format instead."""
+    mapping = ColumnMapping()
+    if data is not None and data.source == "table":
+        mapping = ColumnMapping(data)
+
+    try:
+        return read_table(source, settings, mapping, mode, needs_label=False)
+    except OperatorError as error:
+        if mode is ReadMode.INFERRED or mapping.decimal:
+            raise
+        # Predictions stay at the site, so the rows may settle what node.toml does not.
+        table = read_table(source, settings, mapping, ReadMode.INFERRED, needs_label=False)
+        report(warning_line(f"the format was inferred from the rows, unlike in private training: {error}"))
+        return table
+
+
+def _classify(outputs: Tensor, threshold: float | None) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
+    """Return each row's predicted class index, and the rounded probabilities [rows, classes]."""
+    probabilities = torch.softmax(outputs, dim=1).numpy()
+    rounded = probabilities.astype(np.float64).round(_PROBABILITY_DECIMALS)
+    if threshold is None:
+        return probabilities.argmax(axis=1), rounded
+
+    # Rounded as in the file, so that a threshold read from it selects the rows that it appears to.
+    is_last_class = rounded[:, 1] >= threshold
+    return is_last_class.astype(np.int64), rounded
+
+
 def _forward(network: nn.Module, rows: Tensor, settings: Options) -> Tensor:
     """Return the network's outputs, in batches whose memory does not depend on the width of the encoded rows."""
-    width = rows.shape[1] if settings.model == "trees" else max((Encoder(settings).width, *settings.hidden))
-    size = min(_MAX_BATCH_ROWS, max(1, _BATCH_VALUES // width))
+    if settings.model == "trees":
+        width = rows.shape[1]
+    else:
+        layer_widths = [Encoder(settings).width, *settings.hidden]
+        width = max(layer_widths)
+    fitting_rows = max(1, _BATCH_VALUES // width)
+    batch_size = min(_MAX_BATCH_ROWS, fitting_rows)
+
     with torch.inference_mode():
+        num_outputs = network(rows[:1]).shape[1]
         # Allocated at once: small results between the large activations would keep freed memory from being reused.
-        outputs = torch.empty(len(rows), network(rows[:1]).shape[1])
-        for start in range(0, len(rows), size):
-            outputs[start : start + size] = network(rows[start : start + size])
+        outputs = torch.empty(len(rows), num_outputs)
+        for start in range(0, len(rows), batch_size):
+            batch = slice(start, start + batch_size)
+            outputs[batch] = network(rows[batch])
     return outputs
 
 
 def _shift_warnings(rows: Tensor, settings: Options, model: bytes) -> Iterator[str]:
-    """Name the numeric features that stand apart from the rows of all sites, by the comparison of training."""
-    count, pooled = len(settings.numbers), read_statistics(model)
+    """Yield a warning for each numeric feature that stands apart from the training rows of all sites."""
+    count = len(settings.numbers)
+    pooled = read_statistics(model)
     if pooled is None or pooled.shape[1] < 2 * count:
         return
-    own = ColumnSums.from_table(Encoder(settings).numbers(rows).numpy())
-    comparisons = compare_columns(own, pooled[:, : 2 * count], is_included=False)
-    for name, values, logarithms in zip(settings.numbers, comparisons, comparisons[count:], strict=False):
+
+    # The first ``count`` columns are the features, and the next ``count`` are their logarithms.
+    numbers = Encoder(settings).numbers(rows).numpy()
+    sums = ColumnSums.from_table(numbers)
+    comparisons = compare_columns(sums, pooled[:, : 2 * count], is_included=False)
+    for name, values, logarithms in zip(settings.numbers, comparisons[:count], comparisons[count:], strict=False):
         if values and is_outlying(values, logarithms):
             yield (
                 f"{escape_unprintable(name)} has a mean of {values.mean:.5g} here and {values.other_mean:.5g} in "
@@ -154,15 +188,23 @@ def _shift_warnings(rows: Tensor, settings: Options, model: bytes) -> Iterator[s
 
 def _unused_names(wanted: Iterable[str], existing: Iterable[str]) -> list[str]:
     """Return the wanted names, each with a number appended if it is taken."""
-    taken, names = set(map(normalize_value, existing)), []
+    taken = set(map(normalize_value, existing))
+    names = []
     for name in wanted:
-        candidate, number = name, 1
+        candidate = name
+        number = 1
         while normalize_value(candidate) in taken:
             number += 1
             candidate = f"{name}_{number}"
         taken.add(normalize_value(candidate))
         names.append(candidate)
     return names
+
+
+def _renaming_warnings(wanted: Iterable[str], names: Iterable[str]) -> Iterator[str]:
+    for old, new in zip(wanted, names, strict=True):
+        if old != new:
+            yield escape_unprintable(f"the name {old} is taken, so the new column is {new}")
 
 
 def _binary_results(
@@ -177,37 +219,54 @@ def _binary_results(
     """Yield sensitivity and specificity on the labelled rows that did not train the model, if there are two classes."""
     if len(settings.classes) != 2:
         return
+
     try:
         values, indices = table.categorical_column(settings.label, settings.classes)
     except OperatorError as error:  # prediction does not need the labels
         yield warning_line(f"the labels are not compared with the predictions: {error}")
         return
+
     classes = {name: index for index, name in enumerate(listed_keys(settings.classes))}
-    labels = np.array([classes.get(value, -1) for value in values])[indices]
-    if unknown := np.array([value not in classes and not is_missing(value) for value in values])[indices].sum():
+    is_unknown_value = np.array([value not in classes and not is_missing(value) for value in values])
+    if unknown := is_unknown_value[indices].sum():
         label = escape_unprintable(settings.label)
         yield warning_line(f"{unknown} values of {label} are not classes of the study, and count as missing")
+
+    class_by_value = np.array([classes.get(value, -1) for value in values])
+    labels = class_by_value[indices]
     if (labels < 0).all():
         return
-    yield from leave_out_trained(labels, row_keys(features.numpy(), labels), find_trained, "rows")
+    keys = row_keys(features.numpy(), labels)
+    yield from leave_out_trained(labels, keys, find_trained, noun="rows")  # sets the labels of these rows to -1
+
     yield f"at the threshold {threshold:g}:"
-    for name, index in (("sensitivity", 1), ("specificity", 0)):
-        rows, correct = (labels == index).sum(), ((labels == index) & (predicted == index)).sum()
-        value = f"{100 * correct / rows:5.1f} %" if rows else "unknown"
-        yield f"  {name} {value} ({correct} of {rows} rows with {escape_unprintable(settings.classes[index])})"
+    for metric, class_index in (("sensitivity", 1), ("specificity", 0)):
+        has_class = labels == class_index
+        rows = has_class.sum()
+        correct = (predicted[has_class] == class_index).sum()
+        rate = "unknown"
+        if rows:
+            percent = 100 * correct / rows
+            rate = f"{percent:5.1f} %"
+        class_name = escape_unprintable(settings.classes[class_index])
+        yield f"  {metric} {rate} ({correct} of {rows} rows with {class_name})"
 
 
-def _regression_columns(outputs: Tensor) -> tuple[list[NDArray[Any]], dict[str, float]]:
-    columns = [*to_predictions(outputs).numpy().T]
-    total = float(columns[0].sum(dtype=np.float64))
+def _regression_columns(outputs: Tensor) -> tuple[list[NDArray[np.float32]], dict[str, float]]:
+    """Return the predictions and the bounds of their intervals as three columns, and the summary of ``predict``."""
+    predicted, low, high = to_predictions(outputs).numpy().T
+    total = float(predicted.sum(dtype=np.float64))
     summary = {"predicted total": total, "predicted mean": total / len(outputs)}
-    return columns, {name: float(f"{value:.{_SIGNIFICANT_DIGITS}g}") for name, value in summary.items()}
+    rounded = {name: float(f"{value:.{_SIGNIFICANT_DIGITS}g}") for name, value in summary.items()}
+    return [predicted, low, high], rounded
 
 
 def _load_network(settings: Options, model: bytes) -> nn.Module:
     if settings.model == "trees":
         return load_model(settings, model)
+
     network = build_network(settings)
     arrays = parse_model(model, read_network_layout(model))
-    network.load_state_dict({name: torch.from_numpy(arrays[name].copy()) for name in network.state_dict()})
+    state = {name: torch.from_numpy(arrays[name].copy()) for name in network.state_dict()}
+    network.load_state_dict(state)
     return network.train(mode=False)

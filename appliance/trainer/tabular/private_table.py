@@ -29,8 +29,8 @@ from appliance.tables.total_rows import Mask
 from appliance.tables.value_matching import normalize_value
 
 MAX_INVALID_ROWS = 10
-"""The rows with one problem that training tolerates. Other sites notice a rejected file, so one row more in a valid
-file must not cause that. More rows suggest a wrong setting, on which the site must not spend its budget."""
+"""The number of rows with the same problem that training tolerates. Other sites notice a rejected file, so one more row
+in a valid file must not get it rejected. More rows suggest a wrong setting, on which no budget must be spent."""
 
 
 class PrivateTable(Table):
@@ -49,69 +49,97 @@ class PrivateTable(Table):
         strict: bool,
     ) -> None:
         """See ``Table``. With ``strict``, a single invalid row is an error."""
-        self._options, self._is_strict = options, strict
-        self._required = {*numeric_columns, *text_columns, *times} - {optional, *(options.optional or ())}
+        self._options = options
+        self._is_strict = strict
+        self._required = {*numeric_columns, *text_columns, *times} - {optional}
+        if options.optional:
+            self._required -= set(options.optional)
         super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
-        return open_table(self._path, self.mapping, [*filter(None, map(self.mapping.site_name, self._required))])
+        site_names = [self.mapping.site_name(column) for column in self._required]
+        expected = [name for name in site_names if name]
+        return open_table(self._path, self.mapping, expected)
 
     def _select_rows(self, *, keep_empty: bool) -> None:
         probe = self.file.read(probe_columns(self.file))
         self.num_rows = len(probe[0])
         for reason, lines in self.file.invalid_lines.items():
             self.report_invalid(len(lines), f"{self._path}: line {lines[0]} {reason}")
+
         if self._optional or not self.num_rows:  # predictions stay at the site, so they can leave out totals
             super()._select_rows(keep_empty=keep_empty)
             return
-        self.is_data, earlier = self._may_have_label(), len(self.file.warnings)
-        if is_text(probe[0].type) and (first := as_text(probe[0])):
+
+        self.is_data = self._may_have_label()
+        num_warnings = len(self.file.warnings)
+        first = as_text(probe[0]) if is_text(probe[0].type) else None
+        if first:
             leave_out_headers(self.file, first, self.is_data, limit=None)
-        del self.file.warnings[earlier:]  # the next call repeats them
+        del self.file.warnings[num_warnings:]  # ``find_data_rows`` repeats these warnings
         is_summary = ~find_data_rows(self.file, probe, self.mapping, keep_empty=True)
+
         self.num_rows = int(self.is_data.sum())
         if not self.num_rows:
             raise OperatorError(f"{self._path}: no row has a value of {escape_unprintable(self._options.label)}")
-        if len(rows := np.flatnonzero(is_summary & self.is_data)):
-            del self.file.warnings[earlier:]  # they say that the totals are left out
-            # One row can change how many totals are found, so their number must not reject the file.
+
+        summary_rows = np.flatnonzero(is_summary & self.is_data)
+        if len(summary_rows):
+            del self.file.warnings[num_warnings:]  # these warnings say that the totals are left out
+            location = self.file.location(int(summary_rows[0]))
             message = (
-                f"{self.file.location(int(rows[0]))} seems to be a total or a note, which a study with "
+                f"{location} seems to be a total or a note, which a study with "
                 "privacy.epsilon reads as data; remove all such rows"
             )
+            # One row can change how many totals are found, so their number must not reject the file.
             self._report(message, is_error=self._is_strict)
 
     def _may_have_label(self) -> Mask:
+        """Return a mask of the rows whose label is not blank; all rows if the column is absent or blank is a value."""
         label = self._options.label
         index = self._column_index(label)
-        if index is None or {"", "nan"} & {
-            *self.mapping.value_map(label),
-            *map(normalize_value, self._options.classes),
-        }:
+        known_values = {normalize_value(name) for name in self._options.classes}
+        known_values.update(self.mapping.value_map(label))
+        blank_is_value = "" in known_values or "nan" in known_values
+        if index is None or blank_is_value:
             return np.ones(self.num_rows, bool)
-        mask: Mask = ~is_blank(self.file.read([index])[index]).to_numpy()
+
+        column = self.file.read([index])[index]
+        mask: Mask = ~is_blank(column).to_numpy()
         return mask
 
-    def _plain_columns(self, numeric: Mapping[str, int]) -> set[int]:  # noqa: ARG002
+    def _plain_columns(self, numeric: Mapping[str, int]) -> set[int]:  # noqa: ARG002 - PrivateColumn parses all columns
         return set()
 
     def _convert(self, name: str, index: int, column: pa.ChunkedArray) -> NumericColumn:
         typed = np.zeros(len(self.is_data), bool)
         typed[self.file.typed_rows(index)] = True
-        result = PrivateColumn(name, column, self.mapping, self.file.default_decimal, typed[self.is_data])
-        for rows, cell in result.problems:
-            if rows.any() and name != self._optional:
-                where = f"{self.location(int(rows.argmax()))}: {escape_unprintable(self._unique_names[index])}"
-                self.report_invalid(int(rows.sum()), f"{where} {cell.problem}", needs_format=cell.needs_format)
-        return result
+        converted = PrivateColumn(
+            name, column, self.mapping, default=self.file.default_decimal, typed=typed[self.is_data]
+        )
+        if name == self._optional:
+            return converted
+
+        for is_invalid, cell in converted.problems:
+            if is_invalid.any():
+                location = self.location(int(is_invalid.argmax()))
+                site_name = escape_unprintable(self._unique_names[index])
+                message = f"{location}: {site_name} {cell.problem}"
+                self.report_invalid(int(is_invalid.sum()), message, needs_format=cell.needs_format)
+        return converted
 
     def _validate_encoding(self, cells: Sequence[str], unlisted: Sequence[int], indices: NDArray[np.int64]) -> None:
         if not self.file.legacy_rows:
             return
-        rows = np.isin(indices, [each for each in unlisted if is_ambiguous_in_cp1252(cells[each])])
-        rows &= np.isin(np.flatnonzero(self.is_data), self.file.legacy_rows)
-        if rows.any():
-            self.report_invalid(int(rows.sum()), str(encoding_error(self.location(int(rows.argmax())))))
+
+        ambiguous_cells = [position for position in unlisted if is_ambiguous_in_cp1252(cells[position])]
+        is_ambiguous = np.isin(indices, ambiguous_cells)
+        is_cp1252 = np.isin(np.flatnonzero(self.is_data), self.file.legacy_rows)
+        is_invalid = is_ambiguous & is_cp1252
+        if is_invalid.any():
+            location = self.location(int(is_invalid.argmax()))
+            message = str(encoding_error(location))
+            self.report_invalid(int(is_invalid.sum()), message)
 
     def report_invalid(
         self,
@@ -122,8 +150,11 @@ class PrivateTable(Table):
         needs_format: bool = False,
     ) -> None:
         """Warn of a few invalid rows, or raise OperatorError; see ``MAX_INVALID_ROWS``."""
-        is_error = self._is_strict or count > min(MAX_INVALID_ROWS, self.num_rows / 2)
-        self._report(message + f" ({count} invalid rows)" * (count > 1), is_error=is_error, needs_format=needs_format)
+        if count > 1:
+            message += f" ({count} invalid rows)"
+        tolerated = min(MAX_INVALID_ROWS, self.num_rows / 2)
+        is_error = self._is_strict or count > tolerated
+        self._report(message, is_error=is_error, needs_format=needs_format)
 
     def _report(self, message: str, *, is_error: bool, needs_format: bool = False) -> None:
         if is_error:

@@ -14,16 +14,24 @@ from appliance.trainer.trainer import Trainer
 def residual_bins(trainer: Trainer, model: bytes, heartbeat: HeartbeatCallback) -> tuple[ResidualBin, ...]:
     """Load a model into the trainer's network, and return its binned residuals."""
     trainer.network.load(model)
-    task, network = trainer.task, trainer.network.module.train(mode=False)
-    predictions, targets = [], []
-    batches = torch.split(torch.arange(len(task.held_out)), trainer.evaluator.batch_size)
+    task = trainer.task
+    network = trainer.network.module.train(mode=False)
+
+    predictions = []
+    targets = []
+    indices = torch.arange(len(task.held_out))
+    batches = torch.split(indices, trainer.evaluator.batch_size)
     with torch.no_grad():
         for features, labels in task.held_out.batches(batches):
             outputs = run_network(task, network, to_device(features, trainer.device))
-            predictions.append(task.answers(outputs)[:, 0].cpu())
+            predicted_means = task.answers(outputs)[:, 0]
+            predictions.append(predicted_means.cpu())
             targets.append(labels)
             heartbeat()
-    return bin_residuals(torch.cat(predictions).double().numpy(), torch.cat(targets).double().numpy())
+
+    all_predictions = torch.cat(predictions).double().numpy()
+    all_targets = torch.cat(targets).double().numpy()
+    return bin_residuals(all_predictions, all_targets)
 
 
 def bin_residuals(predictions: NDArray[np.float64], targets: NDArray[np.float64]) -> tuple[ResidualBin, ...]:
@@ -35,9 +43,15 @@ def bin_residuals(predictions: NDArray[np.float64], targets: NDArray[np.float64]
     count = min(MAX_RESIDUAL_BINS, len(residuals) // MIN_VALIDATION_SAMPLES)
     if not count or not np.isfinite(residuals).all():
         return ()
-    return tuple(
-        ResidualBin(
-            len(rows), predictions[rows].mean().item(), residuals[rows].mean().item(), residuals[rows].std().item()
+
+    order = np.argsort(predictions, kind="stable")
+    bins = []
+    for rows in np.array_split(order, count):
+        residual_bin = ResidualBin(
+            rows=len(rows),
+            predicted=predictions[rows].mean().item(),
+            mean=residuals[rows].mean().item(),
+            std=residuals[rows].std().item(),
         )
-        for rows in np.array_split(np.argsort(predictions, kind="stable"), count)
-    )
+        bins.append(residual_bin)
+    return tuple(bins)

@@ -3,10 +3,12 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options, parse_options
@@ -36,6 +38,7 @@ class ColumnMatch:
         listed: the values that the study lists; empty if it accepts any.
         is_present: whether this site has the column.
         hashes_unlisted: whether the model tells the unexpected values apart.
+        is_optional: whether the study lets this site's file lack the column.
     """
 
     column: str
@@ -48,26 +51,31 @@ class ColumnMatch:
     is_optional: bool = False
 
     @property
+    def _num_unexpected(self) -> int:
+        return sum(count for _, count in self.unexpected)
+
+    @property
     def is_poor(self) -> bool:
-        """Whether the column is present, but its usable values do not outnumber the unexpected ones."""
-        return self.is_present and self.matching <= sum(count for _, count in self.unexpected)
+        """Whether the column is present, but its usable values do not outnumber its unexpected values."""
+        return self.is_present and self.matching <= self._num_unexpected
 
     @property
     def is_merged(self) -> bool:
-        """Whether the model can't tell the unexpected values from those of other sites, or from each other."""
+        """Whether there are unexpected values, and the model treats all unexpected values of all sites as one."""
         return bool(self.unexpected) and not self.hashes_unlisted
 
     def __str__(self) -> str:
+        column = escape_unprintable(self.column)
         if not self.is_present:
-            reason = "absent, and optional" if self.is_optional else "declared absent in node.toml"
-            return f"{escape_unprintable(self.column)}: {reason}"
-        text = f"{escape_unprintable(self.column)}: {self.matching} of {self.rows} rows match"
-        num_unexpected = sum(count for _, count in self.unexpected)
+            if self.is_optional:
+                return f"{column}: absent, and optional"
+            return f"{column}: declared absent in node.toml"
+
+        text = f"{column}: {self.matching} of {self.rows} rows match"
+        num_unexpected = self._num_unexpected
         if num_unexpected:
-            text += (
-                f", {num_unexpected} have other values: "
-                f"{_join_examples(f'{truncate_value(value)} ({count})' for value, count in self.unexpected)}"
-            )
+            examples = _join_examples(f"{truncate_value(value)} ({count})" for value, count in self.unexpected)
+            text += f", {num_unexpected} have other values: {examples}"
         if missing := self.rows - self.matching - num_unexpected:
             text += f", {missing} missing"
         return text
@@ -77,43 +85,60 @@ class ColumnMatch:
         """The suggested fix for a poor match."""
         if not self.unexpected:
             return "Is this the right file? If so, only other sites contribute to this column."
-        effect = (
-            "Other values are hashed, so new categories need no change"
-            if self.hashes_unlisted
-            else "Other values count as one, so new categories need unlisted_buckets in the study"
-        )
-        return (
-            f"The study lists {_join_examples(map(truncate_value, self.listed))}. {effect}. "
-            f"{value_mapping_hint(self.column, self.unexpected[0][0], self.listed)}"
-        )
+
+        if self.hashes_unlisted:
+            effect = "Other values are hashed, so new categories need no change"
+        else:
+            effect = "Other values count as one, so new categories need unlisted_buckets in the study"
+
+        examples = _join_examples(map(truncate_value, self.listed))
+        most_frequent, _ = self.unexpected[0]
+        hint = value_mapping_hint(self.column, most_frequent, self.listed)
+        return f"The study lists {examples}. {effect}. {hint}"
 
 
 def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -> Iterator[ColumnMatch]:
     """Yield a ``ColumnMatch`` for each feature column, from the rows of a mask."""
     rows = int(np.count_nonzero(labelled))
     for name in options.typed_numbers:
-        matching = int(np.count_nonzero(~np.isnan(table.numeric_column(name)[labelled])))
+        is_number = ~np.isnan(table.numeric_column(name))
+        matching = int(np.count_nonzero(is_number[labelled]))
         yield ColumnMatch(
-            name, rows, matching, is_present=table.has_column(name), is_optional=table.mapping.may_lack(name)
+            column=name,
+            rows=rows,
+            matching=matching,
+            is_present=table.has_column(name),
+            is_optional=table.mapping.may_lack(name),
         )
+
     for name, vocabulary in options.categories.items():
-        listed = {} if isinstance(vocabulary, int) else dict(zip(listed_keys(vocabulary), vocabulary, strict=True))
+        listed = {}
+        if not isinstance(vocabulary, int):
+            listed = dict(zip(listed_keys(vocabulary), vocabulary, strict=True))
         values, indices = table.categorical_column(name, listed.values())
-        matching, unexpected = 0, Counter[str]()
-        for value, count in zip(values, np.bincount(indices[labelled], minlength=len(values)).tolist(), strict=True):
-            if value in listed or (not listed and not is_missing(value)):
+        counts = np.bincount(indices[labelled], minlength=len(values)).tolist()
+
+        matching = 0
+        unexpected = Counter[str]()
+        for value, count in zip(values, counts, strict=True):
+            if value in listed:
                 matching += count
-            elif not is_missing(value):
+            elif is_missing(value):
+                continue
+            elif listed:
                 unexpected[value] += count
+            else:  # the study accepts any value
+                matching += count
+
         yield ColumnMatch(
-            name,
-            rows,
-            matching,
-            tuple(unexpected.most_common()),
-            tuple(listed.values()),
-            table.has_column(name),
-            bool(options.unlisted_buckets),
-            table.mapping.may_lack(name),
+            column=name,
+            rows=rows,
+            matching=matching,
+            unexpected=tuple(unexpected.most_common()),
+            listed=tuple(listed.values()),
+            is_present=table.has_column(name),
+            hashes_unlisted=bool(options.unlisted_buckets),
+            is_optional=table.mapping.may_lack(name),
         )
 
 
@@ -121,43 +146,51 @@ def _labelled_mask(table: Table, options: Options) -> NDArray[np.bool_]:
     """Return a mask of the rows that have a label."""
     if not options.classes:
         return ~np.isnan(table.numeric_column(options.label))
-    classes, (labels, indices) = (
-        set(listed_keys(options.classes)),
-        table.categorical_column(options.label, options.classes),
-    )
-    return np.array([label in classes or not is_missing(label) for label in labels])[indices]
+
+    classes = set(listed_keys(options.classes))
+    values, indices = table.categorical_column(options.label, options.classes)
+    is_label = np.array([value in classes or not is_missing(value) for value in values])
+    return is_label[indices]
 
 
 def format_report(table: Table, options: Options) -> list[str]:
     """Return the report's lines: the reader's warnings, then the columns of the labelled rows, worst matches first."""
     labelled = _labelled_mask(table, options)
-    results = [*check_columns(table, options, labelled)]
-    rest = sorted((match for match in results if not match.is_poor), key=lambda match: match.matching)
-    warnings = _class_like_target_warning(table, options, labelled)
-    lines = [*map(warning_line, warnings), *_match_warnings(results), *map(str, rest)]
-    if (omitted := len(lines) - _MAX_LINES) > 1:
+    matches = list(check_columns(table, options, labelled))
+    good_matches = [match for match in matches if not match.is_poor]
+    good_matches.sort(key=lambda match: match.matching)
+
+    lines: list[str] = [warning_line(text) for text in _class_like_target_warning(table, options, labelled)]
+    lines += _match_warnings(matches)
+    lines += [str(match) for match in good_matches]
+
+    omitted = len(lines) - _MAX_LINES
+    if omitted > 1:
         lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
     return [*map(warning_line, table.warnings), *lines]
 
 
 def prediction_warnings(table: Table, options: Options) -> list[str]:
     """Return the warnings of ``format_report`` for a table whose rows need no label."""
-    results = check_columns(table, options, np.ones(table.num_rows, bool))
+    results = check_columns(table, options, labelled=np.ones(table.num_rows, bool))
     return [*map(warning_line, table.warnings), *_match_warnings(results)]
 
 
 def _match_warnings(results: Iterable[ColumnMatch]) -> list[str]:
-    return [
-        warning_line(f"{match}. {match.remedy}", "merged-categories" if match.is_merged else None)
-        for match in results
-        if match.is_poor
-    ]
+    """Return a warning for each column that matches poorly."""
+    warnings: list[str] = []
+    for match in results:
+        if match.is_poor:
+            problem: DataProblem | None = "merged-categories" if match.is_merged else None
+            warnings.append(warning_line(f"{match}. {match.remedy}", problem))
+    return warnings
 
 
 def _class_like_target_warning(table: Table, options: Options, labelled: NDArray[np.bool_]) -> Iterator[str]:
     """Warn if a regression target has so few distinct values that ``classes`` was probably forgotten."""
     if options.classes:
         return
+
     distinct = np.unique(table.numeric_column(options.label)[labelled])
     if len(distinct) <= _MAX_CLASS_LIKE_VALUES:
         values = ", ".join(f"{value:g}" for value in distinct)
@@ -174,15 +207,20 @@ def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMod
     """
     if task_type(task).source != "table" or data is None or data.path is None:
         return []
+
     try:
         if task_type(task).declares_totals:
             return load_rows(task, data).report
         options = parse_options(task.options)
-        return format_report(read_table(data.path, options, ColumnMapping(data), mode), options)
+        table = read_table(data.path, options, ColumnMapping(data), mode)
+        return format_report(table, options)
     except OperatorError as error:
         return [str(error)]
 
 
 def _join_examples(texts: Iterable[str]) -> str:
-    first = [text for text, _ in zip(texts, range(_MAX_EXAMPLES + 1), strict=False)]
-    return ", ".join([*first[:_MAX_EXAMPLES], "..."] if len(first) > _MAX_EXAMPLES else first)
+    """Join the first few texts with commas, and end with "..." if there are more."""
+    examples = list(islice(texts, _MAX_EXAMPLES + 1))
+    if len(examples) > _MAX_EXAMPLES:
+        examples[-1] = "..."
+    return ", ".join(examples)
