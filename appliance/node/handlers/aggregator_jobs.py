@@ -57,10 +57,12 @@ class AggregatorJobs:
         """
         if self._private_key is None:
             raise RemoteError("it is sealed to a key that has been discarded")
+
         header = parse_header(envelope)
         content_key = unwrap_content_key(header, self._private_key)
         payload = open_content(envelope, content_key, header)
         message = decode_to_leader(unpad(payload))
+
         if isinstance(message, Update):
             return self.sealed.receive_update(message, payload, envelope, content_key)
         if isinstance(message, ModelRequest):
@@ -70,6 +72,7 @@ class AggregatorJobs:
     def restore_model(self, digest: Digest) -> AggregationResult:
         """Verify that an earlier model is intact, and store it durably for a rollback."""
         self._models.require_file(digest, "a model of this round")
-        if not self._models.keep(digest):
+        is_kept = self._models.keep(digest)
+        if not is_kept:
             raise ApplianceError("a model of this round was just deleted")
         return AggregationResult(digest)

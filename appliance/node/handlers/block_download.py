@@ -19,8 +19,9 @@ from appliance.system.temp_files import IncomingFile
 
 BLOCKS = 32
 MIN_BLOCK_BYTES = 256 * 1024
-PROBE_INTERVAL_RANGE_S = 0.25, 5.0
-"""The initial and the maximum interval at which a peer that lacks the model is asked again."""
+MIN_PROBE_INTERVAL_S = 0.25
+MAX_PROBE_INTERVAL_S = 5.0
+"""A peer that lacks the model is asked again at intervals that double from the minimum to the maximum."""
 PAUSE_AFTER_S = 1.0
 """A shorter transfer does not pause a background download, which frequent small rounds would otherwise starve."""
 
@@ -29,7 +30,16 @@ log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Assembly:
-    """One attempt to assemble the model. ``source`` is set if only that peer may contribute."""
+    """One attempt to assemble the model.
+
+    Attributes:
+        size: the model's size in bytes, as its sources claim.
+        source: the only peer that may contribute; None if all peers may.
+        blocks: the byte ranges that remain to be assigned. The last range is assigned next.
+        workers: each peer's latest task, which pulls one block.
+        contributors: the peers whose bytes are in the file.
+        written: the number of bytes in the file.
+    """
 
     size: int
     file: IncomingFile
@@ -69,6 +79,7 @@ class ModelDownload:
         self._peers = peers
         self._blobs = blobs
         self._models = models
+
         self._loop = asyncio.get_running_loop()
         self._sizes: dict[NodeName, int] = {}
         """The size that each source claims."""
@@ -81,42 +92,89 @@ class ModelDownload:
         return bool(self._sizes)
 
     async def run(self) -> None:
-        """Store the model durably. Raises StateError."""
+        """Download the model, and store it durably. Raises StateError.
+
+        If the blocks of all sources do not match the digest, each source in turn gets a limited time to send the whole
+        model alone.
+        """
         suspects: list[NodeName] = []
-        timeout_s = 0.0
+        suspect_timeout_s = 0.0
         try:
             while True:
-                source, started_at = suspects.pop() if suspects else None, self._loop.time()
-                contributors: Collection[NodeName] | None = ()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(None if source is None else timeout_s):
+                source = None
+                timeout_s = None
+                if suspects:
+                    source = suspects.pop()
+                    timeout_s = suspect_timeout_s
+
+                started_at = self._loop.time()
+                try:
+                    async with asyncio.timeout(timeout_s):
                         contributors = await self._assemble(source)
-                if contributors is None:
+                except TimeoutError:
+                    continue
+                if contributors is None:  # the model is stored
                     return
-                if contributors:
-                    text = "model %s from %s does not match its digest; asking one member at a time"
-                    log.warning(text, short_digest(self._digest), format_names(contributors))
-                if contributors and source is None:
-                    suspects = sorted(self._sizes, key=lambda peer: (peer not in contributors, peer))
-                    timeout_s = SILENCE_TIMEOUT_S + 2 * len(suspects) * (self._loop.time() - started_at)
-                    await asyncio.sleep(PROBE_INTERVAL_RANGE_S[1] if len(suspects) == 1 else 0)
+                if not contributors:  # the attempt was abandoned
+                    continue
+
+                text = "model %s from %s does not match its digest; asking one member at a time"
+                log.warning(text, short_digest(self._digest), format_names(contributors))
+                if source is None:
+                    suspects = self._order_suspects(contributors)
+                    elapsed_s = self._loop.time() - started_at
+                    suspect_timeout_s = SILENCE_TIMEOUT_S + 2 * len(suspects) * elapsed_s
+                    delay_s = MAX_PROBE_INTERVAL_S if len(suspects) == 1 else 0
+                    await asyncio.sleep(delay_s)
         finally:
             for task in self._tasks:
                 task.cancel()
 
-    async def _assemble(self, source: NodeName | None) -> Collection[NodeName] | None:
-        """Return None on success, and otherwise the peers that contributed to a wrong result, if any."""
-        while not self._sizes or source not in (None, *self._sizes):
+    def _order_suspects(self, contributors: Collection[NodeName]) -> list[NodeName]:
+        """Return all sources as a stack, from which the contributors to a wrong model are popped last."""
+        involved = sorted(peer for peer in self._sizes if peer in contributors)
+        uninvolved = sorted(peer for peer in self._sizes if peer not in contributors)
+        return involved + uninvolved
+
+    async def _wait_for_size(self, source: NodeName | None) -> int:
+        """Return the size that ``source`` claims or, if ``source`` is None, the size that the most peers claim."""
+        if source is not None:
+            while source not in self._sizes:
+                await self._wait()
+            return self._sizes[source]
+
+        while not self._sizes:
             await self._wait()
-        size = self._sizes[source] if source else Counter(self._sizes.values()).most_common(1)[0][0]
-        step = max(MIN_BLOCK_BYTES, -(-size // BLOCKS))
-        blocks = [range(start, min(start + step, size)) for start in range(0, size, step)]
+        claims = Counter(self._sizes.values())
+        size, _ = claims.most_common(1)[0]
+        return size
+
+    async def _assemble(self, source: NodeName | None) -> Collection[NodeName] | None:
+        """Try once to download and store the model, from ``source`` alone or, if it is None, from all sources.
+
+        Returns:
+            None if the model is stored. The contributing peers if the model does not match its digest. An empty
+            collection if the attempt was abandoned, because more peers claim another size.
+        """
+        size = await self._wait_for_size(source)
+        even_share = (size + BLOCKS - 1) // BLOCKS  # rounded up
+        block_bytes = max(MIN_BLOCK_BYTES, even_share)
+        blocks = []
+        for start in range(0, size, block_bytes):
+            stop = min(start + block_bytes, size)
+            blocks.append(range(start, stop))
+        blocks.reverse()  # they are popped from the end
+
         with self._models.open_incoming(size) as file:
-            assembly = _Assembly(size, file, source, blocks[::-1])
+            assembly = _Assembly(size=size, file=file, source=source, blocks=blocks)
             while self._needs_blocks(assembly):
-                await (self._wait() if self._is_paused() else self._pull_until_paused(assembly))
+                if self._is_paused():
+                    await self._wait()
+                else:
+                    await self._pull_until_paused(assembly)
             if assembly.written < size:
                 return ()
+
             try:
                 await asyncio.to_thread(file.commit, self._digest)
             except RemoteError:
@@ -125,13 +183,21 @@ class ModelDownload:
 
     def _needs_blocks(self, assembly: _Assembly) -> bool:
         """Return False once the model is complete, or more peers claim another size."""
+        if assembly.written >= assembly.size:
+            return False
+        if assembly.source is not None:
+            return True
+
         claims = Counter(self._sizes.values())
-        has_wrong_size = assembly.source is None and max(claims.values(), default=0) > claims[assembly.size]
-        return assembly.written < assembly.size and not has_wrong_size
+        most_claims = max(claims.values(), default=0)
+        return claims[assembly.size] == most_claims
 
     def _is_paused(self) -> bool:
-        others = (each for each in self._blobs.meter.transfers if each.download != "background")
-        return self._is_background() and any(each.age_s >= PAUSE_AFTER_S for each in others)
+        """Return whether this is a background download that must give way to another transfer."""
+        if not self._is_background():
+            return False
+        foreground = (transfer for transfer in self._blobs.meter.transfers if transfer.download != "background")
+        return any(transfer.age_s >= PAUSE_AFTER_S for transfer in foreground)
 
     async def _pull_until_paused(self, assembly: _Assembly) -> None:
         with self._blobs.meter.track(assembly.size - assembly.written) as transfer:
@@ -147,13 +213,19 @@ class ModelDownload:
     async def _wait(self) -> None:
         """Probe new peers, and wait for a change. Raises what a task has raised."""
         for peer in sorted(self._peers()):
-            if peer not in self._sizes and (peer not in self._probes or self._probes[peer].done()):
-                self._probes[peer] = self._spawn(self._probe(peer, has_failed=peer in self._probes))
+            if peer in self._sizes:
+                continue
+            was_probed = peer in self._probes
+            if not was_probed or self._probes[peer].done():
+                self._probes[peer] = self._spawn(self._probe(peer, has_failed=was_probed))
+
         self._changed.clear()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(1.0):
                 await self._changed.wait()
-        for task in [task for task in self._tasks if task.done()]:
+
+        finished = [task for task in self._tasks if task.done()]
+        for task in finished:
             self._tasks.remove(task)
             if not task.cancelled():
                 task.result()
@@ -166,38 +238,52 @@ class ModelDownload:
 
     async def _probe(self, peer: NodeName, *, has_failed: bool) -> None:
         """Ask a peer for the model's size until it has the model. A source that has failed waits first."""
-        interval_s = PROBE_INTERVAL_RANGE_S[0]
-        await asyncio.sleep(PROBE_INTERVAL_RANGE_S[1] / 2 if has_failed else 0)
+        delay_s = MAX_PROBE_INTERVAL_S / 2 if has_failed else 0
+        await asyncio.sleep(delay_s)
+
+        interval_s = MIN_PROBE_INTERVAL_S
         while peer in self._peers():
             with contextlib.suppress(TransferError):
-                async with self._blobs.reader(peer, BlobRequest("model", self._id, 0, 0)) as reader:
+                size_request = BlobRequest(kind="model", id=self._id, start=0, stop=0)
+                async with self._blobs.reader(peer, size_request) as reader:
                     size = await reader.open()
                 if size in self._valid_sizes:
                     self._sizes[peer] = size
                     return
                 if size >= self._valid_sizes.stop and not self._sizes:
                     self._on_too_large(size)
+
             await asyncio.sleep(interval_s)
-            interval_s = min(2 * interval_s, PROBE_INTERVAL_RANGE_S[1])
+            interval_s = min(2 * interval_s, MAX_PROBE_INTERVAL_S)
 
     def _idle_sources(self, assembly: _Assembly) -> list[NodeName]:
-        """Return the sources without a block, the one that has had none for longest first."""
+        """Return the sources that could take a block, ordered by when they were last assigned a block."""
         busy = {peer for peer, worker in assembly.workers.items() if not worker.done()}
         sources = [peer for peer, size in self._sizes.items() if size == assembly.size and peer not in busy]
-        return [peer for peer in sources if assembly.source in (None, peer)]
+        if assembly.source is None:
+            return sources
+        return [peer for peer in sources if peer == assembly.source]
 
     def _assign_blocks(self, assembly: _Assembly, transfer: Transfer) -> None:
-        for peer in self._idle_sources(assembly)[: len(assembly.blocks)]:
-            self._sizes[peer] = self._sizes.pop(peer)  # to the end of the order
-            assembly.workers[peer] = self._spawn(self._pull_block(peer, assembly.blocks.pop(), assembly, transfer))
+        for peer in self._idle_sources(assembly):
+            if not assembly.blocks:
+                return
+            block = assembly.blocks.pop()
+            self._sizes[peer] = self._sizes.pop(peer)  # moves the peer to the end of the dict's order
+            assembly.workers[peer] = self._spawn(self._pull_block(peer, block, assembly, transfer))
 
     async def _pull_block(self, peer: NodeName, block: range, assembly: _Assembly, transfer: Transfer) -> None:
-        """Pull a block. After a while, leave its rest to an idle source, so that no slow one delays the end."""
-        request, start = BlobRequest("model", self._id, block.start, block.stop), block.start
+        """Pull a block. After a while, leave its rest to an idle source, so that no slow source delays the end."""
+        request = BlobRequest(kind="model", id=self._id, start=block.start, stop=block.stop)
+        start = block.start
         yields_at = self._loop.time() + SILENCE_TIMEOUT_S
+
         try:
             async with self._blobs.reader(peer, request, transfer) as reader:
-                while start < block.stop and not (self._loop.time() > yields_at and self._idle_sources(assembly)):
+                while start < block.stop:
+                    if self._loop.time() > yields_at and self._idle_sources(assembly):
+                        break
+
                     async with asyncio.timeout(2 * SILENCE_TIMEOUT_S):  # a source may claim to be verifying forever
                         piece = await reader.read(min(CHUNK_BYTES, block.stop - start))
                     await asyncio.to_thread(assembly.file.write_at, start, piece)

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable, Iterator
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, NodeName
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import StudyArchive
@@ -33,23 +33,28 @@ class BundleHandler(Handler):
 
     def tick(self) -> None:
         """Download the missing bundles, and cancel the downloads of deleted studies."""
-        missing = self._core.studies.bundles() - self._core.stored if self._core.is_member else frozenset()
+        missing: frozenset[Digest] = frozenset()
+        if self._core.is_member:
+            missing = self._core.studies.bundles() - self._core.stored
+
         for digest in self._downloads.keys() - missing:
-            self._downloads.pop(digest).cancel()
+            download = self._downloads.pop(digest)
+            download.cancel()
         for digest in sorted(missing - self._downloads.keys()):
             self._downloads[digest] = self._executor.spawn(self._download(digest))
 
     async def _download(self, digest: Digest) -> None:
         try:
-            await ModelDownload(
+            download = ModelDownload(
                 digest,
-                range(1, MAX_ARCHIVE_BYTES + 1),
-                peers=lambda: {*self._consensus.live_peers(), self._core.leader or ""} & {*self._mesh.peers},
+                sizes=range(1, MAX_ARCHIVE_BYTES + 1),
+                peers=self._sources,
                 blobs=self._mesh.transfers.blobs,
                 models=self._models,
                 on_too_large=lambda _: None,
                 is_background=lambda: False,
-            ).run()
+            )
+            await download.run()
         except OperatorError as error:
             self._executor.report_fault("state", error)
             await asyncio.sleep(RETRY_INTERVAL_S)
@@ -57,27 +62,41 @@ class BundleHandler(Handler):
             self._dispatch(self._core.on_model_stored(digest, self._clock()))
         del self._downloads[digest]
 
+    def _sources(self) -> set[NodeName]:
+        """Return the live peers. The leader is among them even if this node has not heard from it yet."""
+        sources = set(self._consensus.live_peers())
+        if self._core.leader is not None:
+            sources.add(self._core.leader)
+        return sources & set(self._mesh.peers)
+
     def read(self, digest: Digest) -> Bundle:
         """Return the bundle with this value of ``task.bundle``. Raises OperatorError."""
         problem = OperatorError(
             "task.bundle: this node has not received the study's code yet; it needs a member that has it to be up"
         )
+
         # A Byzantine member can start a study with the same ``task.bundle`` and another archive.
         for store, archive in self._candidates(digest):
             if store.has(archive) and store.path(archive).stat().st_size > MAX_ARCHIVE_BYTES:
                 continue
-            if not isinstance(content := store.get(archive), Absent):
-                try:
-                    return Bundle.decode(content, digest)
-                except OperatorError as error:
-                    problem = error
-            elif store is self._models and archive in self._core.stored:
-                self._core.on_models_removed(frozenset({archive}))  # it was corrupt, and is downloaded again
+
+            content = store.get(archive)
+            if isinstance(content, Absent):
+                if store is self._models and archive in self._core.stored:
+                    self._core.on_models_removed(frozenset({archive}))  # it was corrupt, and is downloaded again
+                continue
+
+            try:
+                return Bundle.decode(content, digest)
+            except OperatorError as error:
+                problem = error
         raise problem
 
     def _candidates(self, digest: Digest) -> Iterator[tuple[ModelStore, Digest]]:
+        """Yield the store and the digest of each archive that a study offers for this value of ``task.bundle``."""
         if digest in self.starting:
             yield self._models, self.starting[digest]
+
         states = [(self._models, state) for state in self._core.studies.by_name.values()]
         states += [(item.models, item.state) for item in self._archive.by_name(self._core.studies).values()]
         for store, state in states:
@@ -85,7 +104,7 @@ class BundleHandler(Handler):
                 yield store, state.initial.bundle
 
     def location(self, digest: Digest, file: int, line: int) -> str:
-        """Return a line that a site has reported, or "" unless the bundle has it."""
+        """Describe the location in a bundle at which a site reports a failure; "" if the bundle or line is unknown."""
         with contextlib.suppress(OperatorError):
             return self.read_cached(digest).location(file, line)
         return ""

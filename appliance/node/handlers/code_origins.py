@@ -36,6 +36,7 @@ class CodeOriginHandler(Handler):
         self._state = state
         self._read_bundle = read_bundle
         self._recorded: set[tuple[Digest, NodeName, bool, bool]] | None = None
+        """The facts about each study from which the record was last written. ``tick`` compares them."""
         self._retry_at = 0.0
 
     def tick(self) -> None:
@@ -62,9 +63,11 @@ class CodeOriginHandler(Handler):
         return state.initial.bundle in self._core.stored
 
     def _find_sources(self, state: StudyState) -> Digest | None:
+        """Return the digest of the sources in a study's bundle; None if this node has no valid bundle for it."""
         if state.study.task.bundle and self._has_bundle(state):
             with contextlib.suppress(OperatorError):  # an invalid bundle can't be written for a review either
-                return sources_digest(self._read_bundle(state.study.task.bundle))
+                bundle = self._read_bundle(state.study.task.bundle)
+                return sources_digest(bundle)
         return None
 
     def _record(self, studies: list[StudyState]) -> None:
@@ -77,19 +80,25 @@ class CodeOriginHandler(Handler):
                 is_refused=self._is_refused(state),
                 is_listed=True,
             )
-            if origin is not None:
-                recorded = origins.pop(origin.study, origin)  # so that the limit drops only deleted studies
-                origins[origin.study] = replace(origin, sources=recorded.sources or self._find_sources(state))
+            if origin is None:
+                continue
+
+            # Move the study to the end of the dict, so that the record's size limit drops only deleted studies.
+            recorded = origins.pop(origin.study, origin)
+            sources = recorded.sources or self._find_sources(state)
+            origins[origin.study] = replace(origin, sources=sources)
 
         if not origins:
             return
         write_origins(self._state, list(origins.values()))
         if self._state == INSTALLED:  # the trainer's container, in which check runs, has only this directory
-            write_origins((INSTALLED / SOCKET).parent, list(origins.values()))
+            socket_directory = (INSTALLED / SOCKET).parent
+            write_origins(socket_directory, list(origins.values()))
 
     def _read(self) -> list[CodeOrigin]:
         try:
             return read_origins(self._state)
         except CorruptOriginsError:
-            log.warning("%s is corrupt, and was moved to %s", ORIGINS_FILE, quarantine(self._state / ORIGINS_FILE))
+            moved_to = quarantine(self._state / ORIGINS_FILE)
+            log.warning("%s is corrupt, and was moved to %s", ORIGINS_FILE, moved_to)
             return []

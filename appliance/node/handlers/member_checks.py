@@ -14,7 +14,8 @@ def members_view(membership: Membership, cluster: Cluster) -> MembersView:
     """Return the voters and learners with their addresses."""
     members = resolve_members(membership, cluster)
     return MembersView(
-        {name: members[name] for name in membership.voters}, {name: members[name] for name in membership.learners}
+        voters={name: members[name] for name in membership.voters},
+        learners={name: members[name] for name in membership.learners},
     )
 
 
@@ -24,11 +25,15 @@ def is_cluster_member(node: NodeName, latest: Collection[NodeName], committed: M
     ``latest`` holds the members of the newest membership entry, committed or not. While no membership is committed, as
     on a joining node, it holds the configured members, and the result is False.
     """
-    return bool(committed.names) and (node in latest or node in committed.names)
+    if not committed.names:
+        return False
+    return node in latest or node in committed.names
 
 
 def check_addition(node: NodeName, member: Member, current: MembersView) -> None:
     """Raise OperatorError if another member already has the new node's address."""
-    for name, other in {**current.voters, **current.learners}.items():
-        if name != node and (member.host, member.mesh_port) == (other.host, other.mesh_port):
+    members = {**current.voters, **current.learners}
+    for name, other in members.items():
+        has_same_address = member.host == other.host and member.mesh_port == other.mesh_port
+        if name != node and has_same_address:
             raise OperatorError(f"{node} can't use {member.host}, mesh port {member.mesh_port}: {name} already does")

@@ -1,6 +1,5 @@
 """Finds the studies from which a study's initial model descends, for ``WorkOrder.origins``."""
 
-import itertools
 from collections.abc import Mapping, Sequence
 
 from appliance.aggregation.lazy_arrays import LazyArray, chunk_slices, read_weights
@@ -16,14 +15,24 @@ from appliance.site.work_orders import UNKNOWN_ORIGIN, start_id
 
 
 def find_site_origins(studies: Mapping[StudyName, StudyState], state: StudyState, site: NodeName) -> dict[str, bool]:
-    """Return the origins of a study. ``studies`` is in the order of their starts."""
+    """Return the ``start_id`` of each study from which a study descends, with whether the site may have trained in it.
+
+    ``studies`` is in the order of their starts. ``UNKNOWN_ORIGIN`` stands for the studies that this node does not know.
+    """
     if state.study.initial is None:
         return {}
     if state.progress.origin is None:  # it began before protocol 3, and must keep its validation set
         return {UNKNOWN_ORIGIN: True}
-    earlier = [*itertools.takewhile(lambda each: each is not state, studies.values())]
-    if (digest := state.progress.origin.study_digest) is not None:
-        parents = [each for each in earlier if each.digest == digest]
+
+    earlier = []
+    for other in studies.values():
+        if other is state:
+            break
+        earlier.append(other)
+
+    parent_digest = state.progress.origin.study_digest
+    if parent_digest is not None:
+        parents = [other for other in earlier if other.digest == parent_digest]
     else:
         parents = _with_model(earlier, state.initial.source or None)
     return _origins(studies, parents, site)
@@ -31,46 +40,78 @@ def find_site_origins(studies: Mapping[StudyName, StudyState], state: StudyState
 
 def find_new_origins(studies: Studies, study: Study, source: Digest | None, site: NodeName) -> dict[str, bool]:
     """Return the origins that a study will have once it has started from the committed model ``source``."""
-    if study.initial is None or studies.protocol < PROVENANCE_VERSION or not study.includes(site):
+    if study.initial is None or studies.protocol < PROVENANCE_VERSION:
         return {}
-    parents = [*studies.by_name.values()]
+    if not study.includes(site):
+        return {}
+
+    candidates = list(studies.by_name.values())
     if study.initial.startswith(STUDY_REF_PREFIX):
-        parents = [each for each in parents if STUDY_REF_PREFIX + each.study.name == study.initial]
-    return _origins(studies.by_name, _with_model(parents, source), site)
+        parent_name = study.initial.removeprefix(STUDY_REF_PREFIX)
+        candidates = [state for state in candidates if state.study.name == parent_name]
+    parents = _with_model(candidates, source)
+    return _origins(studies.by_name, parents, site)
 
 
 def _with_model(states: Sequence[StudyState], model: Digest | None) -> list[StudyState]:
-    return [each for each in states if any(entry.digest == model for entry in each.lineage.models)]
+    """Return the studies whose lineage has the model."""
+    matches = []
+    for state in states:
+        if any(entry.digest == model for entry in state.lineage.models):
+            matches.append(state)
+    return matches
 
 
 def _origins(studies: Mapping[StudyName, StudyState], parents: Sequence[StudyState], site: NodeName) -> dict[str, bool]:
+    """Return the origins that consist of the earliest of ``parents`` and that study's own origins."""
     if not parents:
         return {UNKNOWN_ORIGIN: True}
-    parent = parents[0]  # later ones have only started from the model
-    own = {start_id(parent.digest, parent.started_at): may_have_trained(parent, site)}
-    return own | find_site_origins(studies, parent, site)
+
+    parent = parents[0]  # later studies have only started from the model
+    parent_id = start_id(parent.digest, parent.started_at)
+    origins = {parent_id: may_have_trained(parent, site)}
+    return origins | find_site_origins(studies, parent, site)
 
 
 def may_have_trained(state: StudyState, site: NodeName) -> bool:
     """Return False if the replicated state shows that a site's data has not entered a study's models."""
-    study, models = state.study, state.lineage.models
-    if study.is_evaluation_only or not study.trains_at(site) or site not in state.approvals or not models:
+    study = state.study
+    models = state.lineage.models
+    if study.is_evaluation_only or not study.trains_at(site):
         return False
-    joined = state.progress.joined.get(site, 0)
-    is_truncated = models[0].version > 0 and models[0].round > joined
-    return is_truncated or any(each.updates and each.round >= joined and site not in each.absent for each in models)
+    if site not in state.approvals or not models:
+        return False
+
+    joined_round = state.progress.joined.get(site, 0)
+    oldest = models[0]
+    has_dropped_rounds = oldest.version > 0 and oldest.round > joined_round
+    if has_dropped_rounds:
+        return True
+
+    since_joining = (model for model in models if model.round >= joined_round)
+    return any(model.updates and site not in model.absent for model in since_joining)
 
 
 def has_same_weights(models: ModelStore, file: Digest, model: Digest) -> bool:
-    """Return whether a stored model has all network tensors of a stored file; False if one can't be read."""
+    """Return whether a stored model has all network tensors of a stored file; False if either can't be read."""
     try:
-        ours, theirs = (read_weights(each, read_layout(each)) for each in map(models.open_unverified, (file, model)))
-        names = [name for name in ours if not name.startswith(STATE_PREFIX)]
-        return bool(names) and all(name in theirs and _are_equal(ours[name], theirs[name]) for name in names)
+        file_tensors = _read_tensors(models, file)
+        model_tensors = _read_tensors(models, model)
+        names = [name for name in file_tensors if not name.startswith(STATE_PREFIX)]
+        if not names:
+            return False
+        return all(name in model_tensors and _are_equal(file_tensors[name], model_tensors[name]) for name in names)
     except ApplianceError:
         return False
 
 
+def _read_tensors(models: ModelStore, digest: Digest) -> Mapping[str, LazyArray]:
+    content = models.open_unverified(digest)
+    return read_weights(content, read_layout(content))
+
+
 def _are_equal(first: LazyArray, second: LazyArray) -> bool:
+    if len(first) != len(second):
+        return False
     chunks = chunk_slices(len(first))
-    return len(first) == len(second) and all(first[each].tobytes() == second[each].tobytes() for each in chunks)
+    return all(first[chunk].tobytes() == second[chunk].tobytes() for chunk in chunks)

@@ -27,21 +27,32 @@ class OverlapStore:
         """Raises StateError."""
         self._path = path
         decode = msgspec.msgpack.Decoder(tuple[SiteOverlap, ...]).decode
-        self.latest: tuple[SiteOverlap, ...] = read_or_default((), path, _MAGIC, decode)
+        self.latest: tuple[SiteOverlap, ...] = read_or_default(default=(), path=path, magic=_MAGIC, decode=decode)
 
     def add(self, order: WorkOrder, kind: Overlap) -> None:
-        """Keep a result, which holds for a round's metrics whatever later rounds report. Raises StateError."""
-        is_private = kind == "removed" and order.study.privacy.epsilon is not None  # one row can decide it
-        report = SiteOverlap(order.study.name, order.started_at, kind)
-        if kind != "none" and not is_private and report not in self.latest:
-            latest = (*self.latest, report)[-MAX_SITE_OVERLAPS:]
-            write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(latest))
-            self.latest = latest
+        """Store an overlap that the trainer has found. Raises StateError.
+
+        The study's earlier reports stay, because they still apply to the metrics of their rounds.
+        """
+        if kind == "none":
+            return
+        if kind == "removed" and order.study.privacy.epsilon is not None:
+            return  # it is private, because one row can decide it
+
+        report = SiteOverlap(study=order.study.name, started_at=order.started_at, kind=kind)
+        if report in self.latest:
+            return
+
+        reports = (*self.latest, report)
+        latest = reports[-MAX_SITE_OVERLAPS:]
+        write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(latest))
+        self.latest = latest
 
 
 def overlap_notes(state: StudyState, reports: Mapping[NodeName, Sequence[SiteOverlap]]) -> Iterator[str]:
     """Yield the notes for the readers of a study's metrics."""
     for kind, text in _NOTES.items():
-        report = SiteOverlap(state.study.name, state.started_at, kind)
-        if sites := sorted(site for site, each in reports.items() if report in each):
+        report = SiteOverlap(study=state.study.name, started_at=state.started_at, kind=kind)
+        sites = sorted(site for site, site_reports in reports.items() if report in site_reports)
+        if sites:
             yield text.format(sites=", ".join(sites))

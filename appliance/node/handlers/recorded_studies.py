@@ -32,8 +32,9 @@ def find_recorded_studies(
             continue
 
         record = _summarize(state, site, members, history)
-        if masked_sum is not None and site in masked_sum.members and state is studies.by_name.get(masked_sum.study):
-            record = replace(record, last_round=masked_sum.round)
+        if masked_sum is not None and state is studies.by_name.get(masked_sum.study):
+            if site in masked_sum.members:
+                record = replace(record, last_round=masked_sum.round)
         records.append(record)
     return tuple(records)
 
@@ -42,26 +43,33 @@ def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName], 
     if site not in state.approvals:
         return RecordedStudy.of_study(state.study, rounds=0, last_round=None)
 
-    participation = site_participation(state, state.sites(members), history).get(site)
+    sites = state.sites(members)
+    participation = site_participation(state, sites, history).get(site)
     rounds = 0
     if participation is not None and participation.trains:
         rounds = participation.present
+
     last_round = _find_last_round(state, site, PastMembers(history))
     return RecordedStudy.of_study(state.study, rounds=rounds, last_round=last_round)
 
 
 def _find_last_round(state: StudyState, site: NodeName, past: PastMembers) -> Round | None:
+    """Return the latest round to which a site has contributed; 0 if its number is unknown, None if there is none."""
     may_have_contributed = False
     for entry in reversed(state.lineage.entries):
         if not entry.updates or site in entry.absent:
             continue
+
         outcome = round_outcomes(state, entry, past).get(site)
         if outcome == "present":
             return entry.round
-        if outcome == "unknown" and entry.members > entry.updates + len(entry.absent):
+        has_anonymous_absence = entry.members > entry.updates + len(entry.absent)
+        if outcome == "unknown" and has_anonymous_absence:
             may_have_contributed = True
 
+    if not may_have_contributed:
+        return None
+
     # Each round lacked an anonymous update. That counts against a site, unless it could bar one that has yet to begin.
-    if may_have_contributed and state.approvals[site] and state.state != "open":
-        return 0
-    return None
+    may_yet_begin = not state.approvals[site] or state.state == "open"
+    return None if may_yet_begin else 0

@@ -34,9 +34,15 @@ from appliance.protocol.versioning import PROTOCOL_VERSION
 
 POLL_INTERVAL_S = 0.05
 
+_SUCCESS = ""
+"""The result of a committed request: there is no reason for a rejection."""
+
 
 class RequestProcessor(Handler):
-    """Validates and executes requests on the leader. Runs on the event loop."""
+    """Validates and executes requests on the leader. Runs on the event loop.
+
+    A request's result is the reason for its rejection, "" for success, or None if the outcome is unknown.
+    """
 
     def __init__(
         self,
@@ -62,17 +68,21 @@ class RequestProcessor(Handler):
         A previous leader may have executed it already. In a new cluster, it waits until the protocol version is
         committed. Raises OperatorError.
         """
-        if await self._wait_for_result(lambda: None if self._upgrade.is_bootstrapping else "") is None:
+        result = await self._wait_until(lambda: not self._upgrade.is_bootstrapping)
+        if result is None:
             return None
         return await self._execute(sender, message)
 
     async def _execute(self, sender: NodeName, message: ForwardedRequest) -> str | None:
-        id_, request = message.id, message.request
+        id_ = message.id
+        request = message.request
         is_new = id_ not in self._core.studies.results
         if isinstance(request, SignedRequest):
             return await self._execute_signed(sender, id_, request, is_new=is_new)
+
         if is_new:
             self._peer_versions.check(request)  # check again: the sender may know less about the other members
+
         consensus = self._consensus
         match request:
             case RollBack(version):
@@ -86,7 +96,7 @@ class RequestProcessor(Handler):
             case EnableBft():
                 if not consensus.status().membership.guarded:
                     await consensus.enable_bft()
-                return await self._wait_for_result(lambda: "" if consensus.status().membership.guarded else None)
+                return await self._wait_until(lambda: consensus.status().membership.guarded)
             case _:
                 return "this request must be signed by the requesting site"
 
@@ -95,84 +105,138 @@ class RequestProcessor(Handler):
     ) -> str | None:
         """Execute a signed request. Returns the same values as ``execute``."""
         request = decode_site_request(signed)
-        if (request.request, request.by) != (id_, sender) or not self._validation.may_propose(signed):
+        matches_message = request.request == id_ and request.by == sender
+        if not matches_message or not self._validation.may_propose(signed):
             return "the requesting site's signature is invalid, or its certificate is revoked or expired"
+
+        change = request.change
         if is_new:
-            self._peer_versions.check(request.change)
-        if isinstance(request.change, StartStudy) and (problem := self._check_study(request.change, is_new=is_new)):
-            return problem  # reject it before it is replicated
-        if isinstance(request.change, AddMember):
-            is_pending = self._check_addition(request.change)
-            rejection = await self._commit(id_, signed, is_new=is_new) if is_pending else ""
-            return await self._add(request.change) if rejection == "" else rejection
-        if isinstance(request.change, AuthorizeRollback) and is_new:
-            self._core.rollback_target(request.change.version)  # or the log would authorize a rejected rollback
-        if not isinstance(request.change, RemoveMember):
-            return await self._commit(id_, signed, is_new=is_new)
-        node, wanted = request.change.node, request.change.wanted
+            self._peer_versions.check(change)
+
+        match change:
+            case AddMember():
+                return await self._execute_addition(id_, signed, change, is_new=is_new)
+            case RemoveMember():
+                return await self._execute_removal(id_, signed, change, is_new=is_new)
+            case StartStudy():
+                if problem := self._check_study(change, is_new=is_new):
+                    return problem  # reject it before it is replicated
+            case AuthorizeRollback() if is_new:
+                # This raises for an invalid version. Otherwise the log would authorize a rejected rollback.
+                self._core.rollback_target(change.version)
+        return await self._commit(id_, signed, is_new=is_new)
+
+    async def _execute_addition(
+        self, id_: RequestId, signed: SignedRequest, addition: AddMember, *, is_new: bool
+    ) -> str | None:
+        is_pending = self._check_addition(addition)
+        if is_pending:
+            result = await self._commit(id_, signed, is_new=is_new)
+            if result != _SUCCESS:
+                return result
+        return await self._add(addition)
+
+    async def _execute_removal(
+        self, id_: RequestId, signed: SignedRequest, removal: RemoveMember, *, is_new: bool
+    ) -> str | None:
         # Handle one removal request at a time. If a site withdrew its request after the requests were counted, no node
         # would sign the membership change.
         async with self._removal_lock:
-            if is_new and wanted and node not in self._consensus.status().membership.names:
-                return f"{node} is not a member of the cluster"
-            rejection = await self._commit(id_, signed, is_new=is_new)
-            return await self._remove(node) if rejection == "" and wanted else rejection
+            if not removal.wanted:  # the site withdraws its request
+                return await self._commit(id_, signed, is_new=is_new)
+            if is_new and removal.node not in self._consensus.status().membership.names:
+                return f"{removal.node} is not a member of the cluster"
+
+            result = await self._commit(id_, signed, is_new=is_new)
+            if result != _SUCCESS:
+                return result
+            return await self._remove(removal.node)
 
     def _check_study(self, request: StartStudy, *, is_new: bool) -> str:
+        """Return why a study can't be started, or "" if it can."""
         members = self._consensus.status().membership.names
-        return find_study_error(request.study) or (find_unknown_site_error(request.study, members) if is_new else "")
+        if problem := find_study_error(request.study):
+            return problem
+        if is_new:
+            return find_unknown_site_error(request.study, members)
+        return ""
 
     async def _commit(self, id_: RequestId, signed: SignedRequest, *, is_new: bool) -> str | None:
+        """Append a request to the log if it is new, and return the result that the state machine records."""
         if is_new:
-            now = min(max(self._wall_clock().timestamp(), 0.0), MAX_WALL_TIME)
-            entry = msgspec.structs.replace(signed, at=now)
-            if await self._consensus.propose(msgspec.msgpack.encode(entry)) is None:
+            now = self._wall_clock().timestamp()
+            clamped_now = min(max(now, 0.0), MAX_WALL_TIME)
+            entry = msgspec.structs.replace(signed, at=clamped_now)
+            position = await self._consensus.propose(msgspec.msgpack.encode(entry))
+            if position is None:
                 return None
-        rejection = await self._wait_for_result(lambda: self._core.studies.results.get(id_))
-        return rejection and display_text(rejection)
+
+        result = await self._wait_for_result(lambda: self._core.studies.results.get(id_))
+        return display_text(result) if result else result
 
     async def _finalize(self) -> str | None:
-        if self._core.studies.protocol < PROTOCOL_VERSION and not await self._upgrade.finalize():
-            return None
-        return await self._wait_for_result(lambda: "" if self._core.studies.protocol >= PROTOCOL_VERSION else None)
+        if self._core.studies.protocol < PROTOCOL_VERSION:
+            is_proposed = await self._upgrade.finalize()
+            if not is_proposed:
+                return None
+        return await self._wait_until(lambda: self._core.studies.protocol >= PROTOCOL_VERSION)
 
     def _check_addition(self, request: AddMember) -> bool:
         """Return whether the node still has to be added. Raises OperatorError if it can't be."""
         current = members_view(self._consensus.status().membership, self._cluster)
         check_addition(request.node, request.member, current)
-        existing = {**current.voters, **current.learners}.get(request.node)
-        if existing not in (None, request.member):
+
+        members = {**current.voters, **current.learners}
+        if request.node not in members:
+            return True
+        if members[request.node] != request.member:
             raise OperatorError(f"{request.node} is already a member of the cluster")
-        return existing is None
+        return False
 
     async def _add(self, request: AddMember) -> str | None:
         consensus = self._consensus
-        if self._check_addition(request):
+        is_pending = self._check_addition(request)
+        if is_pending:
             await consensus.add_member(request.node, request.member)
-        return await self._wait_for_result(lambda: "" if request.node in consensus.status().membership.names else None)
+        return await self._wait_until(lambda: request.node in consensus.status().membership.names)
 
     async def _remove(self, node: NodeName) -> str | None:
         """Remove a member if enough sites have requested it."""
         consensus = self._consensus
-        membership, studies = consensus.status().membership, self._core.studies
-        requested_by, demoted = studies.removals.get(node, ()), studies.member_requests.demoted
+        membership = consensus.status().membership
+        studies = self._core.studies
+        requested_by = studies.removals.get(node, ())
+        demoted = studies.member_requests.demoted
         if node not in membership.names or not may_remove(node, requested_by, membership, demoted):
-            return ""
+            return _SUCCESS
+
         await consensus.remove_member(node)
-        return await self._wait_for_result(lambda: None if node in consensus.status().membership.names else "")
+        return await self._wait_until(lambda: node not in consensus.status().membership.names)
+
+    async def _wait_until(self, is_done: Callable[[], bool]) -> str | None:
+        """Return "" for success once ``is_done`` returns True, or None if this node loses leadership first."""
+
+        def poll() -> str | None:
+            return _SUCCESS if is_done() else None
+
+        return await self._wait_for_result(poll)
 
     async def _wait_for_result(self, poll: Callable[[], str | None]) -> str | None:
         """Poll until there is a result. Return None if this node loses leadership first."""
         term = self._core.term
-        while (result := poll()) is None:
+        while True:
+            result = poll()
+            if result is not None:
+                return result
             if self._core.term != term or not self._core.is_leading:
                 return None
             await asyncio.sleep(POLL_INTERVAL_S)
-        return result
 
     def _rollback_result(self, id_: RequestId) -> str | None:
         rollback = self._core.aggregator.rollback
-        if not self._core.is_leading or (rollback is not None and rollback.request == id_):
+        is_in_progress = rollback is not None and rollback.request == id_
+        if not self._core.is_leading or is_in_progress:
             return None
+
         aborted = f"the rollback was aborted: see the log of {self._core.node}, then retry"
         return self._core.studies.results.get(id_, aborted)

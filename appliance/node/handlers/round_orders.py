@@ -18,11 +18,21 @@ def build_work_order(
     base: Digest,
     min_updates: int,
 ) -> WorkOrder:
+    """Return a site's order for a round. In a training round, a site that only validates gets an evaluation."""
     initial = state.initial
     trains = state.study.trains_at(site)
-    is_training_round = kind == "train"
+
+    order_kind = kind
+    study_round = 0
+    schedule_round = 0
+    if kind == "train":
+        study_round = state.trained_rounds + 1
+        schedule_round = studies.schedule_round(state)
+        if not trains:
+            order_kind = "judge"
+
     return WorkOrder(
-        kind="judge" if is_training_round and not trains else kind,
+        kind=order_kind,
         round=round_,
         base=base,
         study=state.study,
@@ -31,8 +41,8 @@ def build_work_order(
         columns=initial.columns,
         metrics=initial.metrics,
         is_multi_label=initial.is_multi_label,
-        study_round=state.trained_rounds + 1 if is_training_round else 0,
-        schedule_round=studies.schedule_round(state) if is_training_round else 0,
+        study_round=study_round,
+        schedule_round=schedule_round,
         is_validation_only=not trains,
         started_at=state.started_at,
         min_updates=min_updates,

@@ -33,55 +33,85 @@ log = logging.getLogger(__name__)
 
 
 class ServerAppHandler(Handler):
-    """Stores each outcome durably, with whether it paused the study. Runs on the event loop."""
+    """Durably stores each ServerApp's outcome, with whether it paused the study. Runs on the event loop."""
 
     def __init__(self, context: Context, requests: RequestHandler, path: Path) -> None:
         super().__init__(context)
-        self._requests, self._path = requests, path
-        self._outcomes: dict[str, tuple[ServerAppOutcome, bool]] = read_or_default({}, path, _MAGIC, _decoder.decode)
+        self._requests = requests
+        self._path = path
+        self._outcomes: dict[str, tuple[ServerAppOutcome, bool]] = read_or_default(
+            default={}, path=path, magic=_MAGIC, decode=_decoder.decode
+        )
         # A ServerApp that restarts needs all models again.
         self._core.retains_all_models = self._is_followed
 
     def _is_followed(self, state: StudyState) -> bool:
-        task, node = state.study.task, self._core.node
+        """Return whether this site must still run the study's ServerApp."""
+        task = state.study.task
+        node = self._core.node
         is_own_app = task_type(task).has_server_app and state.started_by == node
         is_pending = start_id(state.digest, state.started_at) not in self._outcomes
-        return is_own_app and is_pending and not state.study.is_evaluation_only and bool(state.approvals.get(node))
+        if not is_own_app or not is_pending:
+            return False
+
+        is_approved = bool(state.approvals.get(node))
+        return is_approved and not state.study.is_evaluation_only
 
     def followed(self) -> list[FollowedStudy]:
         """Return the studies whose ServerApp has not ended."""
         return [self._describe(state) for state in self._core.studies.by_name.values() if self._is_followed(state)]
 
     def _describe(self, state: StudyState) -> FollowedStudy:
-        numbers, stored, is_finished = dict(state.study_rounds()), self._core.stored, state.state == "finished"
+        """Return a study with the model and the metrics of each training round. Round 0 is the base of round 1."""
+        round_by_version = dict(state.study_rounds())
+        stored = self._core.stored
+        is_finished = state.state == "finished"
+
         rounds: list[FollowedRound] = []
         for model in state.lineage.models:
-            if numbers[model.version] is None and len(rounds) > 1:
-                continue  # a rollback
-            is_evaluated = is_finished or model is not state.lineage.head
-            metrics = _by_name(state.lineage.get_metrics(model.version)) if is_evaluated else None
-            if (numbers[model.version] or 0) > len(rounds):
+            number = round_by_version[model.version]
+            if number is None:  # no training round has produced this model
+                if len(rounds) > 1:
+                    continue  # a rollback
+                number = 0
+            if number > len(rounds):
                 break  # the lineage has dropped a round
-            # Round 0 is the base of round 1.
-            rounds[numbers[model.version] or 0 :] = [FollowedRound(model.digest, model.digest in stored, metrics)]
+
+            metrics = None
+            is_evaluated = is_finished or model is not state.lineage.head
+            if is_evaluated:
+                metrics = _by_name(state.lineage.get_metrics(model.version))
+
+            del rounds[number:]  # a later model replaces an earlier model of the same round
+            rounds.append(FollowedRound(model=model.digest, is_stored=model.digest in stored, metrics=metrics))
+
         if len(rounds) == 1 and not is_finished:
             rounds = [replace(rounds[0], metrics=None)]
-        return FollowedStudy(state.study, start_id(state.digest, state.started_at), is_finished, rounds)
+        return FollowedStudy(
+            study=state.study, id=start_id(state.digest, state.started_at), is_finished=is_finished, rounds=rounds
+        )
 
     async def on_outcome(self, outcome: ServerAppOutcome) -> None:
-        """Raises OperatorError if the study can't be paused at the moment."""
-        states = {start_id(each.digest, each.started_at): each for each in self._core.studies.by_name.values()}
-        if (state := states.get(outcome.id)) is None or not self._is_followed(state):
+        """Store how a ServerApp has ended, and pause its study after a failure.
+
+        Raises OperatorError if the study can't be paused at the moment.
+        """
+        states = {start_id(state.digest, state.started_at): state for state in self._core.studies.by_name.values()}
+        state = states.get(outcome.id)
+        if state is None or not self._is_followed(state):
             return
+
+        is_paused = False
         if outcome.kind == "failed":
             log.warning("study %s: %s", state.study.name, escape_unprintable(outcome.text))
             if state.state == "open":
-                await self._requests.submit(SetStudyState(state.study.name, "pause"))
-        is_paused = (
-            outcome.kind == "failed" and self._core.studies.by_name.get(state.study.name, state).state == "paused"
-        )
-        outcomes = {key: each for key, each in self._outcomes.items() if key in states}
-        outcomes[outcome.id] = outcome, is_paused
+                await self._requests.submit(SetStudyState(study=state.study.name, to="pause"))
+            current = self._core.studies.by_name.get(state.study.name, state)
+            is_paused = current.state == "paused"
+
+        # Drop the outcomes of deleted studies.
+        outcomes = {study_id: record for study_id, record in self._outcomes.items() if study_id in states}
+        outcomes[outcome.id] = (outcome, is_paused)
         await asyncio.to_thread(write_checksummed, self._path, _MAGIC, msgspec.msgpack.encode(outcomes))
         self._outcomes = outcomes
 
@@ -89,22 +119,33 @@ class ServerAppHandler(Handler):
         """Add the state of the ServerApp to a study's view."""
         state = self._core.studies.by_name[view.name]
         if self._is_followed(state):
-            notes = ["This site's trainer has not finished running the ServerApp."] * (state.state == "finished")
-            return replace(view, server_app="running", notes=[*view.notes, *notes])
-        outcome, has_paused = self._outcomes.get(start_id(state.digest, state.started_at), (None, False))
-        if outcome is None:
+            notes = list(view.notes)
+            if state.state == "finished":
+                notes.append("This site's trainer has not finished running the ServerApp.")
+            return replace(view, server_app="running", notes=notes)
+
+        study_id = start_id(state.digest, state.started_at)
+        if study_id not in self._outcomes:
             return view
+
+        outcome, has_paused = self._outcomes[study_id]
         text = escape_unprintable(outcome.text)
         if outcome.kind == "failed" and state.state == "paused":
             problem = report(table.SERVER_APP_FAILED, study=view.name, reason=text)
             return replace(view, server_app="failed", problems=[*view.problems, problem])
+
         kind = "overruled" if has_paused else outcome.kind
-        return replace(view, server_app=kind, notes=[*view.notes, _NOTES[outcome.kind].format(text)])
+        note = _NOTES[outcome.kind].format(text)
+        return replace(view, server_app=kind, notes=[*view.notes, note])
 
 
 def _by_name(metrics: Metrics | None) -> dict[str, float]:
+    """Return the metrics that have a value, under the names with which a program reports them."""
     if metrics is None:
         return {}
+
     values = {name: getattr(metrics, field) for name, field in REPORTED_PROPORTIONS.items()}
-    values |= {"loss": metrics.loss, "accuracy": ACCURACY.get_value(metrics), **metrics.own}
+    values["loss"] = metrics.loss
+    values["accuracy"] = ACCURACY.get_value(metrics)
+    values.update(metrics.own)
     return {name: value for name, value in values.items() if value is not None}

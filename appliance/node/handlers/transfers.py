@@ -44,7 +44,7 @@ class TransferHandlers(Handler):
         return await self.shards.open_blob(peer, request)
 
     def on_message(self, peer: NodeName, message: TransferReport | Offer | OfferStatus) -> None:
-        """Record a peer's report. Raises RemoteError for the others, which the mesh handles if they are genuine."""
+        """Record a peer's report. Raises RemoteError for an offer or its status: the mesh handles genuine offers."""
         if not isinstance(message, TransferReport):
             raise RemoteError("sent an offer inside a large message")
         self.reporter.on_report(peer, message)
@@ -56,16 +56,26 @@ class TransferHandlers(Handler):
 
     def tick(self) -> None:
         self._core.on_routes_changed(self._mesh.streams.outbound_only, self._mesh.streams.uncertified)
+
         announcement = self._core.participant.round_announcement
-        if announcement is not None and (state := self._core.studies.by_name.get(announcement.study)):
-            self._grace_s = state.study.rounds.grace_period_s  # a node that is cut off forgets the round
+        if announcement is not None:
+            state = self._core.studies.by_name.get(announcement.study)
+            if state is not None:
+                self._grace_s = state.study.rounds.grace_period_s  # a node that is cut off forgets the round
         self._mesh.transfers.blobs.awaits_message = self._awaits_message
         self._mesh.transfers.offered.keep_alive()
+
         self.reporter.tick()
-        self._mesh.transfers.meter.grace_s = grace_s = self.reporter.congestion.seconds(self._clock())
-        self._mesh.streams.set_grace(grace_s)
-        self._consensus.set_grace(grace_s)
+        congestion_s = self.reporter.congestion.seconds(self._clock())
+        self._mesh.transfers.meter.grace_s = congestion_s
+        self._mesh.streams.set_grace(congestion_s)
+        self._consensus.set_grace(congestion_s)
+
         self.downloader.advance()
 
     def _awaits_message(self, peer: NodeName, silent_s: float) -> bool:
-        return silent_s < self._grace_s and (silent_s < OUTAGE_DETECTION_S or peer not in self._consensus.live_peers())
+        """Return whether a transfer keeps waiting for a silent peer: in the grace period, if it may be cut off."""
+        if silent_s >= self._grace_s:
+            return False
+        is_too_early_to_tell = silent_s < OUTAGE_DETECTION_S
+        return is_too_early_to_tell or peer not in self._consensus.live_peers()
