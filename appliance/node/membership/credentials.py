@@ -1,6 +1,7 @@
 """The node's certificate, trusted CAs and CRLs, all of which can be replaced at run time."""
 
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -52,19 +53,32 @@ class Credentials:
         self, identities: Identities, state: Path, executor: Executor, *, on_change: Callable[[], None]
     ) -> None:
         self._identities = identities
-        self._shared, self._own, file = identities.shared, identities.own, identities.cluster_file
-        self._store, self._crl_store = state / "trust.pem", state / "crls.pem"
+        self._shared = identities.shared
+        self._own = identities.own
+        self._store = state / "trust.pem"
+        self._crl_store = state / "crls.pem"
         self._executor = executor
         self._on_change = on_change
+
         self._crl_throttle = Throttle(CRL_MIN_INTERVAL_S)
         self._announced_crls: set[Revocations] = set()
-        self._next_poll = self._next_broadcast = self._next_warning = Monotonic(float("-inf"))
-        self.migration = file.migration if file is not None and identities.is_migrating else None
+        self._next_poll = Monotonic(-math.inf)
+        self._next_broadcast = Monotonic(-math.inf)
+        self._next_warning = Monotonic(-math.inf)
+
+        file = identities.cluster_file
+        self.migration: Membership | None = None
         """The membership to which this node's operator has agreed to move from the shared CA."""
+        if file is not None and identities.is_migrating:
+            self.migration = file.migration
         self._records = {} if file is None else file.latest.anchored_records
         self._former_records: dict[NodeName, MemberRecord] = {}
         self._is_anchored = self._shared is None
-        self._shared_trust = TrustStore((), ()) if self._shared is None else self._read_shared_trust(self._shared)
+
+        if self._shared is None:
+            self._shared_trust = TrustStore(authorities=(), crls=())
+        else:
+            self._shared_trust = self._read_shared_trust(self._shared)
         self._anchor_crls = split_crls(read_if_exists(self._crl_store) or b"")
         self._activate(self._build_trust())
         self._report_if_revoked()
@@ -81,29 +95,44 @@ class Credentials:
         """
         if now >= self._next_poll:
             self._next_poll = Monotonic(now + POLL_INTERVAL_S)
-            for files in filter(None, (self._shared if self.trust.authorities else None, self._own)):
-                self._poll(files)
+            if self._shared is not None and self.trust.authorities:
+                self._poll(self._shared)
+            if self._own is not None:
+                self._poll(self._own)
+
         if now >= self._next_warning:
             self._next_warning = Monotonic(now + EXPIRY_WARNING_INTERVAL_S)
             self._check_expiry()
-        if now < self._next_broadcast or not (messages := self.revocations()):
+
+        if now < self._next_broadcast:
             return False
-        duration_s = sum(len(message.content) for message in messages) / CRL_BROADCAST_BYTES_PER_S
+        messages = self.revocations()
+        if not messages:
+            return False
+
+        total_bytes = sum(len(message.content) for message in messages)
+        duration_s = total_bytes / CRL_BROADCAST_BYTES_PER_S
         self._next_broadcast = Monotonic(now + max(CRL_BROADCAST_INTERVAL_S, duration_s))
         return True
 
     def set_membership(self, committed: Membership) -> None:
         """Trust the anchors of a committed membership. A member that it removes stays known until the next change."""
         records = committed.anchored_records
-        if not records or (records == self._records and self._is_anchored):
+        is_unchanged = self._is_anchored and records == self._records
+        if not records or is_unchanged:
             return
-        previous = self._records if self._is_anchored else {}
-        self._former_records = {
-            name: record
-            for name, record in previous.items()
-            if name not in records and not find_anchor_error({**records, name: record})
-        }
-        self._records, self._is_anchored = records, True
+
+        former_records = {}
+        if self._is_anchored:
+            removed = {name: record for name, record in self._records.items() if name not in records}
+            for name, record in removed.items():
+                conflict = find_anchor_error({**records, name: record})
+                if not conflict:
+                    former_records[name] = record
+        self._former_records = former_records
+        self._records = records
+        self._is_anchored = True
+
         trust = self._build_trust()
         if trust != self.trust:
             self._activate(trust)
@@ -112,26 +141,41 @@ class Credentials:
 
     def find_record_fault(self, committed: Membership) -> Fault | None:
         """Return the fault if this node's keys do not fit the committed membership."""
-        identities, record = self._identities, committed.anchored_records.get(self.identity.node)
+        identities = self._identities
+        record = committed.anchored_records.get(self.identity.node)
         if record is None or record.anchor is None:
-            is_shared = bool(committed.names) and not committed.is_anchored and self._shared is None
-            reason = identities.shared_error or "node.toml has no [identity]"
-            return Fault(faults.NO_SHARED_IDENTITY, reason=reason) if is_shared else None
+            has_shared_ca = bool(committed.names) and not committed.is_anchored
+            if has_shared_ca and self._shared is None:
+                reason = identities.shared_error or "node.toml has no [identity]"
+                return Fault(faults.NO_SHARED_IDENTITY, reason=reason)
+            return None
+
         if self._own is None or identities.consensus_keys is None:
             return Fault(faults.NO_CLUSTER_FILE)
-        if not find_chain(record.anchor, x509.load_der_x509_certificate(self._own.identity.certificate_der)):
-            return Fault(faults.NEW_INTERMEDIATE if self.has_new_intermediate(record) else faults.OTHER_ANCHOR)
+
+        certificate = x509.load_der_x509_certificate(self._own.identity.certificate_der)
+        if not find_chain(record.anchor, certificate):
+            if self.has_new_intermediate(record):
+                return Fault(faults.NEW_INTERMEDIATE)
+            return Fault(faults.OTHER_ANCHOR)
+
         if any(len(crl.der) > MAX_CRL_BYTES for crl in self._own.identity.trust.all_crls):
             return Fault(faults.CRL_TOO_LARGE, limit=MAX_CRL_BYTES)
-        return Fault(faults.NO_CONSENSUS_KEY) if identities.consensus_keys.find(record.consensus_key) is None else None
+        if identities.consensus_keys.find(record.consensus_key) is None:
+            return Fault(faults.NO_CONSENSUS_KEY)
+        return None
 
     def has_new_intermediate(self, record: MemberRecord) -> bool:
-        """Return whether this member's record has the root and the subject of its certificate, but not the issuer."""
-        own, pinned = self.identity.anchor, record.anchor
+        """Return whether this node's certificate has the record's root and subject, but an issuer that it lacks."""
+        own = self.identity.anchor
+        pinned = record.anchor
         if own is None or pinned is None or not own.has_same_root(pinned):
             return False
-        is_listed = {*own.intermediates} <= {*pinned.intermediates}
-        return not is_listed and not find_chain(pinned, x509.load_der_x509_certificate(self.identity.certificate_der))
+        if set(own.intermediates) <= set(pinned.intermediates):
+            return False
+
+        certificate = x509.load_der_x509_certificate(self.identity.certificate_der)
+        return not find_chain(pinned, certificate)
 
     def install_crl(self, content: bytes, received_at: Monotonic | None = None) -> bool:
         """Install a CRL from an operator or, with ``received_at``, from a peer. Return whether it was installed.
@@ -148,17 +192,24 @@ class Credentials:
         updated = self.trust.with_crl(content)
         if updated == self.trust:
             return False
-        if any(len(crl.der) > MAX_CRL_BYTES for crl in updated.all_crls if crl not in self.trust.all_crls):
+
+        new_crls = [crl for crl in updated.all_crls if crl not in self.trust.all_crls]
+        if any(len(crl.der) > MAX_CRL_BYTES for crl in new_crls):
             raise RemoteError(f"revocation list: is larger than {MAX_CRL_BYTES} bytes, the limit")
-        for ca in (ca for ca, crl in updated.anchor_crls.items() if crl != self.trust.anchor_crls.get(ca)):
+
+        for ca, anchor_crl in updated.anchor_crls.items():
+            if anchor_crl == self.trust.anchor_crls.get(ca):
+                continue
             if received_at is not None and not self._crl_throttle.allows(ca.subject, received_at):
                 return False
             crls = [crl.pem for crl in updated.anchor_crls.values()]
             write_atomically(self._crl_store, b"".join(crls))
             self._anchor_crls = crls
+
         self._activate(updated)
         self._shared_trust = self._shared_trust.merged(updated)
         self._report_if_revoked()
+
         revoked = sum(len(crl.serials) for crl in updated.all_crls)
         log.info("installed a newer revocation list: %d certificates are revoked", revoked)
         self._check_expiry()
@@ -166,12 +217,14 @@ class Credentials:
         return True
 
     def revocations(self) -> list[Revocations]:
-        """Return the non-empty CRLs, as messages for the peers."""
+        """Return the CRLs that revoke a certificate and are small enough to send, as messages for the peers."""
         return [Revocations(crl.der) for crl in self.trust.all_crls if crl.serials and len(crl.der) <= MAX_CRL_BYTES]
 
     def drain_new_revocations(self) -> list[Revocations]:
         """Return the ``revocations`` that have appeared since the last call."""
-        previous, self._announced_crls = self._announced_crls, set(current := self.revocations())
+        previous = self._announced_crls
+        current = self.revocations()
+        self._announced_crls = set(current)
         return [message for message in current if message not in previous]
 
     def _read_shared_trust(self, shared: IdentityFiles) -> TrustStore:
@@ -183,41 +236,63 @@ class Credentials:
             raise OperatorError(f"{self._store}: is corrupt; remove it, peers will resend the CRLs") from None
 
     def _build_trust(self) -> TrustStore:
-        """Before a migration is committed, the cluster file's anchors count too: other members may be using them."""
-        anchors = {name: each.anchor for name, each in {**self._former_records, **self._records}.items() if each.anchor}
-        names = frozenset(name for name, record in self._records.items() if record.accepts_shared_ca)
-        shared = self._shared_trust if names or not self._is_anchored else TrustStore((), ())
-        trust = replace(shared, anchors=anchors, shared_names=names if self._is_anchored else None)
-        own_crls = [] if self._own is None else [crl.der for crl in self._own.identity.trust.all_crls]
-        return trust.with_crls([*self._anchor_crls, *own_crls])
+        """Return the trust store with the members' anchors, the shared CAs while they are in use, and all CRLs.
+
+        Before a migration is committed, the cluster file's anchors count too: other members may be using them.
+        """
+        records = {**self._former_records, **self._records}
+        anchors = {name: record.anchor for name, record in records.items() if record.anchor}
+
+        shared = self._shared_trust
+        shared_names = None  # the shared CAs may certify any member
+        if self._is_anchored:
+            shared_names = frozenset(name for name, record in self._records.items() if record.accepts_shared_ca)
+            if not shared_names:
+                shared = TrustStore(authorities=(), crls=())
+        trust = replace(shared, anchors=anchors, shared_names=shared_names)
+
+        crls = list(self._anchor_crls)
+        if self._own is not None:
+            crls += [crl.der for crl in self._own.identity.trust.all_crls]
+        return trust.with_crls(crls)
 
     def _activate(self, trust: TrustStore) -> None:
         """Switch to a trust store and the identity that goes with it, or to neither if it can't be written to disk."""
-        files = self._own if self._own is not None and self._is_anchored else self._shared
+        files = self._shared
+        if self._own is not None and self._is_anchored:
+            files = self._own
         assert files is not None  # noqa: S101 - a node has an identity, and is anchored without a shared one
+
         files.identity.use_trust_store(trust, self._store)
-        self.identity, self.trust = files.identity, trust
+        self.identity = files.identity
+        self.trust = trust
 
     def _report_if_revoked(self) -> None:
-        if self.trust.is_revoked(x509.load_der_x509_certificate(self.identity.certificate_der)):
+        certificate = x509.load_der_x509_certificate(self.identity.certificate_der)
+        if self.trust.is_revoked(certificate):
             self._executor.report_fault("certificate", OperatorError(REVOKED_MESSAGE))
 
     def _poll(self, files: IdentityFiles) -> None:
-        previous = files.identity, self._shared_trust
+        """Switch to the identity in the files if they have changed. After an error, the previous identity stays."""
+        previous_identity = files.identity
+        previous_trust = self._shared_trust
         try:
-            if (identity := files.poll()) is None:
+            identity = files.poll()
+            if identity is None:
                 return
             files.identity = identity
             if files is self._shared:
                 self._shared_trust = identity.trust.merged(self._shared_trust)
             self._activate(self._build_trust())
         except StateError as error:  # retried at the next poll
-            files.identity, self._shared_trust = previous
+            files.identity = previous_identity
+            self._shared_trust = previous_trust
             self._executor.report_fault("state", error)
             return
         except OperatorError as error:
             self._executor.report_fault("certificate", error)
             return
+
         files.accept()
         self._executor.clear_fault("certificate")
         log.info("certificate renewed: valid until %s", f"{identity.expires_at:%Y-%m-%d}")
@@ -230,6 +305,7 @@ class Credentials:
             self._executor.faults.report(warning)
         else:
             self._executor.clear_fault("revocation list")
+
         for owner, path, days, warning_period in self.identity.days_until_expiry():
             if days < warning_period:
                 self._executor.faults.report(Fault(faults.FILE_EXPIRES, owner=owner, path=path, days=f"{days:.0f}"))

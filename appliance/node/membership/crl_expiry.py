@@ -13,7 +13,7 @@ from appliance.common.problems.faults import OWN_CRL_EXPIRES, SHARED_CRL_EXPIRES
 
 
 def find_crl_expiry(trust: TrustStore, node: NodeName, now: datetime) -> Fault | None:
-    """Return the warning, if one is due.
+    """Return a warning if the CRL of a shared CA, or of this node's own anchor, expires soon or has expired.
 
     Only its owner can renew an anchor's CRL, so no other member is warned. A CRL that lasts as long as its CA is
     covered by the warning of the CA's expiry.
@@ -21,16 +21,28 @@ def find_crl_expiry(trust: TrustStore, node: NodeName, now: datetime) -> Fault |
     for ca, crl in zip(trust.authorities, trust.crls, strict=True):
         if expiry := _describe_expiry(ca, crl, now):
             return Fault(SHARED_CRL_EXPIRES, expires=expiry)
-    for ca in parse_authorities(trust.anchors[node]) if node in trust.anchors else ():
-        if ca in trust.anchor_crls and (expiry := _describe_expiry(ca, trust.anchor_crls[ca], now)):
+
+    if node not in trust.anchors:
+        return None
+    for ca in parse_authorities(trust.anchors[node]):
+        if ca not in trust.anchor_crls:
+            continue
+        if expiry := _describe_expiry(ca, trust.anchor_crls[ca], now):
             return Fault(OWN_CRL_EXPIRES, expires=expiry)
     return None
 
 
 def _describe_expiry(ca: x509.Certificate, crl: RevocationList, now: datetime) -> str:
-    if (end := crl.next_update) is None or end >= ca.not_valid_after_utc:
+    """Return "expires on DATE" or "expired on DATE" for a CRL; "" if no warning is due."""
+    end = crl.next_update
+    if end is None or end >= ca.not_valid_after_utc:
         return ""
-    lifetime = end - x509.load_der_x509_crl(crl.der).last_update_utc
-    if now < end - timedelta(days=warning_days(lifetime / timedelta(days=1))):
+
+    issued_at = x509.load_der_x509_crl(crl.der).last_update_utc
+    lifetime_days = (end - issued_at) / timedelta(days=1)
+    warning_period = timedelta(days=warning_days(lifetime_days))
+    if now < end - warning_period:
         return ""
-    return f"{'expires' if now < end else 'expired'} on {end:%Y-%m-%d %H:%M} UTC"
+
+    verb = "expires" if now < end else "expired"
+    return f"{verb} on {end:%Y-%m-%d %H:%M} UTC"

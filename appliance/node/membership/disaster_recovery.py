@@ -25,6 +25,7 @@ from appliance.federation.storage.study_archive import StudyArchive
 from appliance.federation.studies.archival import ArchivedStudy
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.membership.handler import RESTORED_MARKER
+from appliance.protocol.members import MemberRecord
 from appliance.system.files import (
     chown_like,
     fsync_directory,
@@ -35,9 +36,9 @@ from appliance.system.files import (
 )
 
 FORMER_LOG = "consensus.former"
-"""Begins the name of a directory with the log from before a recovery."""
+"""The prefix of the name of a directory with the log from before a recovery."""
 ARCHIVED_MARKER = "archived"
-"""A file in such a directory: nothing in it remains to be archived."""
+"""A file in the directory of a former log. It says that no study of that log remains to be archived."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,14 +69,18 @@ class Recovery:
             raise StateError(
                 f"{self._directory}: {error}; nothing was changed; recover from another surviving node"
             ) from None
+
         self._core = _build_core(config)
-        self.unarchived = [study for study in self._replay() if study.index > consensus_log.hard_state.commit]
+        archivable = self._replay()
+        self.unarchived = [study for study in archivable if study.index > consensus_log.hard_state.commit]
         """The studies whose deletion or rollback the log has, but the node had not applied when it stopped."""
-        self.recoverable = RecoverableState(self._log.last_point.entry_id, self._log.membership, self._core.studies)
+        self.recoverable = RecoverableState(
+            end=self._log.last_point.entry_id, members=self._log.membership, studies=self._core.studies
+        )
 
     @property
     def term(self) -> Term:
-        """The term of the log's last entry; after ``force_new_cluster``, the new cluster's first."""
+        """The term of the log's last entry; after ``force_new_cluster``, the new cluster's first term."""
         return self._log.last_term
 
     def _replay(self) -> list[ArchivedStudy]:
@@ -90,30 +95,43 @@ class Recovery:
         state = self._config.state
         archive = StudyArchive(state / "archive", self._config.node, ModelStore(state / "models"))
         for study in self.unarchived:
-            if archive.add(study):
+            is_added = archive.add(study)
+            if is_added:
                 chown_like(state / "archive" / study.key, self._directory)
 
     def force_new_cluster(self) -> Path:
         """Replace the consensus state with a one-node cluster; return the old state's new path. Raises StateError."""
-        config, log, backup = self._config, self._log, unused_path(self._directory.with_name(FORMER_LOG))
+        config = self._config
+        log = self._log
+        backup = unused_path(self._directory.with_name(FORMER_LOG))
         record = log.membership.anchored_records.get(config.node)
         if log.membership.is_anchored and record is None:
             raise OperatorError(f"{config.node} is not a member of the cluster; recover from another surviving node")
-        own = config.me.address if record is None else msgspec.structs.replace(record, accepts_shared_ca=False)
+
+        own: str | MemberRecord
+        if record is None:
+            own = config.me.address
+        else:
+            own = msgspec.structs.replace(record, accepts_shared_ca=False)
+
         if self.unarchived:
             self._archive()
         self._core.studies.on_recovery(config.node, wall_clock().timestamp())
-        force_new_cluster(log, self._term, Membership({config.node: own}, {}, guarded=True))
+        membership = Membership(voters={config.node: own}, learners={}, guarded=True)
+        force_new_cluster(log, self._term, membership)
         self._replay()
+
         state, compaction = build_initial_state(log, self._core.snapshot())
         try:
+            # The new log is written at the backup's path. The swap then leaves the old log there.
             with ConsensusLog(backup) as new_log:
-                new_log.save(state, compaction, None, ())
+                new_log.save(state, compaction, truncate_from=None, entries=())
             chown_like(backup, self._directory)
             swap_directories(self._directory, backup)
         except StateError:
             shutil.rmtree(backup, ignore_errors=True)
             raise
+
         (config.state / RESTORED_MARKER).unlink(missing_ok=True)
         fsync_directory(config.state)
         if record is not None:
@@ -133,14 +151,18 @@ def open_for_recovery(config: Config) -> Iterator[Recovery]:
         raise OperatorError("the raftos engine does not support recovery into a new cluster")
     if config.state.exists() and not os.access(config.state, os.W_OK | os.X_OK):
         raise OperatorError(f"only the owner of {config.state} may modify it; run it with sudo")
+
     with contextlib.ExitStack() as stack:
         if config.state.exists():
-            stack.callback(os.close, lock_directory(config.state))
+            lock = lock_directory(config.state)
+            stack.callback(os.close, lock)
         if not (directory / "log").exists():
             raise OperatorError(
                 f"{directory} has no log, so {config.node} has no cluster state; recover from another surviving node"
             )
-        yield Recovery(config, stack.enter_context(ConsensusLog(directory)))
+
+        consensus_log = stack.enter_context(ConsensusLog(directory))
+        yield Recovery(config, consensus_log)
 
 
 def _build_core(config: Config) -> NodeCore:

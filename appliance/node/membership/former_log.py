@@ -32,8 +32,8 @@ class FormerLogs:
         self._keep_models = keep_models
         self._directories: list[Path] = []
         if is_joining and config.cluster.file is not None:  # only a consortium archives
-            found = sorted(path.parent for path in config.state.glob(f"{FORMER_LOG}*/log"))
-            self._directories = [path for path in found if not (path / ARCHIVED_MARKER).exists()]
+            directories = sorted(path.parent for path in config.state.glob(f"{FORMER_LOG}*/log"))
+            self._directories = [path for path in directories if not (path / ARCHIVED_MARKER).exists()]
 
     @property
     def is_pending(self) -> bool:
@@ -43,12 +43,15 @@ class FormerLogs:
         """Return the former studies that the cluster's state at this index lacks, or whose best model it lacks."""
         lost = []
         for directory in self._directories:
-            if (former := self._read(directory)) is not None:
-                # The index also ends a study's evidence, and the former log may be the longer one.
-                _, last_index = former.recoverable.end
-                end = max(index, last_index + 1)
-                lost += former.unarchived
-                lost += find_archivable(former.recoverable.studies, studies, end, None)
+            former = self._read(directory)
+            if former is None:
+                continue
+
+            # The index also ends a study's evidence, and the former log may be the longer one.
+            _, last_index = former.recoverable.end
+            end = max(index, last_index + 1)
+            lost += former.unarchived
+            lost += find_archivable(before=former.recoverable.studies, after=studies, index=end, by=None)
         return lost
 
     def mark_archived(self) -> None:
@@ -58,6 +61,7 @@ class FormerLogs:
         self._directories = []
 
     def _read(self, directory: Path) -> Recovery | None:
+        """Replay a former log. If it is unreadable, keep a copy of all stored models, and return None."""
         try:
             with ConsensusLog(directory) as consensus_log:
                 return Recovery(self._config, consensus_log)

@@ -15,25 +15,32 @@ from appliance.config.config import Config, consensus_key_path
 from appliance.protocol.settings import Identity
 
 _Fingerprint = tuple[tuple[int, int, int], ...]
+"""The inode, the size and the modification time of each identity file that exists."""
 
 
 class IdentityFiles:
     """An identity and its files, which may be replaced at any time. Raises OperatorError if they are unusable."""
 
     def __init__(self, files: Identity, node: NodeName, *, is_anchored: bool = False) -> None:
-        self._files, self._node, self._is_anchored = files, node, is_anchored
-        self._handled = self._previous = self._fingerprint()
+        self._files = files
+        self._node = node
+        self._is_anchored = is_anchored
+        self._previous = self._fingerprint()
+        self._handled = self._previous
         self.identity = NodeIdentity.load(files, node, is_anchored=is_anchored)
 
     def poll(self) -> NodeIdentity | None:
-        """Load changed files once two consecutive polls find them identical, until the caller calls ``accept``.
+        """Return the identity in the files if they have changed, and two consecutive polls find them identical.
 
-        Raises OperatorError, once, if they are unusable.
+        Each poll returns the new identity until the caller calls ``accept``, and None from then on. Raises
+        OperatorError, once, if the changed files are unusable.
         """
         fingerprint = self._fingerprint()
-        is_stable, self._previous = fingerprint == self._previous, fingerprint
+        is_stable = fingerprint == self._previous
+        self._previous = fingerprint
         if not is_stable or fingerprint == self._handled:
             return None
+
         try:
             return NodeIdentity.load(self._files, self._node, is_anchored=self._is_anchored)
         except OperatorError:
@@ -59,7 +66,8 @@ class Identities:
 
     Attributes:
         shared: its identity under a shared CA.
-        own, consensus_keys, cluster_file: its identity under its own trust anchor, and what comes with that.
+        own: its identity under its own trust anchor.
+        consensus_keys, cluster_file: the keys with which it signs votes, and the cluster file; None without ``own``.
         shared_error: why the configured identity under a shared CA is unusable. It is not needed after a migration.
     """
 
@@ -71,38 +79,53 @@ class Identities:
 
     @property
     def is_migrating(self) -> bool:
-        """Whether the cluster file is one that the members of a cluster with a shared CA made to leave it."""
-        has_shared_ca = self.shared is not None or bool(self.shared_error)
-        return has_shared_ca and self.cluster_file is not None and not self.cluster_file.is_export
+        """Whether the node has both a shared CA and a founders' cluster file, with which it leaves the shared CA."""
+        if self.cluster_file is None or self.cluster_file.is_export:
+            return False
+        return self.shared is not None or bool(self.shared_error)
 
     @property
     def history(self) -> VoterHistory | None:
         """The voter history from which consensus starts if the node has none."""
-        return None if self.cluster_file is None or self.is_migrating else self.cluster_file.history
+        if self.cluster_file is None or self.is_migrating:
+            return None
+        return self.cluster_file.history
 
 
 def load_identities(config: Config) -> Identities:
     """Load and check the identities that a configuration names. Raises OperatorError."""
     path = config.cluster.file
     if path is None:
-        return Identities(IdentityFiles(config.identity, config.node))
+        return Identities(shared=IdentityFiles(config.identity, config.node))
+
     file = read_cluster_file(path)
     try:
         verify_cluster_file(file)
     except OperatorError as error:
         raise OperatorError(f"{path}: {error}") from None
+
     own = IdentityFiles(config.own_identity, config.node, is_anchored=True)
-    shared, shared_error = None, ""
+    shared = None
+    shared_error = ""
     if config.shared_identity is not None and not file.is_export:
         try:
             shared = IdentityFiles(config.shared_identity, config.node)
         except OperatorError as error:
             shared_error = str(error)
-    return Identities(shared, own, ConsensusKeys(consensus_key_path(path.parent)), file, shared_error)
+
+    return Identities(
+        shared=shared,
+        own=own,
+        consensus_keys=ConsensusKeys(consensus_key_path(path.parent)),
+        cluster_file=file,
+        shared_error=shared_error,
+    )
 
 
 def verify_cluster_file(file: ClusterFile) -> None:
     """Raise OperatorError unless the anchors are valid, and the founders' signatures lead to the latest members."""
-    if problem := find_anchor_error(file.founders) or find_anchor_error(file.latest.anchored_records):
+    if problem := find_anchor_error(file.founders):
+        raise OperatorError(problem)
+    if problem := find_anchor_error(file.latest.anchored_records):
         raise OperatorError(problem)
     file.verify(VoteVerifier(file.name))

@@ -1,4 +1,4 @@
-"""Tells this site's approvals from those of a former member with the same name.
+"""Distinguishes this site's approvals from the approvals of a former member with the same name.
 
 The log records approvals by name, and keeps them when a member leaves. All nodes must derive the same state from it,
 so the new member's own node ignores them, and reports that it has not approved. It signs no refusal instead: that would
@@ -30,7 +30,7 @@ class InheritedApprovals:
         self._settings = config.studies
         self._has_approval_file = has_approval_file
         self._path = config.state / "own-approvals"
-        self._own: list[Digest] = read_or_default([], self._path, _MAGIC, _decoder.decode)
+        self._own: list[Digest] = read_or_default(default=[], path=self._path, magic=_MAGIC, decode=_decoder.decode)
 
     def includes(self, state: StudyState) -> bool:
         """Return whether this site must approve a study, although the log has an approval under its name."""
@@ -41,7 +41,7 @@ class InheritedApprovals:
         return self._is_name_reused() and not self._has_approval_file(state.study)
 
     def on_request(self, request: Request) -> None:
-        """Record an approval that this site submits. One through the operator API has no approval file."""
+        """Record an approval that this site submits, because an approval through the operator API leaves no file."""
         if isinstance(request, StartStudy):
             digest = request.study.digest
         elif isinstance(request, SetApproval) and request.approves:
@@ -50,7 +50,8 @@ class InheritedApprovals:
             return
 
         if digest not in self._own and self._is_name_reused():
-            write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode([*self._own, digest]))
+            content = msgspec.msgpack.encode([*self._own, digest])
+            write_checksummed(self._path, _MAGIC, content)
             self._own.append(digest)
 
     def _is_name_reused(self) -> bool:

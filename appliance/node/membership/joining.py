@@ -26,12 +26,13 @@ from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.member_addresses import find_address_error, is_loopback
 from appliance.node.membership.member_config import KeyPath, edit_document, render_document, with_values
 from appliance.node.membership.member_identity import PUBLIC_MODE, MemberIdentity, find_own_name, make_directory
-from appliance.protocol.members import parse_address
+from appliance.protocol.members import MemberRecord, parse_address
 from appliance.protocol.settings import Operator
 from appliance.sdk.client import NodeApi
 from appliance.system.files import fsync_directory, lock_directory, replace_durably, unused_path, write_atomically
 
 CLUSTER_FILE = "cluster.json"
+_OPERATOR_PORT_OFFSET = 2  # offset from the mesh port
 _PACKAGED_STATE = "/var/lib/p2pfl-node"
 _KEPT_STATE = ("lock", "site", "trainer", "lost+found", "former")
 """Prefixes of what belongs to the site and not to its cluster. The trainer's directory has the spent privacy budget."""
@@ -49,104 +50,149 @@ class Join:
         is_known: the node has joined with a file of this fingerprint before, which needs no new confirmation.
         is_migration: the node is a member of this cluster under a shared CA.
         is_new: the node gets a new configuration; otherwise the existing one is edited.
-        leaves_log: its consensus log is that of another cluster, or of the time before a recovery.
+        leaves_log: the node's consensus log belongs to another cluster, or to the time before a recovery.
     """
 
     def __init__(self, path: Path, file: ClusterFile, values: Mapping[KeyPath, Value]) -> None:
-        self._path, self._file = path, file
+        self._path = path
+        self._file = file
         self._text = read_config_text(path) if path.exists() else ""
         self._content: dict[str, Any] = parse_toml(self._text, path)
         cluster = self._content.get("cluster")
         self._cluster: dict[str, Any] = cluster if isinstance(cluster, dict) else {}
-        self._target = path.parent / str(self._cluster.get("file", CLUSTER_FILE))
+        file_name = self._cluster.get("file", CLUSTER_FILE)
+        self._target = path.parent / str(file_name)
+
         self.identity = self._select_identity()
         self.own = read_member_file(self.identity.member_file)
         self._check_own_entry()
-        is_packaged = path.parent.resolve() == DEFAULT_PATH.parent or "node" in self._content
-        configured = self._content.get("state") or (_PACKAGED_STATE if is_packaged else "state")
-        state, current = values.get(("state",), configured), path.parent / str(configured)
-        self.state = path.parent / str(state)
+
+        configured_state = self._configured_state()
+        state = str(values.get(("state",), configured_state))
+        self.state = path.parent / state
         self._has_log = (self.state / "consensus" / "log").exists()
-        if self._cluster and not self._has_log and (current / "consensus" / "log").exists():
-            raise OperatorError(f"this node's log is in {current}; leave out --state, or move the directory first")
-        self.is_known = self.is_migration = self.is_new = self.leaves_log = False
+        if self._cluster and not self._has_log:
+            current = path.parent / configured_state
+            if (current / "consensus" / "log").exists():
+                raise OperatorError(f"this node's log is in {current}; leave out --state, or move the directory first")
+
+        self.is_known = False
+        self.is_migration = False
+        self.is_new = False
+        self.leaves_log = False
         if "file" in self._cluster:
             self._plan_update()
         else:
             self._plan_first_join()
+
         if self.is_new:
-            self._new_text = render_document(with_values(self._new_content(str(state)), values))
+            content = with_values(self._new_content(state), values)
+            self._new_text = render_document(content)
         else:
-            file_name = self._cluster.get("file", CLUSTER_FILE)
             self._new_text = edit_document(self._text, {("cluster", "file"): file_name, **values}, path)
         self._check_config()
+
+    def _configured_state(self) -> str:
+        """Return the state directory that the existing configuration names, or else the default directory."""
+        is_packaged = self._path.parent.resolve() == DEFAULT_PATH.parent or "node" in self._content
+        if state := self._content.get("state"):
+            return str(state)
+        return _PACKAGED_STATE if is_packaged else "state"
 
     def _select_identity(self) -> MemberIdentity:
         directory = self._target.parent
         if name := find_own_name(directory, is_replacement=True):
-            replacement, record = MemberIdentity(directory, name, True), self._file.latest.anchored_records.get(name)
+            replacement = MemberIdentity(directory=directory, name=name, is_replacement=True)
+            record = self._file.latest.anchored_records.get(name)
             # A node that is not a member is admitted with its newest identity.
             if record is None or record.consensus_key in read_consensus_keys(replacement.consensus_key):
                 return replacement
+
         if name := find_own_name(directory):
-            return MemberIdentity(directory, name)
+            return MemberIdentity(directory=directory, name=name)
         raise OperatorError(
             f"{directory} has no member's certificate with its NAME.member.json; run p2pfl-node member create first, "
             "or give the same --config as then"
         )
 
     def _check_own_entry(self) -> None:
-        name, own, records = self.own.name, self.own.record, self._file.latest.anchored_records
-        NodeIdentity.load(self.identity.files, name, is_anchored=True)
-        keys, record = read_consensus_keys(self.identity.consensus_key), records.get(name)
-        if record is None and not self._file.is_export:
-            raise OperatorError(
-                f"{name} is not among the founders, {format_names(records)}. Ask for a cluster file with "
-                f"{self.identity.member_file.name} or, if the cluster is running, for p2pfl-node member export"
-            )
+        """Raise OperatorError unless the cluster file lists this node's identity, or the node could be added."""
+        name = self.own.name
+        records = self._file.latest.anchored_records
+        NodeIdentity.load(self.identity.files, name, is_anchored=True)  # raises if the files are unusable
+        keys = read_consensus_keys(self.identity.consensus_key)
+
+        record = records.get(name)
         if record is None:
-            records = {**records, name: own}
-            addresses = {member: parse_address(each.address) for member, each in records.items()}
-            if problem := find_anchor_error(records) or find_address_error(addresses):
-                raise OperatorError(f"{name} can't be added: {problem}")
-        elif not self._file.is_export and (record.digest != own.digest or record.consensus_key not in keys):
-            raise OperatorError(
-                f"the entry of {name} is not this node's member file, {self.identity.member_file}: it is outdated or "
-                "was altered. Send that file again, and ask for a new cluster file or, if the cluster is running, for "
-                "p2pfl-node member export"
-            )
-        elif not self.identity.is_certified_by(record):
+            self._check_addition(records)
+            return
+
+        if not self._file.is_export:
+            if record.digest != self.own.record.digest or record.consensus_key not in keys:
+                raise OperatorError(
+                    f"the entry of {name} is not this node's member file, {self.identity.member_file}: it is outdated "
+                    "or was altered. Send that file again, and ask for a new cluster file or, if the cluster is "
+                    "running, for p2pfl-node member export"
+                )
+
+        if not self.identity.is_certified_by(record):
             raise OperatorError(
                 f"the cluster has another trust anchor for {name} than this node. A majority can replace it "
                 f"(p2pfl-node member add --replace {self.identity.member_file.name}); then ask for a new export"
             )
 
+    def _check_addition(self, records: Mapping[NodeName, MemberRecord]) -> None:
+        """Raise OperatorError unless the cluster is running, and this node could be added to its members."""
+        name = self.own.name
+        if not self._file.is_export:
+            raise OperatorError(
+                f"{name} is not among the founders, {format_names(records)}. Ask for a cluster file with "
+                f"{self.identity.member_file.name} or, if the cluster is running, for p2pfl-node member export"
+            )
+
+        extended = {**records, name: self.own.record}
+        addresses = {member: parse_address(record.address) for member, record in extended.items()}
+        problem = find_anchor_error(extended) or find_address_error(addresses)
+        if problem:
+            raise OperatorError(f"{name} can't be added: {problem}")
+
     def _plan_update(self) -> None:
-        file, name = self._file, self.own.name
+        """Plan the join of a node whose configuration already names a cluster file."""
+        file = self._file
+        name = self.own.name
         if self._content.get("node") != name:
             raise OperatorError(f"{self._path}: node is not {name}, whose keys are in {self.identity.pki}")
+
         try:
             previous = read_cluster_file(self._target)
         except OperatorError:
             return  # a damaged file says nothing about the log
+
         self.is_known = previous.fingerprint == file.fingerprint
+        reverts_to_founding = previous.is_export and not file.is_export
         if self.is_known:
-            if len(file.changes) < len(previous.changes) or previous.is_export > file.is_export:
+            if len(file.changes) < len(previous.changes) or reverts_to_founding:
                 raise OperatorError(f"it is older than {self._target}; ask for a new one: p2pfl-node member export")
-        elif self._has_log and previous.name != file.name:
+            return
+        if not self._has_log:
+            return
+
+        if previous.name != file.name or reverts_to_founding:
             raise OperatorError(self._other_cluster_text(previous.name))
-        elif self._has_log and file.is_export and file.recovery < previous.recovery:
+        if file.is_export and file.recovery < previous.recovery:
             raise OperatorError(
                 f"it predates the recovery in {self._target}; ask for a new one: p2pfl-node member export"
             )
-        elif self._has_log and "members" in self._cluster and not (previous.is_export or file.is_export):
+
+        are_founding_files = not previous.is_export and not file.is_export
+        if "members" in self._cluster and are_founding_files:
             self._plan_migration()
-        elif self._has_log and (previous.is_export and not file.is_export):
-            raise OperatorError(self._other_cluster_text(previous.name))
         else:
-            self.leaves_log = self._has_log and file.founders.keys() != {name}
+            is_sole_founder = file.founders.keys() == {name}
+            self.leaves_log = not is_sole_founder
 
     def _plan_first_join(self) -> None:
+        """Plan the join of a node that has no cluster file yet: a new node, or a node under a shared CA."""
         if self._has_log and not self._cluster:
             raise OperatorError(
                 f"{self.state} has the state of a cluster that {self._path} does not describe; restore that "
@@ -155,9 +201,13 @@ class Join:
         if not self._has_log:
             self.is_new = True
             return
-        members, name = self._current_members(), str(self._cluster.get("name"))
-        if len(members) == 1 and (members != self._file.founders.keys() or name != self._file.name):
-            self.is_new = self.leaves_log = True
+
+        members = self._current_members()
+        name = str(self._cluster.get("name"))
+        is_other_cluster = members != self._file.founders.keys() or name != self._file.name
+        if len(members) == 1 and is_other_cluster:
+            self.is_new = True
+            self.leaves_log = True
         elif name != self._file.name:
             raise OperatorError(
                 f"{self._other_cluster_text(name)}. To migrate it instead, the cluster file must have its name"
@@ -166,20 +216,29 @@ class Join:
             self._plan_migration()
 
     def _plan_migration(self) -> None:
-        self.is_migration, founders = True, self._file.founders.keys()
-        if self._content.get("node") != self.own.name:
-            raise OperatorError(f"this node is {self._content.get('node')}, but its member file is for {self.own.name}")
-        if not self._file.is_export and (members := self._current_members()) != founders:
+        self.is_migration = True
+        founders = self._file.founders.keys()
+        node = self._content.get("node")
+        if node != self.own.name:
+            raise OperatorError(f"this node is {node}, but its member file is for {self.own.name}")
+        if self._file.is_export:
+            return
+
+        members = self._current_members()
+        if members != founders:
             raise OperatorError(
                 f"it lists {format_names(founders)}, but the members are {format_names(members)}; a migration needs "
                 "the member files of exactly these"
             )
 
     def _current_members(self) -> frozenset[NodeName]:
+        """Return the committed members, from the running node or from its log; without any, the configured members."""
         config = load(self._path)
         with contextlib.suppress(NodeGoneError):
             view = NodeApi(config.state).members()
-            return frozenset({**view.voters, **view.learners} or config.cluster.members)
+            committed = frozenset([*view.voters, *view.learners])
+            return committed or frozenset(config.cluster.members)
+
         with open_for_recovery(config) as stopped:
             return stopped.recoverable.members.names or frozenset(config.cluster.members)
 
@@ -190,46 +249,67 @@ class Join:
         )
 
     def _new_content(self, state: str) -> dict[str, Any]:
-        kept = {key: each for key, each in self._content.items() if key not in {"node", "cluster", "identity"}}
+        """Return a new configuration, which keeps the existing settings that do not belong to a cluster."""
+        kept = {key: value for key, value in self._content.items() if key not in {"node", "cluster", "identity"}}
+
         # Whoever accepted all studies of a trial has not decided that for the other organisations' studies.
-        studies = {"accept": "ask", **{key: each for key, each in kept.pop("studies", {}).items() if key == "code"}}
+        former_studies = kept.pop("studies", {})
+        code_setting = {key: value for key, value in former_studies.items() if key == "code"}
+        studies = {"accept": "ask", **code_setting}
         content = {"node": self.own.name, "cluster": {"file": CLUSTER_FILE}, "studies": studies, **kept, "state": state}
+
         address = parse_address(self.own.record.address)
-        if is_loopback(address.host) or address.mesh_port == Operator().port:
-            # As with ``init``, so that several nodes can share a machine.
-            content["operator"] = {"port": address.mesh_port + 2, **content.get("operator", {})}
+        uses_default_operator_port = address.mesh_port == Operator().port
+        if is_loopback(address.host) or uses_default_operator_port:
+            # As with ``init``, so that several nodes can share a machine. A configured port takes precedence.
+            configured = content.get("operator", {})
+            content["operator"] = {"port": address.mesh_port + _OPERATOR_PORT_OFFSET, **configured}
         return content
 
     def _check_config(self) -> None:
+        """Load the planned configuration in a temporary directory, and set ``has_data``. Raises OperatorError."""
         with tempfile.TemporaryDirectory() as name:
             directory = Path(name)
-            content = with_values(parse_toml(self._new_text, self._path), {("cluster", "file"): CLUSTER_FILE})
+            content = parse_toml(self._new_text, self._path)
+            content = with_values(content, {("cluster", "file"): CLUSTER_FILE})
             (directory / CLUSTER_FILE).write_bytes(encode_file(self._file))
-            MemberIdentity(directory, self.own.name).save_record(self.own.record)
-            self.has_data = bool(parse_config(render_document(content), self._path, directory.resolve()).data)
+            MemberIdentity(directory=directory, name=self.own.name).save_record(self.own.record)
+
+            config = parse_config(render_document(content), self._path, directory.resolve())
+            self.has_data = bool(config.data)
 
     def apply(self) -> list[str]:
         """Write the files, and return a line for each change."""
         lines = []
         with self._lock_state():
             if self.leaves_log:
-                lines.append(f"{self._move_state()}: has the former cluster's state")
+                former_state = self._move_state()
+                lines.append(f"{former_state}: has the former cluster's state")
+
             is_voter = self._file.is_export and self.own.name in self._file.latest.voters
-            if is_voter and (self.leaves_log or not self._has_log):
+            starts_without_log = self.leaves_log or not self._has_log
+            if is_voter and starts_without_log:
                 make_directory(self.state)
                 write_atomically(self.state / RESTORED_MARKER, b"")
                 lines.append(f"{self.state}: has no log, so the node catches up before it votes again")
+
             if self.identity.is_replacement:
-                lines.append(f"{self.identity.activate()}: has the former identity; the new one is in use")
+                former_identity = self.identity.activate()
+                lines.append(f"{former_identity}: has the former identity; the new one is in use")
+
             if self._target.exists() and not self.is_known:
-                lines.append(f"{keep_copy(self._target)}: has the former cluster file")
+                former_file = keep_copy(self._target)
+                lines.append(f"{former_file}: has the former cluster file")
             write_atomically(self._target, encode_file(self._file), PUBLIC_MODE)
             lines.append(f"{self._target}: written")
+
             if self.is_new and self._text:
-                lines.append(f"{keep_copy(self._path)}: has the former configuration")
+                former_config = keep_copy(self._path)
+                lines.append(f"{former_config}: has the former configuration")
             if self._new_text != self._text:
                 _rewrite(self._path, self._new_text)
-                lines.append(f"{self._path}: {'written' if self.is_new else 'updated'}")
+                verb = "written" if self.is_new else "updated"
+                lines.append(f"{self._path}: {verb}")
         return lines
 
     @contextlib.contextmanager
@@ -237,37 +317,48 @@ class Join:
         with contextlib.ExitStack() as stack:
             if self.leaves_log:
                 try:
-                    stack.callback(os.close, lock_directory(self.state))
+                    lock = lock_directory(self.state)
+                    stack.callback(os.close, lock)
                 except OperatorError as error:
                     raise OperatorError(f"stop the node first; nothing was changed ({error})") from None
             yield
 
     def _move_state(self) -> Path:
+        """Move the former cluster's state aside, and return the directory that then has it."""
         if not self.is_new:  # after a recovery, the stored models and the site's secrets are still of use
             former = unused_path(self.state / "consensus.former")
             replace_durably(self.state / "consensus", former)
             return former
+
         former = unused_path(self.state / "former")
         make_directory(former)
         # The log goes last, so that an interrupted command can be repeated.
         for path in sorted(self.state.iterdir(), key=lambda path: path.name == "consensus"):
-            if not path.name.startswith(_KEPT_STATE) or path.name == "locks":
+            # "locks" has the cluster's self-mask seeds, and only shares its prefix with the lock file.
+            belongs_to_site = path.name.startswith(_KEPT_STATE) and path.name != "locks"
+            if not belongs_to_site:
                 replace_durably(path, former / path.name)
         fsync_directory(self.state)
         return former
 
 
 def keep_copy(path: Path) -> Path:
-    """Copy a file to an unused name beside it, and return that. Raises OperatorError."""
+    """Copy a file to an unused name beside it, and return the copy's path. Raises OperatorError."""
     copy = unused_path(path.with_name(f"{path.name}.former"))
-    write_atomically(copy, path.read_bytes(), stat.S_IMODE(path.stat().st_mode), overwrite=False)
+    content = path.read_bytes()
+    mode = stat.S_IMODE(path.stat().st_mode)
+    write_atomically(copy, content, mode, overwrite=False)
     return copy
 
 
 def _rewrite(path: Path, text: str) -> None:
     """Replace a file's content, and keep its mode and owner: the node and the trainer read it as different users."""
     path = path.resolve()
-    before = path.stat() if path.exists() else None
-    write_atomically(path, text.encode(), PUBLIC_MODE if before is None else stat.S_IMODE(before.st_mode))
-    if before is not None and os.geteuid() == 0:
+    if not path.exists():
+        write_atomically(path, text.encode(), PUBLIC_MODE)
+        return
+
+    before = path.stat()
+    write_atomically(path, text.encode(), stat.S_IMODE(before.st_mode))
+    if os.geteuid() == 0:
         os.chown(path, before.st_uid, before.st_gid)

@@ -32,7 +32,8 @@ from appliance.protocol.settings import Identity, Member
 from appliance.system.files import replace_durably, unused_path, write_atomically
 from appliance.system.secret_files import read_secret
 
-PUBLIC_MODE, PRIVATE_MODE = 0o644, 0o600
+PUBLIC_MODE = 0o644
+PRIVATE_MODE = 0o600
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,7 @@ class MemberIdentity:
     """The files of a member's identity. All methods raise OperatorError.
 
     Attributes:
-        directory: that of the cluster file.
+        directory: the directory of the cluster file.
         is_replacement: the identity is not in use, and waits until a majority has replaced the member's anchor.
     """
 
@@ -50,11 +51,13 @@ class MemberIdentity:
 
     @property
     def pki(self) -> Path:
-        return self.directory / f"{MEMBER_PKI}{'.new' if self.is_replacement else ''}"
+        if self.is_replacement:
+            return self.directory / f"{MEMBER_PKI}.new"
+        return self.directory / MEMBER_PKI
 
     @property
     def files(self) -> Identity:
-        return Identity(self.pki / "ca.pem", self.pki / "node.pem", self.pki / "node.key")
+        return Identity(ca=self.pki / "ca.pem", certificate=self.pki / "node.pem", private_key=self.pki / "node.key")
 
     @property
     def consensus_key(self) -> Path:
@@ -62,41 +65,57 @@ class MemberIdentity:
 
     @property
     def member_file(self) -> Path:
-        return member_file_path(self.directory, f"{self.name}.new" if self.is_replacement else self.name)
+        stem = f"{self.name}.new" if self.is_replacement else self.name
+        return member_file_path(self.directory, stem)
 
     def create_root(self, ca_directory: Path) -> None:
         """Create a root CA, and the node's key and certificate."""
-        if ca_directory.exists() and not (ca_directory.is_dir() and not any(ca_directory.iterdir())):
+        is_empty_directory = ca_directory.is_dir() and not any(ca_directory.iterdir())
+        if ca_directory.exists() and not is_empty_directory:
             raise OperatorError(f"{ca_directory}: already exists and is never overwritten; choose another with --ca")
-        key, authority = self._load_or_create_key(), Authority.create(self.name, is_anchor=True)
-        ca, certificate = TrustStore.from_authority(authority).pem, authority.issue(self.name, key.public_key())
+
+        key = self._load_or_create_key()
+        authority = Authority.create(self.name, is_anchor=True)
+        ca = TrustStore.from_authority(authority).pem
+        certificate = authority.issue(self.name, key.public_key())
+
         make_directory(ca_directory)
         write_atomically(ca_directory / "ca.key", key_pem(authority.key), PRIVATE_MODE, overwrite=False)
         write_atomically(ca_directory / "ca.pem", ca, PUBLIC_MODE)
-        CaStore(ca_directory, authority).record(certificate)
+        CaStore(directory=ca_directory, authority=authority).record(certificate)
+
         write_atomically(self.files.ca, ca, PUBLIC_MODE)
         write_atomically(self.files.certificate, certificate_pem(certificate), PUBLIC_MODE)
 
     def request_certificate(self, subject: x509.Name, host: str | None) -> Path:
         """Write a signing request for a corporate CA, and return its path. A repeated request keeps the key."""
-        path = self.member_file.with_name(self.member_file.name.removesuffix("member.json") + "csr")
+        prefix = self.member_file.name.removesuffix("member.json")
+        path = self.member_file.with_name(f"{prefix}csr")
+
         names = [host_name(host)] if host else []
-        write_atomically(path, build_csr(self._load_or_create_key(), subject, names), PUBLIC_MODE)
+        key = self._load_or_create_key()
+        write_atomically(path, build_csr(key, subject, names), PUBLIC_MODE)
         return path
 
     def install_chain(self, certificates: Sequence[x509.Certificate]) -> None:
         """Install the certificate that a corporate CA has issued for ``request_certificate``, and its chain."""
         if not self.files.private_key.exists():
             raise OperatorError(f"{self.files.private_key}: is missing; first make a key and a request, with --csr")
+
         _, certificate, chain = verify_chain(self.name, self.files.private_key, certificates)
-        write_atomically(self.files.ca, b"".join(map(certificate_pem, chain)), PUBLIC_MODE)
+        chain_pem = b"".join(certificate_pem(ca) for ca in chain)
+        write_atomically(self.files.ca, chain_pem, PUBLIC_MODE)
         write_atomically(self.files.certificate, certificate_pem(certificate), PUBLIC_MODE)
 
     def write_member_file(self, address: Member) -> MemberFile:
         """Write the member file for the installed certificate."""
         anchor = NodeIdentity.load(self.files, self.name, is_anchored=True).anchor
-        key = [*read_consensus_keys(self.consensus_key)][-1] if self.consensus_key.exists() else self.add_key()
-        return self.save_record(MemberRecord(address.address, anchor, key))
+        if self.consensus_key.exists():
+            public_keys = list(read_consensus_keys(self.consensus_key))
+            newest_key = public_keys[-1]
+        else:
+            newest_key = self.add_key()
+        return self.save_record(MemberRecord(address=address.address, anchor=anchor, consensus_key=newest_key))
 
     def save_record(self, record: MemberRecord) -> MemberFile:
         """Write the member file."""
@@ -106,18 +125,22 @@ class MemberIdentity:
 
     def add_key(self) -> bytes:
         """Append a new consensus key to the file, and return its public key."""
-        key, previous = generate_key(), read_secret(self.consensus_key) if self.consensus_key.exists() else b""
+        key = generate_key()
+        previous = read_secret(self.consensus_key) if self.consensus_key.exists() else b""
         write_atomically(self.consensus_key, previous + key_pem(key), PRIVATE_MODE)
         return encode_consensus_key(key)
 
     def is_certified_by(self, record: MemberRecord) -> bool:
         """Return whether a record's trust anchor certifies this identity."""
         path = self.files.certificate
-        return bool(record.anchor and path.exists() and find_chain(record.anchor, read_certificate(path)))
+        if not record.anchor or not path.exists():
+            return False
+        chain = find_chain(record.anchor, read_certificate(path))
+        return bool(chain)
 
     def activate(self) -> Path:
         """Put this replacement in use, and return the directory that then has the former identity."""
-        current = MemberIdentity(self.directory, self.name)
+        current = MemberIdentity(directory=self.directory, name=self.name)
         former = unused_path(current.pki.with_suffix(".former"))
         if current.pki.exists():
             replace_durably(current.pki, former)
@@ -126,9 +149,10 @@ class MemberIdentity:
         return former
 
     def _load_or_create_key(self) -> EllipticCurvePrivateKey:
-        make_directory(self.directory, 0o755)
+        make_directory(self.directory, mode=0o755)
         make_directory(self.pki.parent)
         make_directory(self.pki)
+
         if not self.files.private_key.exists():
             write_atomically(self.files.private_key, key_pem(generate_key()), PRIVATE_MODE, overwrite=False)
         return read_private_key(self.files.private_key)
@@ -141,7 +165,8 @@ def find_own_name(directory: Path, *, is_replacement: bool = False) -> NodeName 
             file = read_member_file(path)
         except OperatorError:
             continue
-        identity = MemberIdentity(directory, file.name, is_replacement)
+
+        identity = MemberIdentity(directory=directory, name=file.name, is_replacement=is_replacement)
         if path == identity.member_file and identity.is_certified_by(file.record):
             return file.name
     return None
@@ -155,31 +180,39 @@ def verify_chain(
     # Of a CA's several certificates, prefer a self-signed one to a cross-signed one, and then the newest.
     preferred = sorted(certificates, key=lambda ca: (ca.issuer == ca.subject, ca.not_valid_after_utc), reverse=True)
     anchor = build_anchor(certificate, preferred)
-    if problem := find_anchor_error({name: MemberRecord("", anchor, encode_consensus_key(generate_key()))}):
+
+    # Only the anchor is checked here, so the record gets a throwaway consensus key.
+    throwaway_key = encode_consensus_key(generate_key())
+    record = MemberRecord(address="", anchor=anchor, consensus_key=throwaway_key)
+    if problem := find_anchor_error({name: record}):
         raise OperatorError(f"{problem}: each needs the basic constraint CA:TRUE")
+
     chain = find_chain(anchor, certificate)
     with tempfile.TemporaryDirectory() as directory:
-        files = Identity(Path(directory, "ca.pem"), Path(directory, "node.pem"), key_path)
-        files.ca.write_bytes(b"".join(map(certificate_pem, chain)))
+        files = Identity(ca=Path(directory, "ca.pem"), certificate=Path(directory, "node.pem"), private_key=key_path)
+        chain_pem = b"".join(certificate_pem(ca) for ca in chain)
+        files.ca.write_bytes(chain_pem)
         files.certificate.write_bytes(certificate_pem(certificate))
         try:
             NodeIdentity.load(files, name, is_anchored=True)
         except CertificateError as error:  # its message names a temporary file
-            subject = "a CA in the chain: " if error.path == files.ca else ""
-            raise OperatorError(subject + error.problem) from None
+            if error.path == files.ca:
+                raise OperatorError(f"a CA in the chain: {error.problem}") from None
+            raise OperatorError(error.problem) from None
     return anchor, certificate, chain
 
 
 def read_private_key(path: Path) -> EllipticCurvePrivateKey:
     """Read a node's private key. Raises OperatorError."""
     with contextlib.suppress(*X509_ERRORS):
-        if isinstance(key := load_pem_private_key(read_secret(path), None), EllipticCurvePrivateKey):
+        key = load_pem_private_key(read_secret(path), password=None)
+        if isinstance(key, EllipticCurvePrivateKey):
             return key
     raise OperatorError(f"{path}: is not a private key; move it away, and make a new signing request")
 
 
 def make_directory(path: Path, mode: int = 0o700) -> None:
-    """Create a directory if it is missing. Root gives it to its parent's owner, who runs the node."""
+    """Create a directory if it is missing. If run as root, give it to its parent's owner, who runs the node."""
     try:
         if not path.is_dir():
             path.mkdir(parents=True)
