@@ -16,19 +16,48 @@ from appliance.sdk.views.studies import SiteView, StudyView
 
 def describe_cause(record: ArchivedStudy) -> str:
     """Return a text such as "deleted by alpine"."""
-    return record.cause + ("" if record.by is None else f" by {record.by}")
+    if record.by is None:
+        return record.cause
+    return f"{record.cause} by {record.by}"
+
+
+def _describe_missing_file(item: ArchiveItem) -> str:
+    """Return "the best model" or "the result" if the archive lacks that file, and otherwise ""."""
+    state = item.state
+    lineage = state.lineage
+    if state.study.kind.has_model and lineage.best is not None:
+        best, _ = lineage.best
+        if not item.models.has(best.digest):
+            return "the best model"
+
+    if state.progress.analysis.has_result and not item.models.has(lineage.models[-1].digest):
+        return "the result"
+    return ""
 
 
 def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: datetime, history: VoterHistory) -> StudyView:
-    state, lineage, analysis = item.state, item.state.lineage, item.state.progress.analysis
-    has_model, cause = state.study.kind.has_model, describe_cause(item.record)
-    sites = state.fixed_sites or sorted(state.approvals)
+    state = item.state
+    lineage = state.lineage
+    analysis = state.progress.analysis
+    has_model = state.study.kind.has_model
+
+    cause = describe_cause(item.record)
     text = f"archived: {cause}"
-    if has_model and lineage.best is not None and not item.models.has(lineage.best[0].digest):
-        text += "; this node lacks the best model"
-    elif analysis.has_result and not item.models.has(lineage.models[-1].digest):
-        text += "; this node lacks the result"
-    guarantee = guarantee_view(state, origin, lineage.last_entry) if has_model else None
+    if missing := _describe_missing_file(item):
+        text += f"; this node lacks {missing}"
+
+    guarantee = None
+    latest_model = None
+    if has_model:
+        guarantee = guarantee_view(state, origin, lineage.last_entry)
+        if lineage.head is not None:
+            latest_model = model_view(lineage.head, state, wall_now)
+
+    sites = state.fixed_sites or sorted(state.approvals)
+    site_views = dict.fromkeys(sites, SiteView(state="finished"))
+    if not analysis.has_result:
+        site_views |= unapproved_sites(state, sites)
+
     return StudyView(
         name=name,
         state="finished",
@@ -36,11 +65,10 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         phrase=text,
         cause=f"it was {cause}",
         round=None if lineage.head is None else lineage.head.round,
-        model=model_view(lineage.head, state, wall_now) if has_model and lineage.head is not None else None,
+        model=latest_model,
         metrics=None,
         best=evaluation_view(state, lineage.best),
-        sites=dict.fromkeys(sites, SiteView("finished"))
-        | ({} if analysis.has_result else unapproved_sites(state, sites)),
+        sites=site_views,
         watch=lineage.tracker.metric.name,
         better=lineage.tracker.metric.better,
         epsilon=spent_epsilon(state),

@@ -49,6 +49,9 @@ from appliance.sdk.views.status import EventView, ReloadedView, Status
 from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.system.checksummed import Absent
 
+_MAX_VERSION_DIGITS = 19
+"""No version has more digits, and parsing a huge number is slow."""
+
 log = logging.getLogger(__name__)
 
 
@@ -82,22 +85,33 @@ class Backend:
 
         Raises OperatorError if the study does not exist.
         """
-        if study is not None and (item := self._find_archived(study)) is not None:
-            entries = lineage_view(item.state, self._archived_origin(item), item.models.digests(), newest, None)
+        item = self._find_archived(study)
+        if item is not None:
+            origin = self._archived_origin(item)
+            entries = lineage_view(item.state, origin, stored=item.models.digests(), limit=newest, evaluation=None)
             return [msgspec.structs.replace(entry, study=study) for entry in entries]
-        if (state := self._get_state(study)) is None:
+
+        state = self._get_state(study)
+        if state is None:
             return []
+
         name = state.study.name
         evaluation = self._services.participant_jobs.evaluations.get(name)
-        origin = qualified_origins(self._core.studies.by_name)[name]
-        return lineage_view(state, origin, self._core.stored, newest, evaluation)
+        origins = qualified_origins(self._core.studies.by_name)
+        return lineage_view(state, origins[name], stored=self._core.stored, limit=newest, evaluation=evaluation)
 
     def _get_state(self, study: StudyName | None) -> StudyState | None:
-        return self._core.studies.latest_training if study is None else self._require_state(study)
+        """Return the named study. Without a name, return the most recently trained study, if there is any."""
+        if study is None:
+            return self._core.studies.latest_training
+        return self._require_state(study)
 
     def _require_state(self, study: StudyName) -> StudyState:
         item = self._find_archived(study)
-        state = self._core.studies.by_name.get(study) if item is None else item.state
+        if item is not None:
+            return item.state
+
+        state = self._core.studies.by_name.get(study)
         if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
         return state
@@ -106,7 +120,9 @@ class Backend:
         return self._services.archive.by_name(self._core.studies)
 
     def _find_archived(self, study: str | None) -> ArchiveItem | None:
-        return None if study is None else self._services.archive.find(study, self._core.studies)
+        if study is None:
+            return None
+        return self._services.archive.find(study, self._core.studies)
 
     def _archived_origin(self, item: ArchiveItem) -> Origin:
         return qualified_archived_origin(item.state, item.record.origin, self._core.studies.by_name)
@@ -118,40 +134,46 @@ class Backend:
     def archived_studies(self) -> list[StudyDetails]:
         """Return the details of this site's archived studies, oldest first."""
         now = self._services.wall_clock()
-        return [
-            study_details(
-                archived_view(name, item, self._archived_origin(item), now, self._services.consensus.voter_history),
-                item.state,
-                {},
-            )
-            for name, item in self._archived().items()
-        ]
+        details = []
+        for name, item in self._archived().items():
+            origin = self._archived_origin(item)
+            view = archived_view(name, item, origin, wall_now=now, history=self._services.consensus.voter_history)
+            details.append(study_details(view, item.state, residuals={}))
+        return details
 
     async def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site. Raises OperatorError."""
-        if (item := self._find_archived(study)) is None:
+        item = self._find_archived(study)
+        if item is None:
             raise OperatorError(f"there is no archived study {study[:100]}; see p2pfl-node study list")
+
         self._services.archive.remove(item.key)
         await asyncio.to_thread(self._services.archive.delete_files, item.key)
 
     def _get_model_lineage(self, study: StudyName | None) -> Lineage:
         """Return a study's lineage, but reject an analysis: its versions hold totals, which can have counts of 1."""
-        if (state := self._get_state(study)) is None:
+        state = self._get_state(study)
+        if state is None:
             return Lineage()
+
         if not state.study.kind.has_model:
             require_training(self._study_view(study or state.study.name))
         return state.lineage
 
     def _study_view(self, study: StudyName) -> StudyView:
-        if (item := self._find_archived(study)) is not None:
+        item = self._find_archived(study)
+        if item is not None:
             history = self._services.consensus.voter_history
-            return archived_view(study, item, self._archived_origin(item), self._services.wall_clock(), history)
+            origin = self._archived_origin(item)
+            return archived_view(study, item, origin, wall_now=self._services.wall_clock(), history=history)
+
         return next(view for view in self._monitor.study_views() if view.name == study)
 
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order."""
         views = {view.name: view for view in self._monitor.study_views()}
-        residuals, states = self._services.participant_jobs.evaluations.residuals, self._core.studies.by_name
+        residuals = self._services.participant_jobs.evaluations.residuals
+        states = self._core.studies.by_name
         return [study_details(views[name], state, residuals.get(name)) for name, state in states.items()]
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
@@ -169,9 +191,12 @@ class Backend:
     async def submit_request(self, request: Request) -> None:
         """Submit a request to the leader and wait for the result. Raises OperatorError."""
         self._require_membership()
-        if isinstance(request, RemoveMember) and request.node not in self._services.consensus.status().membership.names:
-            # Reject it here: the leader would treat the node as one that was just removed.
-            raise OperatorError(f"{request.node} is not a member of the cluster")
+        if isinstance(request, RemoveMember):
+            members = self._services.consensus.status().membership.names
+            if request.node not in members:
+                # Reject it here: the leader would treat the node as one that was just removed.
+                raise OperatorError(f"{request.node} is not a member of the cluster")
+
         await self._dispatcher.handlers.requests.submit(request)
 
     def _require_membership(self) -> None:
@@ -187,76 +212,97 @@ class Backend:
         return self._dispatcher.elections.encode()
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
-        """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
-        lineage, models = self._get_model_lineage(study), self._model_store(study)
-        best = () if lineage.best is None else (lineage.best[0],)
-        for committed in (*best, *reversed(lineage.models)):
+        """Return the digest and content of the best model, or else of the latest stored model; None without either."""
+        lineage = self._get_model_lineage(study)
+        models = self._model_store(study)
+        candidates = list(reversed(lineage.models))
+        if lineage.best is not None:
+            best, _ = lineage.best
+            candidates.insert(0, best)
+
+        for committed in candidates:
             content = await asyncio.to_thread(models.open, committed.digest)
             if not isinstance(content, Absent):
                 return committed.digest, content
         return None
 
     async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
-        """Return the committed model with a version or digest. Raises OperatorError if it is not stored here."""
+        """Return the digest and content of the committed model whose version or digest is ``which``.
+
+        Raises OperatorError if the model is unknown, or not stored here.
+        """
         lineage = self._get_model_lineage(study)
-        # Limit the length: no version has that many digits, and parsing a huge number is slow.
-        model = lineage.get(int(which)) if which.isascii() and which.isdigit() and len(which) < 20 else None
-        is_known_digest = which in {model.digest for model in lineage.models}
-        if model is None and not is_known_digest:
+        is_version = which.isascii() and which.isdigit() and len(which) <= _MAX_VERSION_DIGITS
+        model = lineage.get(int(which)) if is_version else None
+        if model is not None:
+            digest = model.digest
+        elif which in {committed.digest for committed in lineage.models}:
+            digest = which
+        else:
             raise OperatorError(f"{which[:100]} is neither a version nor a digest in the lineage")
-        digest = which if model is None else model.digest
+
         content = await asyncio.to_thread(self._model_store(study).open, digest)
         if isinstance(content, Absent):
+            study_name = study or lineage.models[-1].study
             raise OperatorError(
                 f"model {which} is not stored on this node; use another node, or a version that is on disk here: "
-                f"p2pfl-node model list --study {study or lineage.models[-1].study}"
+                f"p2pfl-node model list --study {study_name}"
             )
         return digest, content
 
     async def result(self, study: StudyName) -> ResultView:
         """Return the result of an analysis. Raises OperatorError if there is none, or it is not stored here."""
-        lineage, view = self._require_state(study).lineage, self._study_view(study)
+        lineage = self._require_state(study).lineage
+        view = self._study_view(study)
         require_result(view)
-        head, models = lineage.models[-1], self._model_store(study)
-        digest, error = head.digest, head.question.error if head.question else ""
+
+        head = lineage.models[-1]
+        models = self._model_store(study)
+        error = head.question.error if head.question else ""
 
         def read() -> ResultView:
-            content = models.get(digest)
+            content = models.get(head.digest)
             if isinstance(content, Absent):
                 raise OperatorError(
                     f"this node has not received the result of {study} yet; try again shortly, or use another node"
                 )
+
             transcript = Transcript.decode(content)
-            return build_result(head.study, view.sites, len(transcript.sums), transcript.result or b"{}", error)
+            result = transcript.result or b"{}"
+            return build_result(head.study, view.sites, sums=len(transcript.sums), content=result, error=error)
 
         return await asyncio.to_thread(read)
 
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
         """Export a study's audit evidence. Iterate on another thread. Raises OperatorError if there is none."""
-        state, item = self._require_state(study), self._find_archived(study)
+        state = self._require_state(study)
+        item = self._find_archived(study)
         if self._config.consensus.engine == "raftos":
             raise OperatorError('there is no evidence: with consensus.engine = "raftos", entries are not signed')
+
         request = ExportRequest(
-            self._config.cluster.name,
-            state.study,
-            (state.started_by, state.started_at),
-            state.lineage.entries,
-            dict(state.approvals),
-            report_membership(self._core.studies),
-            self._services.signer.certificates,
-            self._model_store(study).get,
-            totals,
-            None if item is None else item.record.index,
+            cluster=self._config.cluster.name,
+            study=state.study,
+            started=(state.started_by, state.started_at),
+            lineage=state.lineage.entries,
+            sites=dict(state.approvals),
+            membership=report_membership(self._core.studies),
+            certificates=self._services.signer.certificates,
+            read_version=self._model_store(study).get,
+            totals=totals,
+            end=None if item is None else item.record.index,
         )
         return export_evidence(request, self._services.evidence)
 
     def resign(self) -> str | None:
         """Ask the leader to transfer leadership. Return the reason if that is not possible, else None."""
-        leader, term = self._core.leader, self._core.term
+        leader = self._core.leader
+        term = self._core.term
         if leader is None or not self._core.is_member:
             return "there is no leader"
         if not self._has_other_voters:
             return "the cluster has only one node, so leadership can't be transferred"
+
         if leader == self._core.node:
             self._dispatcher.resign()
         else:
@@ -274,32 +320,40 @@ class Backend:
         except OperatorError as error:
             log.error("reload: %s; keeping the current configuration: fix the file and reload again", error)
             raise
+
         self._config = result.config
         self._services.training_hours.set(result.config.trainer.hours)
         logging.getLogger().setLevel(result.config.logging.level.upper())
+
         for change in result.applied:
             log.info("reload: %s", change)
         for key in result.needs_restart:
             log.warning("reload: %s has changed: restart the node to apply it", key)
         if not result.applied and not result.needs_restart:
             log.info("reload: nothing has changed")
-        return ReloadedView(result.applied, result.needs_restart)
+        return ReloadedView(applied=result.applied, at_restart=result.needs_restart)
 
     def revoke(self, content: bytes) -> None:
         """Install a newer CRL and broadcast it to the peers. Raises OperatorError."""
         try:
-            if not self._services.credentials.install_crl(content):
-                raise OperatorError("this node already knows this revocation list, or a newer one")
+            is_installed = self._services.credentials.install_crl(content)
         except RemoteError as error:
             raise OperatorError(error.reason) from None
+
+        if not is_installed:
+            raise OperatorError("this node already knows this revocation list, or a newer one")
 
     def members(self) -> MembersView:
         """Return the committed membership, as known to this node."""
         membership = self._services.consensus.status().membership
-        studies, records, cluster_fingerprint = self._core.studies, membership.anchored_records, ""
+        studies = self._core.studies
+        records = membership.anchored_records
+
+        cluster_fingerprint = ""
         if records:
             with contextlib.suppress(OperatorError):  # during a migration
                 cluster_fingerprint = self._export().fingerprint
+
         return msgspec.structs.replace(
             members_view(membership, self._config.cluster),
             removals=dict(studies.removals),
@@ -325,4 +379,5 @@ class Backend:
     @property
     def _has_other_voters(self) -> bool:
         """Whether there is another voter, to which leadership could be transferred."""
-        return bool(self._services.consensus.status().membership.voters.keys() - {self._core.node})
+        voters = self._services.consensus.status().membership.voters
+        return any(voter != self._core.node for voter in voters)

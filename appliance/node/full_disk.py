@@ -37,26 +37,36 @@ async def run_with_full_disk_retry(
     """
     while True:
         try:
-            return await run()
+            await run()
+            return
         except DiskFullError as error:
             reason = str(error)
+
         log.error("%s; this node is waiting for space and will resume automatically", reason)
         notifier.status(f"waiting: {reason}")
         # Report readiness, or systemd would kill the process when its start timeout expires.
         notifier.ready()
         set_unavailable(f"{reason}; this node is waiting for space and will resume automatically")
+
         await _wait_for_space(state, stop, notifier)
         if stop.is_set():
-            return None
+            return
+
         log.info("disk space is available again: starting")
         set_unavailable("the node is starting")
 
 
 async def _wait_for_space(state: Path, stop: asyncio.Event, notifier: Notifier) -> None:
-    while not stop.is_set() and not await asyncio.to_thread(has_space, state):
+    while not stop.is_set():
+        if await asyncio.to_thread(has_space, state):
+            return
+
         notifier.ping_watchdog()
+        interval_s = PROBE_INTERVAL_S
+        if notifier.watchdog_interval_s:
+            interval_s = min(interval_s, notifier.watchdog_interval_s)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(PROBE_INTERVAL_S, notifier.watchdog_interval_s or PROBE_INTERVAL_S)):
+            async with asyncio.timeout(interval_s):
                 await stop.wait()
 
 
@@ -72,5 +82,6 @@ def has_space(directory: Path) -> bool:
     except OSError as error:
         if DiskFullError.is_cause_of(error):
             return False
-        raise StateError(f"can't write to {directory}: {error.strerror or error}") from error
+        reason = error.strerror or error
+        raise StateError(f"can't write to {directory}: {reason}") from error
     return True

@@ -8,18 +8,64 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
+from pathlib import Path
 from random import Random, SystemRandom
+from typing import Protocol
 
 from appliance.cluster.crypto.envelope import key_pool
 from appliance.cluster.crypto.envelope.keys import Suite
+from appliance.cluster.mesh.blobs import OpenBlob
 from appliance.cluster.mesh.mesh import HttpMesh
+from appliance.cluster.mesh.message_body import MessageFilter, OnMessage, Spool
+from appliance.cluster.mesh.tcp import TcpDialer
+from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.clock import Clock, WallClock, system_clock, wall_clock
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, NodeName
 from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
 from appliance.federation.runtime.service_interfaces import Mesh, Worker
+from appliance.federation.storage.evaluations import EvaluationStore
+from appliance.federation.storage.models import ModelStore, UpdateStore
 from appliance.node.api.site_server import serve_site_api
+from appliance.protocol.settings import Member
 from appliance.protocol.study import Study
+
+
+class MeshFactory(Protocol):
+    """Creates a node's mesh. ``HttpMesh`` describes the arguments."""
+
+    def __call__(
+        self,
+        node: NodeName,
+        members: Mapping[NodeName, Member],
+        identity: NodeIdentity,
+        *,
+        max_message_bytes: int,
+        on_message: OnMessage,
+        clock: Clock,
+        wants: MessageFilter,
+        spool: Spool,
+        open_blob: OpenBlob,
+        post_quantum: bool,
+        cluster: str,
+        tcp: TcpDialer,
+        listen: str | None,
+    ) -> Mesh: ...
+
+
+class TrainerFactory(Protocol):
+    """Connects a node to its site's trainer for the duration of a context, as ``serve_site_api`` does."""
+
+    def __call__(
+        self,
+        models: ModelStore,
+        updates: UpdateStore,
+        evaluations: EvaluationStore,
+        *,
+        state: Path,
+        max_bytes: int | None,
+        clock: Clock,
+    ) -> AbstractAsyncContextManager[SiteTrainer]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,13 +76,13 @@ class Environment:
         random: generates secrets, so only tests may replace it with a predictable generator.
         variables: the environment variables with which the process started.
         has_earlier_approval: whether an operator approved a study with release 0.4 or earlier.
-        has_approval_file: whether a study has one, next to the configuration file.
-        is_refused: whether a refusal of the study with this digest is recorded there.
+        has_approval_file: whether a study has an approval file next to the configuration file.
+        is_refused: whether a refusal of the study with this digest is recorded next to the configuration file.
     """
 
-    mesh: Callable[..., Mesh] = HttpMesh
+    mesh: MeshFactory = HttpMesh
     worker: Callable[[str], Worker] = WorkerThread
-    trainer: Callable[..., AbstractAsyncContextManager[SiteTrainer]] = serve_site_api
+    trainer: TrainerFactory = serve_site_api
     keys: Callable[[int, int, Suite], KeyPool] = key_pool.RsaKeyPool
     clock: Clock = system_clock
     wall: WallClock = wall_clock

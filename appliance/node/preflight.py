@@ -27,6 +27,7 @@ from appliance.cluster.pki.certificates import get_cluster_name
 from appliance.cluster.pki.identity import NodeIdentity, read_certificate
 from appliance.cluster.pki.trust_store import TrustStore
 from appliance.common.errors import ConfigurationError, StateError
+from appliance.common.ids import NodeName
 from appliance.config.config import Config
 from appliance.node.membership.crl_expiry import find_crl_expiry
 from appliance.node.membership.identities import Identities, load_identities
@@ -47,19 +48,26 @@ def run_preflight(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
     identities = load_identities(config)
     files = identities.own or identities.shared
     assert files is not None  # noqa: S101 - a node has an identity
+
     proxy = load_proxy(config.network, os.environ)
     if config.consensus.engine == "raftos":
         raftos_shim.require_raftos()
         raftos_shim.read_shared_secret(config.consensus)
+
     warnings = [*check_cryptography(config), *_identity_warnings(identities)]
     warnings += [f"{file}: {warning}" for warning in _network_warnings(config, proxy, file)]
+
     _check_state_directory(config.state)
     has_run = os.path.exists(config.state / "consensus" / "log")
     if not _is_running(config.state):
         _check_log(config.state / "consensus")
         warnings += _check_listeners(config, file)
-    name_warnings = () if identities.shared is None else _cluster_name_warnings(config)
-    config_warnings = [f"{file}: {warning}" for warning in (*name_warnings, *_peer_address_warnings(config, proxy))]
+
+    config_warnings: list[str] = []
+    if identities.shared is not None:
+        config_warnings += [f"{file}: {warning}" for warning in _cluster_name_warnings(config)]
+    config_warnings += [f"{file}: {warning}" for warning in _peer_address_warnings(config, proxy)]
+
     # The committed membership overrides the configured one: a removed member may still be listed in the file.
     # With a cluster file, an address is another organisation's to correct, and this node can start meanwhile.
     if config_warnings and not has_run and config.cluster.file is None:
@@ -68,7 +76,7 @@ def run_preflight(config: Config, file: Path) -> tuple[NodeIdentity, list[str]]:
 
 
 def check_cryptography(config: Config) -> list[str]:
-    """Return warnings about missing cryptographic algorithms. Raises ConfigurationError if the node requires one."""
+    """Return a warning if ML-KEM is unavailable. Raises ConfigurationError if ``envelopes.seal`` requires ML-KEM."""
     try:
         MLKEM768PrivateKey.generate()
     except UnsupportedAlgorithm:
@@ -86,11 +94,13 @@ def _check_state_directory(state: Path) -> None:
     """Raise StateError unless this process can read and write everything in the state directory."""
     # os.path.exists returns False for inaccessible paths, where Path.exists would raise.
     nearest = next(directory for directory in (state, *state.parents) if os.path.exists(directory))
-    if not (nearest.is_dir() and os.access(nearest, os.W_OK | os.X_OK)):
+    if not nearest.is_dir() or not os.access(nearest, os.W_OK | os.X_OK):
         raise StateError(f"{nearest} can't be written{_by_current_user()}; the node keeps its state in {state}")
+
     for part in ("consensus", "models", "update", "locks"):
         for directory, _, names in os.walk(state / part, onerror=_raise_unreadable):
-            for path in (Path(directory, name) for name in names):
+            for name in names:
+                path = Path(directory, name)
                 if not os.access(path, os.R_OK | os.W_OK):
                     raise StateError(
                         f"{path} can't be read and written{_by_current_user()}; make that user own all of {state}"
@@ -103,8 +113,10 @@ def _raise_unreadable(error: OSError) -> None:
 
 
 def _by_current_user() -> str:
+    """Return " by the user NAME" for an error message, or "" if the process's user has no name."""
     with contextlib.suppress(KeyError):
-        return f" by the user {pwd.getpwuid(os.geteuid()).pw_name}"
+        user = pwd.getpwuid(os.geteuid())
+        return f" by the user {user.pw_name}"
     return ""
 
 
@@ -116,6 +128,7 @@ def _is_running(state: Path) -> bool:
         return False
     except OSError:
         return True
+
     try:
         fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError:
@@ -129,6 +142,7 @@ def _check_log(directory: Path) -> None:
     """Open the consensus log as at startup. That rewrites the log, so work on a copy."""
     if not os.path.exists(directory):
         return
+
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as temp_dir:
         copy = Path(temp_dir, "consensus")
         logging.disable(logging.WARNING)  # repairs affect only the copy
@@ -145,40 +159,70 @@ def _check_log(directory: Path) -> None:
 
 def _check_listeners(config: Config, file: Path) -> list[str]:
     """Reject addresses and ports that can't be bound. Return warnings of privileged ports, which a service may bind."""
-    member, key, warnings = config.me, f"cluster.members.{config.node}", []
-    tcp, udp = socket.SOCK_STREAM, socket.SOCK_DGRAM
-    listeners = [("operator.port", "operator.port", "127.0.0.1", config.operator.port, tcp)]
-    if (mesh := find_listen_address(config.node, member, config.network.listen)) is not None:
-        host = "0.0.0.0" if mesh.host == ALL_INTERFACES else mesh.host  # noqa: S104 - IPv6 may be disabled
-        listeners.insert(0, (mesh.host_key, mesh.port_key, host, mesh.port, tcp))
-    if config.consensus.engine == "raftos":
-        listeners.append((f"{key}.host", f"{key}.consensus_port", member.host, member.consensus_port, udp))
-    if config.operator.metrics is not None:
-        listeners.append(("operator.metrics", "operator.metrics", *split_host_port(config.operator.metrics), tcp))
+    warnings = []
     with contextlib.ExitStack() as stack:
-        for host_key, port_key, host, number, kind in listeners:
+        for address, kind in _listeners(config):
             try:
-                stack.enter_context(_bind(host, number, kind))
+                stack.enter_context(_bind(address.host, address.port, kind))
             except OSError as error:
-                problem = ""
-                if error.errno == errno.EADDRINUSE:
-                    problem = f"{port_key}: port {number} is in use; stop the process using it, or choose another port"
-                elif error.errno == errno.EADDRNOTAVAIL and _has_network():
-                    problem = f"{host_key}: {host} is not an address of this machine"
-                    problem += "; behind NAT, set network.listen" if host_key == f"{key}.host" else ""
-                elif error.errno == errno.EACCES:
-                    warnings.append(f"{file}: {ListenAddress(host, number, host_key, port_key).describe_error(error)}")
-                elif error.errno == socket.EAI_NONAME and _has_network():
-                    problem = _unknown_host_message(host_key, host)
-                if problem:
+                if error.errno == errno.EACCES:
+                    warnings.append(f"{file}: {address.describe_error(error)}")
+                elif problem := _describe_bind_error(config, address, error):
                     raise ConfigurationError(f"{file}: {problem}") from None
     return warnings
+
+
+def _listeners(config: Config) -> list[tuple[ListenAddress, socket.SocketKind]]:
+    """Return the address and the socket type of each port on which the node listens."""
+    member = config.me
+    listeners = []
+
+    mesh = find_listen_address(config.node, member, config.network.listen)
+    if mesh is not None:
+        host = "0.0.0.0" if mesh.host == ALL_INTERFACES else mesh.host  # noqa: S104 - IPv6 may be disabled
+        address = ListenAddress(host=host, port=mesh.port, host_key=mesh.host_key, port_key=mesh.port_key)
+        listeners.append((address, socket.SOCK_STREAM))
+
+    address = ListenAddress(
+        host="127.0.0.1", port=config.operator.port, host_key="operator.port", port_key="operator.port"
+    )
+    listeners.append((address, socket.SOCK_STREAM))
+
+    if config.consensus.engine == "raftos":
+        key = f"cluster.members.{config.node}"
+        address = ListenAddress(
+            host=member.host, port=member.consensus_port, host_key=f"{key}.host", port_key=f"{key}.consensus_port"
+        )
+        listeners.append((address, socket.SOCK_DGRAM))
+
+    if config.operator.metrics is not None:
+        host, port = split_host_port(config.operator.metrics)
+        address = ListenAddress(host=host, port=port, host_key="operator.metrics", port_key="operator.metrics")
+        listeners.append((address, socket.SOCK_STREAM))
+    return listeners
+
+
+def _describe_bind_error(config: Config, address: ListenAddress, error: OSError) -> str:
+    """Return the setting that the operator must correct, and why; "" if the error does not prove a setting wrong."""
+    if error.errno == errno.EADDRINUSE:
+        return f"{address.port_key}: port {address.port} is in use; stop the process using it, or choose another port"
+
+    if error.errno == errno.EADDRNOTAVAIL and _has_network():
+        problem = f"{address.host_key}: {address.host} is not an address of this machine"
+        if address.host_key == f"cluster.members.{config.node}.host":
+            problem += "; behind NAT, set network.listen"
+        return problem
+
+    if error.errno == socket.EAI_NONAME and _has_network():
+        return _unknown_host_message(address.host_key, address.host)
+    return ""
 
 
 def _bind(host: str, port: int, kind: socket.SocketKind) -> socket.socket:
     family, _, _, _, address = socket.getaddrinfo(host, port, type=kind)[0]
     if kind == socket.SOCK_STREAM:
         return socket.create_server(address, family=family)
+
     sock = socket.socket(family, kind)
     try:
         sock.bind(address)
@@ -195,8 +239,12 @@ def _has_network() -> bool:
 
 def _cluster_name_warnings(config: Config) -> Iterator[str]:
     files = config.identity
-    authority = TrustStore.read(files.ca).find_issuer(read_certificate(files.certificate))
-    ca_cluster = "" if authority is None else get_cluster_name(authority)
+    trust = TrustStore.read(files.ca)
+    authority = trust.find_issuer(read_certificate(files.certificate))
+    if authority is None:
+        return
+
+    ca_cluster = get_cluster_name(authority)
     if ca_cluster and ca_cluster != config.cluster.name:
         yield (
             f"cluster.name: is {config.cluster.name}, but the CA in {files.ca} belongs to {ca_cluster}; nodes with "
@@ -207,59 +255,94 @@ def _cluster_name_warnings(config: Config) -> Iterator[str]:
 def _identity_warnings(identities: Identities) -> Iterator[str]:
     if identities.shared_error:
         yield f"{identities.shared_error} (after the move to own trust anchors, remove [identity] from node.toml)"
-    for files in filter(None, (identities.shared, identities.own)):
+
+    for files in (identities.shared, identities.own):
+        if files is None:
+            continue
         if warning := find_crl_expiry(files.identity.trust, files.identity.node, datetime.now(UTC)):
             yield f"the revocation list {warning}"
 
 
 def _network_warnings(config: Config, proxy: Proxy | None, file: Path) -> Iterator[str]:
     """Yield warnings about this site's own settings. None of them keeps the node from starting."""
-    network, me = config.network, config.me
+    network = config.network
     if network.proxy == PROXY_FROM_ENVIRONMENT:
         if proxy is None:
             yield 'network.proxy: is "environment", but HTTPS_PROXY is not set here; without it, the node uses no proxy'
     elif network.proxy is not None and parse_proxy(network.proxy).credentials:
         yield f"network.proxy: the trainer can read the password in {file.name}; use network.proxy_credentials"
+
     for name in sorted(network.addresses.keys() - config.cluster.members.keys()):
         yield f"network.addresses.{name}: has no effect, unless a member of this name has been added since"
+
     members = config.cluster.members.values()
     if len(members) > 1 and all(member.is_outbound_only for member in members):
         yield "all members are outbound only, so none can reach another; at least one must accept connections"
-    dialed = [each for each in config.peers if not config.cluster.members[each].is_outbound_only]
-    remote = [each for each in dialed if _is_remote(config.cluster.members[each].host)]
+
+    yield from _loopback_warnings(config)
+
+
+def _loopback_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning if this node listens on a loopback address, although a peer is on another machine."""
+    me = config.me
+    members = config.cluster.members
+    dialed = [peer for peer in config.peers if not members[peer].is_outbound_only]
+    remote = [peer for peer in dialed if _is_remote(members[peer].host)]
     if me.is_outbound_only or not remote or not _has_network():
         return
-    # With ``network.listen``, it does not matter how this machine resolves its own name.
-    if is_loopback_host(me.host) or (network.listen is None and any(each.is_loopback for each in _resolve(me.host))):
-        key = f"cluster.members.{config.node}.host" if config.cluster.file is None else "this member's address"
-        remedy = "use the machine's own address" + ("" if is_loopback_host(me.host) else ", or set network.listen")
-        yield f"{key}: {me.host} is a loopback address here, so {remote[0]} can't reach this node; {remedy}"
+
+    if is_loopback_host(me.host):
+        remedy = "use the machine's own address"
+    elif config.network.listen is not None:
+        return  # with ``network.listen``, it does not matter how this machine resolves its own name
+    elif any(address.is_loopback for address in _resolve(me.host)):
+        remedy = "use the machine's own address, or set network.listen"
+    else:
+        return
+
+    if config.cluster.file is None:
+        key = f"cluster.members.{config.node}.host"
+    else:
+        key = "this member's address"
+    yield f"{key}: {me.host} is a loopback address here, so {remote[0]} can't reach this node; {remedy}"
 
 
 def _is_remote(host: str) -> bool:
-    return bool(addresses := _resolve(host)) and not any(map(_is_local_address, addresses))
+    """Return whether a host resolves, and none of its addresses belongs to this machine."""
+    addresses = _resolve(host)
+    if not addresses:
+        return False
+    return not any(_is_local_address(address) for address in addresses)
 
 
 def _resolve(host: str) -> list[ipaddress.IPv4Address | ipaddress.IPv6Address]:
+    """Return a host's IP addresses, or an empty list if the host is malformed or does not resolve."""
     if ":" in host and parse_ip(host) is None:
         return []
+
     try:
-        return [ipaddress.ip_address(each[4][0]) for each in socket.getaddrinfo(host, None)]
+        records = socket.getaddrinfo(host, None)
     except (OSError, UnicodeError):
         return []
+    return [ipaddress.ip_address(socket_address[0]) for *_, socket_address in records]
 
 
 def _peer_address_warnings(config: Config, proxy: Proxy | None) -> Iterator[str]:
     """Yield a warning for each peer whose host can't be right. A proxy resolves the hosts that it connects to."""
     if not _has_network():
         return
-    members, overrides = config.cluster.members, config.network.addresses
-    tcp, addresses = TcpDialer(proxy, overrides), [parse_ip(member.host) for member in members.values()]
+
+    members = config.cluster.members
+    overrides = config.network.addresses
+    tcp = TcpDialer(proxy, overrides)
+    addresses = [parse_ip(member.host) for member in members.values()]
     has_remote_hosts = any(address is not None and not _is_local_address(address) for address in addresses)
+
     for name in config.peers:
         host, port = tcp.get_address(name, members[name])
-        key = f"cluster.members.{name}.host" if config.cluster.file is None else f"the address of {name}"
-        key, address = f"network.addresses.{name}" if name in overrides else key, parse_ip(host)
+        key = _peer_address_key(config, name)
+        address = parse_ip(host)
+
         if address is None and ":" in host:
             yield f"{key}: {host} is no host name or IP address; the port is a separate setting"
         elif members[name].is_outbound_only or tcp.get_proxy(host, port) is not None:
@@ -271,6 +354,15 @@ def _peer_address_warnings(config: Config, proxy: Proxy | None) -> Iterator[str]
             yield f"{key}: {host} is not a unicast address; use the address at which {name} is reachable"
         elif address.is_loopback and has_remote_hosts and name not in overrides:  # an override may be a local tunnel
             yield f"{key}: {host} is a loopback address; use the address at which the other nodes reach {name}"
+
+
+def _peer_address_key(config: Config, peer: NodeName) -> str:
+    """Return how a message names the setting from which a peer's address comes."""
+    if peer in config.network.addresses:
+        return f"network.addresses.{peer}"
+    if config.cluster.file is None:
+        return f"cluster.members.{peer}.host"
+    return f"the address of {peer}"
 
 
 def _unknown_host_message(key: str, host: str) -> str:

@@ -6,9 +6,8 @@ import logging
 import os
 import signal
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from appliance import __version__
 from appliance.common.clock import Clock
@@ -42,7 +41,7 @@ async def run(
 
     Args:
         load_config: reads the configuration file again, for ``p2pfl-node reload`` and SIGHUP; None without a file.
-        approvals: those next to that file.
+        approvals: the approvals that are stored next to the configuration file; None without a file.
         journal: the log handler whose entries get the node's name, role, term and round as fields.
         trainer: the trainer command to supervise; empty if the trainer is run separately.
 
@@ -56,22 +55,28 @@ async def run(
             has_earlier_approval=approvals.predates_shared_budgets,
             is_refused=approvals.is_refused,
         )
+
     notifier = Notifier()
     if config.network.proxy is not None:
         _hide_proxy_credentials()
     bugs: list[Exception] = []
     stop_on_bugs(stop, bugs, environment.clock)
 
+    def reload_config() -> Config:
+        return config if load_config is None else load_config()
+
     with contextlib.ExitStack() as stack:
-        stack.callback(os.close, lock_directory(config.state))
+        lock = lock_directory(config.state)
+        stack.callback(os.close, lock)
         async with operator_api(config.operator, config.state) as api, supervise(trainer):
 
             async def run_once() -> None:
-                async with running_node(config, environment, load_config or (lambda: config)) as node:
+                async with running_node(config, environment, reload_config) as node:
                     if journal is not None:
                         journal.context = node.log_fields
                     if load_config is not None:
                         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, node.on_sighup)
+
                     notifier.ready()
                     log.info("%s %s is up, member of %s", config.node, __version__, config.cluster.name)
                     with api.attach(node):
@@ -80,6 +85,7 @@ async def run(
             await run_with_full_disk_retry(
                 run_once, state=config.state, set_unavailable=api.set_unavailable_reason, stop=stop, notifier=notifier
             )
+
     if bugs:
         raise bugs[0]
 
@@ -92,17 +98,20 @@ def stop_on_bugs(stop: asyncio.Event, bugs: list[Exception], clock: Clock) -> No
     """
     throttle = Throttle(ERROR_LOG_INTERVAL_S)
 
-    def handle(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        error, message = context.get("exception"), context.get("message")
+    def handle(_: asyncio.AbstractEventLoop, context: Mapping[str, object]) -> None:
+        error = context.get("exception")
+        message = context.get("message")
         if _is_repeated_close(error):
             return
+
         if isinstance(error, Exception) and not isinstance(error, OSError):
             log.critical("stopping because of a bug: %s; report it with the lines below", message, exc_info=error)
             bugs.append(error)
             stop.set()
         elif throttle.allows((message, str(error)), clock()):
             remedy = "if this persists, raise the node's memory and open file limits (MemoryMax, LimitNOFILE)"
-            log.warning("event loop: %s%s; %s", message, "" if error is None else f" ({error})", remedy)
+            details = "" if error is None else f" ({error})"
+            log.warning("event loop: %s%s; %s", message, details, remedy)
 
     asyncio.get_running_loop().set_exception_handler(handle)
 
@@ -111,10 +120,12 @@ def _is_repeated_close(error: object) -> bool:
     """Return whether asyncio has closed a transport twice. It does if a reset coincides with a drained write buffer."""
     if not isinstance(error, AttributeError):
         return False
-    frame = traceback.extract_tb(error.__traceback__)[-1:]
-    return [(Path(each.filename).name, each.name) for each in frame] == [
-        ("selector_events.py", "_call_connection_lost")
-    ]
+
+    frames = traceback.extract_tb(error.__traceback__)
+    if not frames:
+        return False
+    innermost = frames[-1]
+    return Path(innermost.filename).name == "selector_events.py" and innermost.name == "_call_connection_lost"
 
 
 def _hide_proxy_credentials() -> None:

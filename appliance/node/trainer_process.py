@@ -13,7 +13,7 @@ from appliance.common.timing import Backoff
 BACKOFF_RESET_S = 60.0
 """A trainer that ran this long started successfully, so the restart backoff is reset."""
 SHUTDOWN_TIMEOUT_S = 135.0
-"""As in the trainer's unit. The trainer itself ends a task that hangs, and waits only for a large checkpoint."""
+"""As in the trainer's systemd unit. The trainer ends a task that hangs, and waits only for a large checkpoint."""
 
 _SYSTEMD_VARIABLES = {"NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"}
 
@@ -26,6 +26,7 @@ async def supervise(command: Sequence[str]) -> AsyncIterator[None]:
     if not command:
         yield
         return
+
     task = asyncio.get_running_loop().create_task(_restart_loop(command))
     try:
         yield
@@ -39,10 +40,12 @@ async def _restart_loop(command: Sequence[str]) -> None:
     while True:
         started_at = system_clock()
         exit_reason = await _run_once(command)
+
         now = system_clock()
         if now > started_at + BACKOFF_RESET_S:
             backoff.reset()
         backoff.record_attempt(now)
+
         delay_s = backoff.next_at - now
         log.warning("the trainer exited (%s); restarting it in %g s; see its output above", exit_reason, delay_s)
         await asyncio.sleep(delay_s)
@@ -59,16 +62,26 @@ async def _run_once(command: Sequence[str]) -> str:
         )
     except OSError as error:
         return error.strerror or str(error)
+
     try:
         code = await process.wait()
     except asyncio.CancelledError:
-        with contextlib.suppress(ProcessLookupError):
-            process.send_signal(signal.SIGTERM)
-        try:
-            async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
-                await process.wait()
-        except TimeoutError:
-            process.kill()
-            await process.wait()
+        await _terminate(process)
         raise
-    return signal.Signals(-code).name if code < 0 else f"exit status {code}"
+
+    if code < 0:  # the negated number of the signal that killed it
+        return signal.Signals(-code).name
+    return f"exit status {code}"
+
+
+async def _terminate(process: asyncio.subprocess.Process) -> None:
+    """Send SIGTERM, and kill the process if it has not exited after ``SHUTDOWN_TIMEOUT_S``."""
+    with contextlib.suppress(ProcessLookupError):
+        process.send_signal(signal.SIGTERM)
+
+    try:
+        async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
+            await process.wait()
+    except TimeoutError:
+        process.kill()
+        await process.wait()

@@ -30,12 +30,14 @@ class TrainingHours:
     def blocked_until(self, now: Monotonic) -> OutsideTrainingHours | None:
         """Return the end of the current no-training period; None if training is allowed now."""
         local = self._local_time()
-        minute = local.weekday() * MINUTES_PER_DAY + local.hour * 60 + local.minute
-        if self._hours.is_open(minute):
+        minute_of_week = local.weekday() * MINUTES_PER_DAY + local.hour * 60 + local.minute
+        if self._hours.is_open(minute_of_week):
             return None
-        wait_minutes = self._hours.opens_in(minute)
+
+        wait_minutes = self._hours.opens_in(minute_of_week)
         opens_at = local.replace(second=0, microsecond=0) + timedelta(minutes=wait_minutes)
         # timestamp() accounts for daylight saving time: the real wait may differ from the local difference by an hour.
         return OutsideTrainingHours(
-            format_start_time(minute, wait_minutes), Monotonic(now + opens_at.timestamp() - local.timestamp())
+            next_start=format_start_time(minute_of_week, wait_minutes),
+            until=Monotonic(now + opens_at.timestamp() - local.timestamp()),
         )
