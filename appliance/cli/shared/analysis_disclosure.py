@@ -16,16 +16,21 @@ from appliance.sdk.views.studies import StudyDetails
 def disclosure_sections(details: StudyDetails, studies: Iterable[StudyDetails], site: NodeName) -> dict[str, list[str]]:
     """Return the lines that an approver must read, by heading."""
     task = details.study.task
-    others = [
-        f"{each.study.name}: {_describe_rows(each.study.task)}; at {_describe_sites(each)}"
-        for each in studies
-        if not each.study.kind.has_model and each.study.task.data == task.data and each.study.name != details.study.name
-    ]
-    outside = "" if details.view.includes(site) else "; this site contributes nothing, and need not approve"
+    others = []
+    for other in studies:
+        if other.study.kind.has_model or other.study.name == details.study.name:
+            continue
+        if other.study.task.data == task.data:
+            others.append(f"{other.study.name}: {_describe_rows(other.study.task)}; at {_describe_sites(other)}")
+
+    sites = _describe_sites(details)
+    if not details.view.includes(site):
+        sites += "; this site contributes nothing, and need not approve"
+    version = find_version(task, details.fingerprint) or VERSION
     return {
-        "summed over": [_describe_sites(details) + outside],
+        "summed over": [sites],
         "rows": [_describe_rows(task)],
-        "totals": _describe_totals(task, find_version(task, details.fingerprint) or VERSION),
+        "totals": _describe_totals(task, version),
         "seen by": list(_describe_audience(details)),
         "risks": list(_describe_risks(details)),
         "same data": others or ["no other analysis, unless it was deleted"],
@@ -33,14 +38,13 @@ def disclosure_sections(details: StudyDetails, studies: Iterable[StudyDetails], 
 
 
 def _describe_sites(details: StudyDetails) -> str:
-    names = format_names(details.view.sites) if details.view.sites else "no site"
-    is_fixed = (
-        details.view.sums
-        or details.view.initial_sites
-        or details.study.privacy.sites
-        or details.view.state == "finished"
-    )
-    return names if is_fixed else f"all members at the first sum, at present {names}"
+    view = details.view
+    names = format_names(view.sites) if view.sites else "no site"
+    is_fixed_from_start = bool(view.initial_sites or details.study.privacy.sites)
+    has_run = bool(view.sums) or view.state == "finished"
+    if is_fixed_from_start or has_run:
+        return names
+    return f"all members at the first sum, at present {names}"
 
 
 def _describe_rows(task: TaskSettings) -> str:
@@ -59,14 +63,17 @@ def _describe_totals(task: TaskSettings, version: int) -> list[str]:
             "control"
         ]
     try:
-        return [f"- {line}" for line in describe_totals(parse_options(task.options, version))]
-    except OperatorError as error:  # another site's software may have committed them
+        options = parse_options(task.options, version)
+        return [f"- {line}" for line in describe_totals(options)]
+    except OperatorError as error:  # another site's software may have committed invalid options
         return [f"unknown, so refuse the study: {error}"]
 
 
 def _describe_audience(details: StudyDetails) -> Iterator[str]:
-    outside = ", also a member outside privacy.sites" if details.study.privacy.sites else ""
-    yield f"every member's node sees every total, not only the result{outside}"
+    audience = "every member's node sees every total, not only the result"
+    if details.study.privacy.sites:
+        audience += ", also a member outside privacy.sites"
+    yield audience
     yield "a count shown as <10 protects a publication; it hides nothing from members"
 
 

@@ -15,6 +15,9 @@ from appliance.config.bundle_files import SUFFIX, changed_source_warning, read_s
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 
+_CONFIG_TOKEN = re.compile(r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S*)|\S+""")
+"""Matches KEY=VALUE, where a quoted value may have spaces, or else any other word."""
+
 
 def find_local_bundle(study: Study, study_file: Path) -> Bundle | None:
     """Return the study's bundle if it is beside its file, and warn if it is outdated. Raises OperatorError."""
@@ -24,8 +27,9 @@ def find_local_bundle(study: Study, study_file: Path) -> Bundle | None:
 
 
 def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
-    """Like ``find_local_bundle``, but return None only for a study without a bundle."""
-    if (bundle := find_local_bundle(study, study_file)) is None and study.task.bundle:
+    """Return the bundle beside a study's file, or raise OperatorError. Return None for a study without a bundle."""
+    bundle = find_local_bundle(study, study_file)
+    if bundle is None and study.task.bundle:
         folder = study_file.with_name(study.name + SUFFIX)
         raise OperatorError(
             f"task.bundle: {folder} does not have this code, which this command would run; for a study of the "
@@ -35,10 +39,13 @@ def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
 
 
 def _find_python(_: click.Context, __: click.Parameter, value: str | None) -> Path | None:
-    if value is not None and (found := shutil.which(value)) is None:
+    if value is None:
+        return None
+    executable = shutil.which(value)
+    if executable is None:
         raise click.BadParameter(f"{value} is not an executable file")
     # Not resolved: the link to its base interpreter would leave a virtual environment.
-    return None if value is None else Path(found or "").absolute()
+    return Path(executable).absolute()
 
 
 def python_option(help_text: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
@@ -49,18 +56,23 @@ def parse_flower_config(option: str, texts: Iterable[str]) -> dict[str, Any]:
     """Parse Flower's syntax for config values, such as ``rounds=3 name="a b"``."""
     values: dict[str, Any] = {}
     for text in texts:
-        pairs = re.findall(r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S*)|\S+""", text)
+        pairs = _CONFIG_TOKEN.findall(text)
         try:
-            values |= _flatten(tomllib.loads("\n".join(pairs)))
+            table = tomllib.loads("\n".join(pairs))
+            values |= _flatten(table)
         except (tomllib.TOMLDecodeError, TypeError):
             raise click.UsageError(f"""{option} needs numbers, true, false or quoted text: 'a=1 b="x"'""") from None
     return values
 
 
 def _flatten(table: dict[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Return the values of nested tables by their dotted keys. Raises TypeError for a list, a date or a time."""
     values: dict[str, Any] = {}
     for key, value in table.items():
-        if not isinstance(value, dict | str | int | float):
+        if isinstance(value, dict):
+            values |= _flatten(value, f"{prefix}{key}.")
+        elif isinstance(value, str | int | float):
+            values[prefix + key] = value
+        else:
             raise TypeError
-        values |= _flatten(value, f"{prefix}{key}.") if isinstance(value, dict) else {prefix + key: value}
     return values

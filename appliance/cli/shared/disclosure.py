@@ -26,7 +26,7 @@ _TREE_RISKS = (
 
 
 def format_warning(text: str) -> str:
-    return textwrap.fill(f"Warning: {text}", 79, subsequent_indent="  ", break_on_hyphens=False)
+    return textwrap.fill(f"Warning: {text}", width=79, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def trusted_sites_warning(study: Study, members: int) -> str:
@@ -50,10 +50,12 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
     if not study.includes(site):
         yield "nothing: this site is not in privacy.sites, and need not approve"
         return
+
     if study.privacy.sites:
         yield "all members store every model and its metrics, also those outside privacy.sites"
         if study.privacy.exchange == "sealed":
             yield "any of them can be the leader, which reads each update"
+
     if not study.trains_at(site):
         yield f"each round: {statistics}; no weights, and no column statistics"
         if study.privacy.shares_site_metrics:
@@ -61,44 +63,67 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
         else:
             yield "if this site misses a round, the others can estimate its validation rows, also per class"
         return
-    update = "noisy histograms of gradients and row counts" if study.kind.sums_histograms else "the trained weights"
-    yield f"once: {statistics}" if study.is_evaluation_only else f"each round: {update}, and {statistics}"
+
+    if study.is_evaluation_only:
+        yield f"once: {statistics}"
+    elif study.kind.sums_histograms:
+        yield f"each round: noisy histograms of gradients and row counts, and {statistics}"
+    else:
+        yield f"each round: the trained weights, and {statistics}"
+    yield from _shared_site_metrics(study)
+    yield from _shared_column_statistics(study, details.columns)
+
+
+def _shared_site_metrics(study: Study) -> Iterator[str]:
     if study.privacy.shares_site_metrics:
-        count = "exact " if study.privacy.epsilon is None else ""
-        norm = "" if study.is_evaluation_only or study.kind.sums_histograms else " and update norm"
-        yield f"by name, to all members: this site's {count}row count, validation metrics{norm}"
+        count = "exact row count" if study.privacy.epsilon is None else "row count"
+        text = f"by name, to all members: this site's {count}, validation metrics"
+        sends_weights = not study.is_evaluation_only and not study.kind.sums_histograms
+        if sends_weights:
+            text += " and update norm"
+        yield text
         if study.privacy.epsilon is not None:
             yield "the built-in trainer adds noise to these values; a custom program must add its own"
     elif study.privacy.exchange == "sum" and not study.is_evaluation_only:
         yield "if this site misses a round, the others can estimate its sample count, also per class"
-    if details.columns:
-        columns = "numeric column and its logarithm" if study.kind.sums_histograms else f"of {details.columns} columns"
-        yield f"once: the sum, sum of squares and count of each {columns}"
-        if study.kind.sums_histograms and not study.task.options.get("classes"):
+
+
+def _shared_column_statistics(study: Study, columns: int) -> Iterator[str]:
+    if not columns:
+        return
+    if study.kind.sums_histograms:
+        yield "once: the sum, sum of squares and count of each numeric column and its logarithm"
+        if not study.task.options.get("classes"):
             yield "once: the same for the target"
+    else:
+        yield f"once: the sum, sum of squares and count of each of {columns} columns"
 
 
 def remaining_risks(study: Study) -> Iterator[str]:
     """Yield what the study's differential privacy and secure aggregation do not prevent."""
     if study.privacy.epsilon is not None and not study.task.is_built_in:
         yield f"its epsilon is {AS_REPORTED}: nobody can verify the noise"
+
     if study.kind.sums_histograms and not study.is_evaluation_only:
         yield from _TREE_RISKS
         if not study.task.options.get("classes"):
             yield "the noise does not hide an extreme regression target"
         if study.privacy.trusted_sites:
             yield "with privacy.trusted_sites, the leader or the only other site can read this site's histograms"
+
     if study.privacy.exchange != "sum" or study.is_evaluation_only:
         return
-    if study.privacy.shares_site_metrics and not study.kind.sums_histograms:
-        yield "a Byzantine site within the norm limit can bias the model"
-    elif not study.privacy.shares_site_metrics:
+    if not study.privacy.shares_site_metrics:
         yield "one faulty site can ruin the model or falsify its metrics"
+    elif not study.kind.sums_histograms:
+        yield "a Byzantine site within the norm limit can bias the model"
+
     cap = study.aggregation.most_samples
     if cap < Aggregation().most_samples:
         yield f"a false row count weighs as claimed, up to {cap} rows"
     else:
         yield "a false row count weighs as claimed: aggregation.most_samples is not set"
+
     if study.privacy.epsilon is None:
         yield "against a member that compares sums, only epsilon protects this site's update, and this study has none"
     else:
@@ -119,54 +144,76 @@ def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
 
 
 def _may_repeat(study: Study, other: Study) -> bool:
-    if study.is_evaluation_only or other.is_evaluation_only or study.training.seed != other.training.seed:
+    if study.is_evaluation_only or other.is_evaluation_only:
         return False
-    if (study.task.name, study.task.data) != (other.task.name, other.task.data):
+    if study.training.seed != other.training.seed:
+        return False
+    if study.task.name != other.task.name or study.task.data != other.task.data:
         return False
     if study.initial is None:
         return other.initial is None and study.task.options == other.task.options
+
     # A file's name says nothing about its content, which may be any model of the other study.
     is_file = not study.initial.startswith(STUDY_REF_PREFIX)
     return is_file or study.initial in (other.initial, f"{STUDY_REF_PREFIX}{other.name}")
 
 
 def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = None) -> None:
-    """Print a warning to stderr if a study can't do without ``site``, or may repeat a sum once that has left it."""
+    """Print a warning to stderr if a study can't do without ``site``, or may repeat a sum after the site has left.
+
+    ``only_study`` is the study that the site refuses; None if the site leaves the cluster.
+    """
     try:
         studies = api.studies()
     except OperatorError:
         return  # the command's own request reports the error
-    studies = [each for each in studies if only_study in (None, each.study.name) and each.view.state != "finished"]
-    # A removal releases a site from the same-cohort rule only in a study from before protocol 3.
-    names = [
-        each.study.name for each in studies if _has_summed(each, site) and (only_study or not each.view.initial_sites)
-    ]
-    if names:
+    unfinished = [details for details in studies if details.view.state != "finished"]
+    if only_study is not None:
+        unfinished = [details for details in unfinished if details.study.name == only_study]
+
+    summed = [details for details in unfinished if _has_summed(details, site)]
+    if not only_study:
+        # A removal releases a site from the same-cohort rule only in a study from before protocol 3.
+        summed = [details for details in summed if not details.view.initial_sites]
+    if summed:
+        names = [details.study.name for details in summed]
+        noun = "study" if len(names) == 1 else "studies"
         text = (
             f"if {format_names(names)} must repeat a round, as after a rollback, a second sum on the same model "
             f"without {site} would reveal the last update of {site}. To rule that out, stop the "
-            f"{'study' if len(names) == 1 else 'studies'}: p2pfl-node study stop NAME"
+            f"{noun}: p2pfl-node study stop NAME"
         )
         click.echo(format_warning(text), err=True)
-    views = [each.view for each in studies]
-    if short := [view.name for view in views if view.kind.has_model and _is_needed(view, site)]:
+
+    views = [details.view for details in unfinished]
+    short = [view.name for view in views if view.kind.has_model and _is_needed(view, site)]
+    if short:
         text = f"without {site}, too few sites remain for {format_names(short)}; an approved quorum is never lowered."
         click.echo(format_warning(text), err=True)
-    if failing := [view.name for view in views if view.sums and view.includes(site)]:
+
+    failing = [view.name for view in views if view.sums and view.includes(site)]
+    if failing:
         text = f"without {site}, {format_names(failing)} will fail: an analysis never continues with other sites."
         click.echo(format_warning(text), err=True)
 
 
 def _is_needed(view: StudyView, site: NodeName) -> bool:
-    sites = view.training_sites(view.sites).difference(view.absent_sites("refused"))
-    return site in sites and len(sites) == view.needs and bool(view.initial_sites)
+    """Return whether a study has exactly the training sites that its quorum needs, and ``site`` is among them."""
+    if not view.initial_sites:  # a study from before protocol 3
+        return False
+    refusing = view.absent_sites("refused")
+    sites = view.training_sites(view.sites).difference(refusing)
+    return site in sites and len(sites) == view.needs
 
 
 def _has_summed(details: StudyDetails, site: NodeName) -> bool:
     """Return whether an unfinished study may have summed the site's update under the same-cohort rule."""
-    study, view = details.study, details.view
-    if study.privacy.exchange != "sum" or study.privacy.trusted_sites or study.is_evaluation_only:
+    study = details.study
+    view = details.view
+    if study.privacy.exchange != "sum" or study.privacy.trusted_sites:
         return False
-    if view.model is None or site not in view.sites or not study.trains_at(site):
+    if study.is_evaluation_only or view.model is None:
+        return False
+    if site not in view.sites or not study.trains_at(site):
         return False
     return view.sites[site].absence != "approval"

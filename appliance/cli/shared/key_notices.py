@@ -17,4 +17,5 @@ def print_key_notices(study: Study, *variants: Study, has_dry_run: bool = False,
             continue
 
         heading = "Warning" if notice.rule.is_warning else "Note"
-        click.echo(textwrap.fill(f"{heading}: {notice.text}", 79, subsequent_indent="  "), err=err)
+        text = textwrap.fill(f"{heading}: {notice.text}", width=79, subsequent_indent="  ")
+        click.echo(text, err=err)

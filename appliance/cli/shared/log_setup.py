@@ -11,6 +11,7 @@ from appliance.common.log_throttle import Throttle
 from appliance.system.journal import PRIORITIES, JournalHandler, PlainFormatter
 
 REPEAT_INTERVAL_S = 60.0
+_INFO_PRIORITY = 6
 
 
 def configure_logging(node: NodeName, level: str) -> JournalHandler | None:
@@ -24,6 +25,7 @@ def configure_logging(node: NodeName, level: str) -> JournalHandler | None:
 
 
 def _create_handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | None]:
+    """Return the handler to install, and the same handler again if it is the journal's; otherwise None."""
     if "JOURNAL_STREAM" in os.environ:
         try:
             journal = JournalHandler()
@@ -32,6 +34,7 @@ def _create_handler(node: NodeName) -> tuple[logging.Handler, JournalHandler | N
             handler.setFormatter(PriorityFormatter("%(message)s"))
             return handler, None
         return journal, journal
+
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(PlainFormatter(f"%(asctime)s {node} %(levelname)-7s %(message)s"))
     return handler, None
@@ -41,8 +44,9 @@ class PriorityFormatter(PlainFormatter):
     """Prefixes each line with its sd-daemon(3) priority, for a journal that only captures standard error."""
 
     def format(self, record: logging.LogRecord) -> str:
-        priority = f"<{PRIORITIES.get(record.levelno, 6)}>"
-        return "\n".join(priority + line for line in super().format(record).splitlines())
+        priority = PRIORITIES.get(record.levelno, _INFO_PRIORITY)
+        lines = super().format(record).splitlines()
+        return "\n".join(f"<{priority}>{line}" for line in lines)
 
 
 class DuplicateFilter(logging.Filter):
@@ -62,9 +66,15 @@ class DuplicateFilter(logging.Filter):
         """Return whether to log a record, and append the number of suppressed duplicates to its message."""
         if getattr(record, "is_news", False):
             return True
-        now, text = self._clock(), record.getMessage()
+
+        now = self._clock()
+        text = record.getMessage()
         with self._lock:
             suppressed = self._throttle.admit((record.levelno, text), now)
+        if suppressed is None:  # this record is itself a duplicate
+            return False
+
         if suppressed:
-            record.msg, record.args = f"{text} (duplicates suppressed: {suppressed})", ()
-        return suppressed is not None
+            record.msg = f"{text} (duplicates suppressed: {suppressed})"
+            record.args = ()
+        return True

@@ -18,11 +18,15 @@ from appliance.protocol.members import MemberRecord, member_fingerprint, parse_a
 from appliance.protocol.settings import OUTBOUND_ONLY_SUFFIX, Member, join_host_port
 
 PORT = click.IntRange(1, 65535)
+_FINGERPRINT_SEPARATOR = re.compile(r"[\s:-]")
+_QUESTION_WIDTH = WIDTH - len(" [y/N]: ")
 
 
 def validate_host(_: click.Context, __: click.Parameter, host: str | None) -> str | None:
     """Reject a ``--host`` that no node could connect to."""
-    if host is not None and (problem := find_host_error(host)):
+    if host is None:
+        return None
+    if problem := find_host_error(host):
         raise click.BadParameter(problem)
     return host
 
@@ -40,7 +44,9 @@ def outbound_host(name: NodeName) -> str:
 
 
 def format_address(address: Member) -> str:
-    return "outbound only" if address.is_outbound_only else join_host_port(address.host, address.mesh_port)
+    if address.is_outbound_only:
+        return "outbound only"
+    return join_host_port(address.host, address.mesh_port)
 
 
 def echo_wrapped(text: str, indent: str = "", *, err: bool = False) -> None:
@@ -51,29 +57,38 @@ def echo_wrapped(text: str, indent: str = "", *, err: bool = False) -> None:
 def echo_step(text: str, *arguments: object, is_local: bool = True) -> None:
     """Print the next step and its command. A command for this machine gets the current ``--config``."""
     echo_wrapped(text)
-    click.echo(f"  {PROGRAM} {shlex.join(map(str, arguments))}{config_argument() if is_local else ''}")
+    command = shlex.join(map(str, arguments))
+    if is_local:
+        command += config_argument()
+    click.echo(f"  {PROGRAM} {command}")
 
 
 def echo_members(records: Mapping[NodeName, MemberRecord], own: NodeName = "") -> None:
     """Print each member's address, fingerprint and trust anchor."""
     for name, record in sorted(records.items()):
-        click.echo(f"{name}  {format_address(parse_address(record.address))}{'  (this node)' if name == own else ''}")
+        address = format_address(parse_address(record.address))
+        marker = "  (this node)" if name == own else ""
+        click.echo(f"{name}  {address}{marker}")
         click.echo(f"  fingerprint  {member_fingerprint(name, record)}")
-        if record.anchor is not None and (authorities := parse_authorities(record.anchor)):
+        if record.anchor is None:
+            continue
+        if authorities := parse_authorities(record.anchor):
             click.echo(f"  root CA      {format_name(authorities[0].subject)}")
 
 
 def confirm_fingerprint(actual: str, given: str | None, question: str) -> None:
-    """Raise OperatorError unless ``--fingerprint`` has this value or, without it, the operator confirms."""
+    """Raise OperatorError unless ``given`` matches the actual fingerprint. If ``given`` is None, ask the operator."""
     if given is not None:
-        if re.sub(r"[\s:-]", "", given.lower()) != actual.replace(" ", ""):
+        given_digits = _FINGERPRINT_SEPARATOR.sub("", given.lower())
+        if given_digits != actual.replace(" ", ""):
             raise OperatorError(
                 "--fingerprint differs from the file's; nothing was changed. Check that it has all ten groups. If it "
                 "does, this is another file than the one that you confirmed: do not use it"
             )
         return
+
     with contextlib.suppress(click.Abort):
-        if click.confirm(textwrap.fill(question, WIDTH - 8)):
+        if click.confirm(textwrap.fill(question, _QUESTION_WIDTH)):
             click.echo()
             return
     raise OperatorError("not confirmed, so nothing was changed; in a script, pass --fingerprint")
@@ -81,7 +96,7 @@ def confirm_fingerprint(actual: str, given: str | None, question: str) -> None:
 
 @contextlib.contextmanager
 def reporting_file_errors() -> Iterator[None]:
-    """Turn an OSError, such as that of a missing permission for the keys' directory, into an OperatorError."""
+    """Turn an OSError that names a file, such as a missing permission for the keys, into an OperatorError."""
     try:
         yield
     except OSError as error:

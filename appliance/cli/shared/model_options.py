@@ -32,9 +32,16 @@ study_option = click.option("--study", help="Study name.  [default: the most rec
 
 
 def model_api(config: Config, study: StudyName | None) -> NodeApi:
-    """Return the node's API. Raises OperatorError if the named study is an analysis, or else if all studies are."""
+    """Return the node's API for a command that needs a model.
+
+    Raises OperatorError if the named study is an analysis or, if ``study`` is None, all studies are analyses.
+    """
     api = NodeApi(config.state)
-    views = [each.view for each in api.studies(archived=study is not None) if study in (None, each.view.name)]
+    if study is None:
+        views = [details.view for details in api.studies(archived=False)]
+    else:
+        views = [details.view for details in api.studies(archived=True) if details.view.name == study]
+
     if views and all(view.is_analysis for view in views):
         require_training(views[-1])
     return api
@@ -43,10 +50,13 @@ def model_api(config: Config, study: StudyName | None) -> NodeApi:
 def trainer_dir(config: Config) -> Path:
     """Return the trainer's state directory. The installed trainer service has a separate one."""
     default = config.state / "trainer"
-    return TRAINER_SERVICE_DIR if config.state == INSTALLED and not default.exists() else default
+    if config.state == INSTALLED and not default.exists():
+        return TRAINER_SERVICE_DIR
+    return default
 
 
 def can_read_trainer_dir(config: Config) -> bool:
+    """Return whether this user may read the trainer's directory. A missing directory counts as readable."""
     directory = trainer_dir(config)
     return os.access(directory, os.R_OK | os.X_OK) or not os.path.exists(directory)
 

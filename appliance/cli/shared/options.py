@@ -14,6 +14,7 @@ from appliance.config.config import DEFAULT_PATH
 
 PROGRAM = "p2pfl-node"
 FILE = click.Path(path_type=Path)
+_STUDY_COMMAND = re.compile(rf"{PROGRAM} (study (pause|resume|stop|wait)|model list --study) [\w.-]+")
 
 config_option = click.option(
     "--config",
@@ -35,24 +36,22 @@ def is_given(parameter: str) -> bool:
 def config_argument(file: Path | None = None) -> str:
     """Return the current command's ``--config`` after a space, or an empty string if it has none.
 
-    ``file`` selects one, if the command takes several.
+    ``file`` selects the configuration file, if the command takes several.
     """
     context = click.get_current_context(silent=True)
     if context is None:
         return ""
     if is_given("file"):
-        return f" --config {shlex.quote(str(context.params['file']))}"
+        return " --config " + shlex.quote(str(context.params["file"]))
     if is_given("files") and file in context.params["files"]:
-        return f" --config {shlex.quote(str(file))}"
+        return " --config " + shlex.quote(str(file))
     return ""
 
 
 def with_config(text: str) -> str:
     """Add the current command's ``--config``, if it has one, to the commands in a text that control a study."""
     option = config_argument()
-    return re.sub(
-        rf"{PROGRAM} (study (pause|resume|stop|wait)|model list --study) [\w.-]+", lambda found: found[0] + option, text
-    )
+    return _STUDY_COMMAND.sub(lambda command: command.group() + option, text)
 
 
 def program_command() -> str:
@@ -60,9 +59,14 @@ def program_command() -> str:
     argv0 = sys.argv[0]
     on_path = shutil.which(PROGRAM)
     if Path(argv0).name == "__main__.py":
-        return PROGRAM if on_path else f"{shlex.quote(sys.executable)} -m p2pfl_node"
+        if on_path:
+            return PROGRAM
+        return f"{shlex.quote(sys.executable)} -m p2pfl_node"
+
     is_same_program = on_path is not None and Path(on_path).resolve() == Path(argv0).resolve()
-    return PROGRAM if is_same_program or Path(argv0).name != PROGRAM else shlex.quote(argv0)
+    if Path(argv0).name == PROGRAM and not is_same_program:
+        return shlex.quote(argv0)
+    return PROGRAM
 
 
 class DataSource(click.ParamType[tuple[str, Path | None]]):
@@ -77,7 +81,7 @@ class DataSource(click.ParamType[tuple[str, Path | None]]):
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, Path | None]:
         source, _, path = str(value).partition(":")
-        if (source, path) == ("digits", ""):
+        if source == "digits" and not path:
             return "digits", None
         if source in {"mnist", "table", "images"} and path:
             return source, Path(os.path.expanduser(path))  # the shell leaves a ~ after the colon

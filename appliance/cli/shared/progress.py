@@ -23,17 +23,27 @@ class ProgressReporter:
     def __init__(self, bar: Progress | None, text: str, *, prints_lines: bool = False) -> None:
         self._bar = bar
         self._prints_lines = prints_lines
-        self._printed_text, self._printed_at = text, time.monotonic()
+        self._printed_text = text
+        self._printed_at = time.monotonic()
 
     def update(self, text: str, done: float = 0, total: float | None = None) -> None:
         """Set the text and the bar. Without ``total``, the bar only shows activity."""
-        text, now = escape_unprintable(text), time.monotonic()
+        text = escape_unprintable(text)
+        now = time.monotonic()
         if self._bar is not None:
             task = self._bar.tasks[0]
-            task.total, task.finished_time = total, None  # ``Progress.update`` can reset neither
+            # ``Progress.update`` can reset neither of these fields.
+            task.total = total
+            task.finished_time = None
             self._bar.update(task.id, description=text, completed=done)
-        elif self._prints_lines and text != self._printed_text and now >= self._printed_at + LINE_INTERVAL_S:
-            self._printed_text, self._printed_at = text, now
+            return
+        if not self._prints_lines:
+            return
+
+        is_due = now >= self._printed_at + LINE_INTERVAL_S
+        if is_due and text != self._printed_text:
+            self._printed_text = text
+            self._printed_at = now
             click.echo(text, err=True)
 
     def log(self, line: str) -> None:
@@ -54,12 +64,19 @@ def show_progress(text: str, *, prints_lines: bool = False) -> Iterator[Progress
     """
     console = Console(stderr=True, highlight=False)
     if not sys.stderr.isatty() or not console.is_interactive:
-        yield ProgressReporter(None, text, prints_lines=prints_lines)
+        yield ProgressReporter(bar=None, text=text, prints_lines=prints_lines)
         return
+
     description = TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True, ratio=1))
-    columns = BarColumn(_BAR_WIDTH), TimeElapsedColumn(), description
     with Progress(
-        *columns, console=console, transient=True, expand=True, redirect_stdout=False, refresh_per_second=4
+        BarColumn(_BAR_WIDTH),
+        TimeElapsedColumn(),
+        description,
+        console=console,
+        transient=True,
+        expand=True,
+        redirect_stdout=False,
+        refresh_per_second=4,
     ) as bar:
         bar.add_task(escape_unprintable(text), total=None)
         yield ProgressReporter(bar, text)

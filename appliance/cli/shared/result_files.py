@@ -1,6 +1,5 @@
 """Writes the result of an analysis to a folder: CSV files, JSON and plots."""
 
-import importlib
 import importlib.util
 import re
 import textwrap
@@ -22,65 +21,104 @@ PLOT_SUFFIXES = (".pdf", ".svg", ".png")
 _FORMULA_START = re.compile(r"[\t\r]|\s*[=@+-]")
 _HARMLESS = re.compile(r"[+-]+|[+-][\d.,]+([eE][+-]?\d+)? ?%?")
 """Signs and numbers begin like a formula (CSV injection), but compute nothing."""
+_NEGATIVE_SIGN = re.compile(r"(?<![^ (\[])-(?=\d)")
+"""A hyphen before a digit, at the start of a cell or after a space or an opening bracket."""
 
 
 def write_result(result: ResultView, folder: Path) -> None:
     """Write the valid tables, their plots and the whole result, and list the files on stderr. Raises OperatorError."""
-    valid = {name: table for name, table in result.tables.items() if not table.error}
-    contents = {f"{name}.csv": render_csv(table).encode() for name, table in valid.items()}
-    contents[JSON_FILE] = msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n"
-    shown = [display_table(name, table, result.sites) for name, table in valid.items()]
-    contents |= {each.name + PRINTED_SUFFIX: _render_printed(each) for each in shown if valid[each.name].method}
-    plotted = [each for each in shown if each.survival or each.forest]
-    notes = []
-    if plotted and importlib.util.find_spec("matplotlib") is None:
-        notes.append("no plots: matplotlib is not installed; to get them: pip install matplotlib")
-    else:
-        for each in plotted:
-            plots, has_all_glyphs = importlib.import_module("appliance.analysis.display.plots").render(
-                each, PLOT_SUFFIXES
-            )
-            contents |= {each.name + suffix: content for suffix, content in plots.items()}
-            if not has_all_glyphs:
-                notes.append(f"the plot's font lacks some characters; use {each.name}.svg, which has them as text")
+    contents, notes = _render_files(result)
     for name in contents:
         require_trusted_output(folder / name)
+
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for name, content in contents.items():
             (folder / name).write_bytes(content)
     except OSError as error:
-        raise OperatorError(
-            f"can't write {error.filename or folder}: {error.strerror}; choose another folder"
-        ) from None
-    others = (name + suffix for name in result.tables for suffix in (".csv", PRINTED_SUFFIX, *PLOT_SUFFIXES))
-    if stale := [name for name in others if name not in contents and (folder / name).exists()]:
+        path = error.filename or folder
+        raise OperatorError(f"can't write {path}: {error.strerror}; choose another folder") from None
+
+    stale = []
+    for table_name in result.tables:
+        for suffix in (".csv", PRINTED_SUFFIX, *PLOT_SUFFIXES):
+            name = table_name + suffix
+            if name not in contents and (folder / name).exists():
+                stale.append(name)
+    if stale:
         notes.append(f"not from this result, but already in the folder: {', '.join(stale)}")
-    for line in (f"wrote to {folder}: {', '.join(contents)}", *notes):
-        click.echo(
-            textwrap.fill(escape_unprintable(line), 78, subsequent_indent="  ", break_on_hyphens=False), err=True
-        )
+
+    summary = f"wrote to {folder}: {', '.join(contents)}"
+    for line in (summary, *notes):
+        wrapped = textwrap.fill(escape_unprintable(line), width=78, subsequent_indent="  ", break_on_hyphens=False)
+        click.echo(wrapped, err=True)
+
+
+def _render_files(result: ResultView) -> tuple[dict[str, bytes], list[str]]:
+    """Return the content of each file by its name, and notes for the operator about the plots."""
+    valid = {name: table for name, table in result.tables.items() if not table.error}
+    contents = {f"{name}.csv": render_csv(table).encode() for name, table in valid.items()}
+    contents[JSON_FILE] = msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n"
+
+    shown_tables = [display_table(name, table, result.sites) for name, table in valid.items()]
+    for shown in shown_tables:
+        if valid[shown.name].method:
+            contents[shown.name + PRINTED_SUFFIX] = _render_printed(shown)
+
+    plotted = [shown for shown in shown_tables if shown.survival or shown.forest]
+    if not plotted:
+        return contents, []
+    if importlib.util.find_spec("matplotlib") is None:
+        return contents, ["no plots: matplotlib is not installed; to get them: pip install matplotlib"]
+    from appliance.analysis.display.plots import render  # noqa: PLC0415 - needs matplotlib
+
+    notes = []
+    for shown in plotted:
+        plots, has_all_glyphs = render(shown, PLOT_SUFFIXES)
+        for suffix, content in plots.items():
+            contents[shown.name + suffix] = content
+        if not has_all_glyphs:
+            notes.append(f"the plot's font lacks some characters; use {shown.name}.svg, which has them as text")
+    return contents, notes
 
 
 def render_csv(table: ResultTable) -> str:
     """Return a header and the rows, with all digits. A missing value is an empty field."""
-    rows = [list(table.columns), *zip(*table.columns.values(), strict=True)]
-    return "".join((",".join(map(_field, row)) or '""') + "\n" for row in rows)  # readers skip an empty line
+    header = list(table.columns)
+    rows = zip(*table.columns.values(), strict=True)
+    lines = []
+    for row in [header, *rows]:
+        line = ",".join(map(_field, row))
+        if not line:
+            line = '""'  # readers skip an empty line
+        lines.append(line + "\n")
+    return "".join(lines)
 
 
 def _render_printed(shown: DisplayTable) -> bytes:
-    """Return the table as it is printed. A spreadsheet needs the byte order mark, and takes a minus sign for text."""
-    notes = [[line, *[""] * (len(shown.headings) - 1)] for line in (shown.facts, *shown.notes)]
-    rows = (
-        [re.sub(r"(?<![^ (\[])-(?=\d)", "\N{MINUS SIGN}", cell) for cell in row]
-        for row in (shown.headings, *shown.rows, *notes)
-    )
-    return "".join(",".join(map(_field, row)) + "\n" for row in rows).encode("utf-8-sig")
+    """Return the table as it is printed, in CSV.
+
+    A spreadsheet needs the byte order mark. It takes a cell that begins with a Unicode minus sign for text.
+    """
+    padding = [""] * (len(shown.headings) - 1)
+    note_rows = [[note, *padding] for note in (shown.facts, *shown.notes)]
+
+    lines = []
+    for row in (shown.headings, *shown.rows, *note_rows):
+        cells = [_NEGATIVE_SIGN.sub("\N{MINUS SIGN}", cell) for cell in row]
+        line = ",".join(map(_field, cells))
+        lines.append(line + "\n")
+    return "".join(lines).encode("utf-8-sig")
 
 
 def _field(cell: Cell) -> str:
-    """Text is quoted, with an apostrophe before what a spreadsheet would run as a formula."""
+    """Return a CSV field. Text is quoted, with an apostrophe before what a spreadsheet would run as a formula."""
+    if cell is None:
+        return ""
     if not isinstance(cell, str):
-        return "" if cell is None else repr(cell)
-    is_formula = _FORMULA_START.match(cell) and not _HARMLESS.fullmatch(cell)
-    return '"' + ("'" if is_formula else "") + cell.replace('"', '""') + '"'
+        return repr(cell)
+
+    text = cell.replace('"', '""')
+    if _FORMULA_START.match(cell) and not _HARMLESS.fullmatch(cell):
+        text = "'" + text
+    return f'"{text}"'

@@ -15,7 +15,8 @@ from appliance.node.api.results import add_inference
 
 _COLUMN_GAP = 2
 _MIN_WIDTH = 40
-_HEADING_WIDTH, _MAX_WORD_WIDTH = 14, 24
+_HEADING_WIDTH = 14
+_MAX_WORD_WIDTH = 24
 _MIN_LABEL_WIDTH = 17
 """The first column is wrapped to this width before a table is divided."""
 
@@ -24,15 +25,23 @@ def print_tables(tables: Mapping[str, ResultTable], sites: Sequence[str]) -> Non
     """Print each table, or its error. The tables may be as committed, or have their intervals and p-values."""
     output = console()
     output.width = max(_MIN_WIDTH, shutil.get_terminal_size().columns)
-    for index, (name, each) in enumerate(tables.items()):
-        shown = display_table(name, add_inference(each), sites)
-        parts = [_text(shown.title, "bold"), *[_text(shown.facts)] * bool(shown.facts)]
+
+    for index, (name, result) in enumerate(tables.items()):
+        shown = display_table(name, add_inference(result), sites)
+        parts: list[Table | Text] = [_text(shown.title, "bold")]
+        if shown.facts:
+            parts.append(_text(shown.facts))
         if shown.error:
             parts.append(_text(f"failed: {shown.error}", "red"))
+        parts += _blocks(shown, output.width)
+        parts += [_text(note) for note in shown.notes]
+
         with output.capture() as capture:
-            for part in (*parts, *_blocks(shown, output.width), *map(_text, shown.notes)):
+            for part in parts:
                 output.print(part)
-        lines = [""] * bool(index) + [line.rstrip() for line in capture.get().splitlines()]
+        lines = [line.rstrip() for line in capture.get().splitlines()]
+        if index > 0:
+            lines.insert(0, "")
         print(*lines, sep="\n", file=output.file)
 
 
@@ -44,30 +53,55 @@ def _blocks(shown: DisplayTable, width: int) -> Iterator[Table | Text]:
     """Yield the table, in several blocks of columns if it is too wide. Each block repeats the first column."""
     if not shown.headings:
         return
-    columns = [[escape_unprintable(cell) for cell in each] for each in zip(shown.headings, *shown.rows, strict=True)]
-    widths = [_column_width(column, width - _MIN_LABEL_WIDTH - _COLUMN_GAP) for column in columns]
-    label_width = max(map(cell_len, columns[0]))
-    groups: list[list[int]] = [[]]
-    for index in range(1, len(columns)):
-        needed = sum(widths[each] + _COLUMN_GAP for each in (*groups[-1], index))
-        if groups[-1] and needed + min(label_width, _MIN_LABEL_WIDTH) > width:
-            groups.append([])
-        groups[-1].append(index)
-    for group in groups:
+
+    columns = []  # each is its heading, followed by its cells
+    for cells in zip(shown.headings, *shown.rows, strict=True):
+        columns.append([escape_unprintable(cell) for cell in cells])
+    labels, *value_columns = columns
+    label_width = max(map(cell_len, labels))
+    max_column_width = width - _MIN_LABEL_WIDTH - _COLUMN_GAP
+    widths = [_column_width(column, max_column_width) for column in value_columns]
+    groups = _group_columns(widths, available=width - min(label_width, _MIN_LABEL_WIDTH))
+
+    for number, group in enumerate(groups):
         block = table()
-        block.padding, block.pad_edge = (0, _COLUMN_GAP - 1, 0, 0), False  # the divider is one more space
-        rest = width - sum(widths[index] + _COLUMN_GAP for index in group)
-        block.add_column(Text(columns[0][0]), width=max(1, min(label_width, rest)), overflow="fold")
+        block.padding = (0, _COLUMN_GAP - 1, 0, 0)  # the divider is one more space
+        block.pad_edge = False
+
+        values_width = sum(widths[index] + _COLUMN_GAP for index in group)
+        fitted_label_width = min(label_width, width - values_width)
+        block.add_column(Text(labels[0]), width=max(1, fitted_label_width), overflow="fold")
         for index in group:
-            block.add_column(Text(columns[index][0]), width=widths[index], justify="right", overflow="fold")
-        for row in range(1, len(columns[0])):
-            block.add_row(*(Text(columns[index][row]) for index in (0, *group)))
-        yield from [Text()] * (group is not groups[0])
+            heading = value_columns[index][0]
+            block.add_column(Text(heading), width=widths[index], justify="right", overflow="fold")
+        for row in range(1, len(labels)):
+            values = [Text(value_columns[index][row]) for index in group]
+            block.add_row(Text(labels[row]), *values)
+
+        if number > 0:
+            yield Text()
         yield block
+
+
+def _group_columns(widths: Sequence[int], available: int) -> list[list[int]]:
+    """Divide the columns' indices into consecutive groups that fit the available width, or have a single column."""
+    groups: list[list[int]] = [[]]
+    used = 0
+    for index, width in enumerate(widths):
+        needed = width + _COLUMN_GAP
+        if groups[-1] and used + needed > available:
+            groups.append([])
+            used = 0
+        groups[-1].append(index)
+        used += needed
+    return groups
 
 
 def _column_width(column: list[str], limit: int) -> int:
     """Return the width at which no cell wraps, within the limit. A long heading may wrap."""
     heading, *cells = column
-    words = [min(cell_len(word), _MAX_WORD_WIDTH) for word in heading.split()]
-    return min(limit, max([1, min(cell_len(heading), _HEADING_WIDTH), *words, *map(cell_len, cells)]))
+    heading_width = min(cell_len(heading), _HEADING_WIDTH)
+    word_widths = [min(cell_len(word), _MAX_WORD_WIDTH) for word in heading.split()]
+    cell_widths = [cell_len(cell) for cell in cells]
+    needed = max(1, heading_width, *word_widths, *cell_widths)
+    return min(limit, needed)

@@ -10,21 +10,27 @@ from appliance.cli.shared.disclosure import format_warning
 from appliance.protocol.settings import Privacy
 from appliance.tables.report_lines import WarningLine
 
+_SETTING = re.compile(r'\S+ = (\{.*?\}|".*?")')
+"""A TOML key with an inline table or a string as its value."""
+_UNBREAKABLE_SPACE = "\0"
+
 
 def wrap_warning(line: str, indent: str = "") -> str:
     """Wrap a line of a table's report to the terminal if it is a warning. The result's first line is not indented."""
     if not isinstance(line, WarningLine) or line.file:
         return line
+
     # A setting to be copied stays in one piece.
-    text = re.sub(r'\S+ = (\{.*?\}|".*?")', lambda setting: setting[0].replace(" ", "\0"), line)
+    text = _SETTING.sub(lambda setting: setting.group().replace(" ", _UNBREAKABLE_SPACE), line)
     parts = textwrap.wrap(
-        text, 79 - len(indent), subsequent_indent="  ", break_on_hyphens=False, break_long_words=False
+        text, width=79 - len(indent), subsequent_indent="  ", break_on_hyphens=False, break_long_words=False
     )
-    return f"\n{indent}".join(parts).replace("\0", " ")
+    wrapped = f"\n{indent}".join(parts)
+    return wrapped.replace(_UNBREAKABLE_SPACE, " ")
 
 
 def _rounds_counts(privacy: Privacy) -> bool:
-    # With differential privacy, noise hides the counts instead.
+    """Return whether the study rounds row counts down. With differential privacy, noise hides the counts instead."""
     return privacy.hides_row_counts and privacy.epsilon is None
 
 
@@ -32,9 +38,13 @@ def rounding_report(privacy: Privacy, training: int, validation: int) -> Iterato
     """Yield the lines that say how many rows the rounding of counts leaves out; none if the study does not round."""
     if not _rounds_counts(privacy):
         return
+
+    omitted_training = training - round_down_count(training)
+    yield f"the FedAvg weight leaves out {omitted_training} of {training} training rows"
+
     evaluated = min(validation, MAX_EVALUATED_SAMPLES)
-    yield f"the FedAvg weight leaves out {training - round_down_count(training)} of {training} training rows"
-    yield f"the metrics leave out {evaluated - round_down_count(evaluated)} of {evaluated} validation rows"
+    omitted_validation = evaluated - round_down_count(evaluated)
+    yield f"the metrics leave out {omitted_validation} of {evaluated} validation rows"
     yield 'privacy.site_metrics = "shared" counts all rows'
 
 
@@ -43,6 +53,7 @@ def no_metrics_warning(privacy: Privacy, validation: int, minimum: int) -> str:
     counted = round_down_count(validation) if _rounds_counts(privacy) else validation
     if counted >= minimum:
         return ""
+
     rounding = "" if counted == validation else f", rounded down to {counted}"
     remedy = ', or set privacy.site_metrics = "shared"' if validation >= minimum else ""
     return format_warning(

@@ -7,7 +7,10 @@ OVERLAP_WARNING = (
 
 
 def unaccounted_warning(reported: float, budget: float) -> str:
-    """``reported`` is the epsilon that a program has submitted with its update, or 0."""
+    """Return the warning for a program whose update has no known privacy guarantee.
+
+    ``reported`` is the epsilon that the program has submitted with its update; 0 if it has submitted no epsilon.
+    """
     if reported:
         return (
             f"privacy.epsilon: the program reports epsilon {reported:g}, which exceeds the budget of {budget:g}, so "

@@ -1,6 +1,6 @@
 """The table of each site's results in a study with ``privacy.site_metrics = "shared"``."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from rich.text import Text
 
@@ -9,7 +9,6 @@ from appliance.common.ids import NodeName, Version
 from appliance.node.status.formatting import format_metric_value, format_percent, metric_label
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
-from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.models import SiteResultView
 
 _LIMITED_NOTE = "* limited: the site's update exceeded the norm limit, and was scaled down"
@@ -17,36 +16,53 @@ _LIMITED_NOTE = "* limited: the site's update exceeded the norm limit, and was s
 
 def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultView]], watched: MetricSpec) -> None:
     """Print one row per version and site."""
-    sites = [(version, *site) for version, by_site in results.items() for site in sorted(by_site.items())]
-    reported = [result.metrics for _, _, result in sites if result.metrics is not None]
-    available = (
-        metric for metric in (watched, ACCURACY) if any(metric.get_value(each) is not None for each in reported)
-    )
-    metrics = [*[metric for metric in available if metric.name != LOSS.name][:1], LOSS]
-    names = [metric_label(metric.name) for metric in metrics]
-    numbers = ("rows", "share", *names, "val. rows", "norm")
-    listing = table("version", "site", *numbers, right=("version", *numbers))
-    for version, site, result in sites:
-        values = [None if result.metrics is None else _value(metric, result.metrics) for metric in metrics]
-        listing.add_row(
-            str(version),
-            Text(f"{site} *" if result.limited else site),
-            str(result.samples),
-            format_percent(result.share),
-            *(
-                "-" if value is None else format_metric_value(metric, value, result.margins).replace(" ± ", "±")
-                for metric, value in zip(metrics, values, strict=True)
-            ),
-            "-" if result.metrics is None else str(result.metrics.samples),
-            f"{result.norm:.3g}" if result.norm else "-",
-        )
+    all_results: list[SiteResultView] = []
+    for by_site in results.values():
+        all_results.extend(by_site.values())
+    metrics = _select_metrics(all_results, watched)
+
+    labels = [metric_label(metric.name) for metric in metrics]
+    numeric_headings = ("rows", "share", *labels, "val. rows", "norm")
+    listing = table("version", "site", *numeric_headings, right=("version", *numeric_headings))
+    for version, by_site in results.items():
+        for site, result in sorted(by_site.items()):
+            name = f"{site} *" if result.limited else site
+            listing.add_row(str(version), Text(name), *_numeric_cells(result, metrics))
+
     console().print(listing)
-    if any(result.margins for _, _, result in sites):
+    if any(result.margins for result in all_results):
         console().print(MARGIN_NOTE)
-    if any(result.limited for _, _, result in sites):
+    if any(result.limited for result in all_results):
         console().print(_LIMITED_NOTE)
 
 
-def _value(metric: MetricSpec, metrics: Metrics) -> float | None:
-    # The column exists only if some site has an accuracy, so 0 is a result and not a task without one.
-    return metrics.accuracy if metric == ACCURACY else metric.get_value(metrics)
+def _select_metrics(results: Sequence[SiteResultView], watched: MetricSpec) -> list[MetricSpec]:
+    """Return the metrics to show: the watched metric or else the accuracy, if a site reports it, and then the loss."""
+    reported = [result.metrics for result in results if result.metrics is not None]
+    for candidate in (watched, ACCURACY):
+        is_reported = any(candidate.get_value(metrics) is not None for metrics in reported)
+        if is_reported and candidate.name != LOSS.name:
+            return [candidate, LOSS]
+    return [LOSS]
+
+
+def _numeric_cells(result: SiteResultView, metrics: Sequence[MetricSpec]) -> list[str]:
+    scores = [_format_metric(metric, result) for metric in metrics]
+    validation_rows = "-" if result.metrics is None else str(result.metrics.samples)
+    norm = f"{result.norm:.3g}" if result.norm else "-"
+    return [str(result.samples), format_percent(result.share), *scores, validation_rows, norm]
+
+
+def _format_metric(metric: MetricSpec, result: SiteResultView) -> str:
+    if result.metrics is None:
+        return "-"
+
+    value: float | None
+    if metric == ACCURACY:
+        # The column exists only if some site has an accuracy, so 0 is a result and not a task without one.
+        value = result.metrics.accuracy
+    else:
+        value = metric.get_value(result.metrics)
+    if value is None:
+        return "-"
+    return format_metric_value(metric, value, result.margins).replace(" ± ", "±")

@@ -48,9 +48,11 @@ def install_checked_stdout() -> None:
     out = sys.stdout
     if not isinstance(out, io.TextIOWrapper) or out is not sys.__stdout__:
         return
+
     out.flush()
+    checked = _CheckedStdout(out.fileno())
     sys.stdout = io.TextIOWrapper(
-        io.BufferedWriter(_CheckedStdout(out.fileno())),
+        io.BufferedWriter(checked),
         encoding=out.encoding,
         errors="backslashreplace",  # escape characters that the encoding lacks instead of failing
         line_buffering=out.line_buffering or out.write_through,
