@@ -17,40 +17,59 @@ from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 from appliance.trainer.process.analysis_session import find_analysis_data
 
 _ENDED = "the-analysis"
+"""The name of the table that holds the AnalysisError with which the whole analysis has ended."""
 _TEXT_WIDTH = 65
 
 
 def dry_run_analysis(config: Config, study: Study) -> dict[str, list[str]]:
     """Return the lines of a report by heading. Raises OperatorError if the analysis can't run at this site."""
-    task, code_dir = study.task, config.studies.code
+    task = study.task
+    code_dir = config.studies.code
     data = find_analysis_data(study, config.data)
     with task_errors(f"the analysis {task.name} fails with this site's data", code_dir):
-        analysis, rows = load_analysis(task, code_dir), load_rows(task, data)
+        analysis = load_analysis(task, code_dir)
+        rows = load_rows(task, data)
         transcript, error = run_locally(_with_error_as_table(analysis), task.options, {config.node: rows})
-    tables, sums = decode_tables(transcript.result or b"{}"), len(transcript.sums)
-    if error and not (tables and sums):
+
+    tables = decode_tables(transcript.result or b"{}")
+    sums = len(transcript.sums)
+    has_partial_result = bool(tables) and sums > 0
+    if error and not has_partial_result:
         reason = escape_unprintable(tables[_ENDED].error) if _ENDED in tables else error
         raise OperatorError(f"the analysis {task.name} fails: {reason}")
-    lines = [f"{sums} sum{'s' * (sums != 1)}; a replay without rows gives the same result"]
-    if error:
-        lines.append("With this site's rows alone, these fail; the totals of all sites decide:")
-        lines += [
-            f"- {'it ends early' if name == _ENDED else name}: {t.error}" for name, t in tables.items() if t.error
-        ]
+
+    row_count = f"{rows.count} rows"
+    if data.held_out:
+        row_count += ", including those of held_out"
     return {
         "analysis": [analysis_fingerprint(task)],
-        "data": [f"{rows.count} rows{', including those of held_out' * bool(data.held_out)}"],
+        "data": [row_count],
         "columns": rows.report,
-        "local run": [
-            part
-            for line in lines
-            for part in textwrap.wrap(escape_unprintable(line), _TEXT_WIDTH, subsequent_indent="  " * (line[0] == "-"))
-        ],
+        "local run": _describe_run(sums, tables, has_failed=bool(error)),
     }
 
 
+def _describe_run(sums: int, tables: Mapping[str, ResultTable], *, has_failed: bool) -> list[str]:
+    """Return wrapped lines with the number of sums, and the error of each table that has failed."""
+    noun = "sum" if sums == 1 else "sums"
+    lines = textwrap.wrap(f"{sums} {noun}; a replay without rows gives the same result", _TEXT_WIDTH)
+    if not has_failed:
+        return lines
+
+    lines += textwrap.wrap("With this site's rows alone, these fail; the totals of all sites decide:", _TEXT_WIDTH)
+    for name, table in tables.items():
+        if table.error:
+            label = "it ends early" if name == _ENDED else name
+            failure = escape_unprintable(f"- {label}: {table.error}")
+            lines += textwrap.wrap(failure, _TEXT_WIDTH, subsequent_indent="  ")
+    return lines
+
+
 def _with_error_as_table(analysis: Analysis) -> Analysis:
-    """Tell the errors that an analysis raises because of its totals from those that show a fault in its code."""
+    """Wrap an analysis so that an AnalysisError becomes the table ``_ENDED``.
+
+    This separates the errors that an analysis raises because of its totals from the faults in its code.
+    """
 
     def catch(sums: Sums[Mapping[str, Any]]) -> Sums[Mapping[str, Any]]:
         try:

@@ -21,16 +21,14 @@ from appliance.protocol.capacity import (
     round_disk_bytes,
     suggested_deadline_s,
 )
-from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import Delivery
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_width_error
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.status import NetworkView
 
-_WIDTHS: tuple[Encoding, ...] = "float16", "int8"
 MIN_SAVING_S = 15.0
-"""Compression is suggested if 16 bits save this much time in each round."""
+"""Compression is suggested if 16 bits save this much time in each round, and a fifth of the transfer time."""
 
 
 def observed_network(config: Config) -> NetworkView | None:
@@ -42,7 +40,13 @@ def observed_network(config: Config) -> NetworkView | None:
 
 @dataclass(frozen=True, slots=True)
 class _Links:
-    """The cluster's links. ``bytes_per_s`` is None unless the node has measured it."""
+    """The cluster's links.
+
+    Attributes:
+        bytes_per_s: the transfer rate; None unless the node has measured it.
+        sites: the number of sites.
+        owners: the number of sites that accept connections, and so can own a shard of the masked sum.
+    """
 
     bytes_per_s: float | None
     sites: int
@@ -50,20 +54,36 @@ class _Links:
 
     @classmethod
     def observe(cls, config: Config, network: NetworkView | None) -> "_Links":
-        bytes_per_s, routes = (None, []) if network is None else (network.bytes_per_s, list(network.routes.values()))
-        sites = len(routes) + 1 if routes else len(config.cluster.members)
-        outbound_only = sum(route.is_indirect for route in routes)
-        outbound_only += any(route.kind == "relayed" for route in routes)  # then so is this node
-        return cls(bytes_per_s, sites, sites - outbound_only)
+        bytes_per_s = None
+        routes = []
+        if network is not None:
+            bytes_per_s = network.bytes_per_s
+            routes = list(network.routes.values())
+
+        if routes:
+            sites = len(routes) + 1  # the peers and this node
+        else:
+            sites = len(config.cluster.members)
+        outbound_only = len([route for route in routes if route.is_indirect])
+        if any(route.kind == "relayed" for route in routes):  # then this node is outbound-only too
+            outbound_only += 1
+        return cls(bytes_per_s=bytes_per_s, sites=sites, owners=sites - outbound_only)
+
+    @property
+    def assumed_bytes_per_s(self) -> float:
+        return self.bytes_per_s or SLOWEST_LINK_BYTES_PER_S
 
     @property
     def text(self) -> str:
-        rate = format_rate(self.bytes_per_s or SLOWEST_LINK_BYTES_PER_S)
-        return f"at the measured {rate}" if self.bytes_per_s else f"if a link has only {rate}"
+        rate = format_rate(self.assumed_bytes_per_s)
+        if self.bytes_per_s:
+            return f"at the measured {rate}"
+        return f"if a link has only {rate}"
 
     def transfer_s(self, study: Study, model_bytes: int, exact_bytes: int) -> float:
+        """Return the seconds for which the busiest link transfers in one round."""
         size = bottleneck_bytes(study, model_bytes, self.sites, self.owners, exact_bytes)
-        return size / (self.bytes_per_s or SLOWEST_LINK_BYTES_PER_S)
+        return size / self.assumed_bytes_per_s
 
 
 def compression_hints(
@@ -71,21 +91,31 @@ def compression_hints(
 ) -> Iterator[str]:
     """Yield a suggestion to compress an exact sum, if that would shorten its transfers enough."""
     is_exact_sum = study.privacy.exchange == "sum" and study.delivery.compression == "float32"
-    if not is_exact_sum or study.kind.sums_histograms or study.is_evaluation_only:
+    if not is_exact_sum:
         return
+    if study.kind.sums_histograms or study.is_evaluation_only:
+        return
+
     links = _Links.observe(config, network)
-    half, quarter = (replace(study, delivery=Delivery(compression=each)) for each in _WIDTHS)
-    exact_s, half_s, quarter_s = (links.transfer_s(each, model_bytes, exact_bytes) for each in (study, half, quarter))
-    if exact_s - half_s < max(MIN_SAVING_S, exact_s / 5):
+    float16_study = replace(study, delivery=Delivery(compression="float16"))
+    int8_study = replace(study, delivery=Delivery(compression="int8"))
+    exact_s = links.transfer_s(study, model_bytes, exact_bytes)
+    float16_s = links.transfer_s(float16_study, model_bytes, exact_bytes)
+    int8_s = links.transfer_s(int8_study, model_bytes, exact_bytes)
+
+    saving_s = exact_s - float16_s
+    if saving_s < max(MIN_SAVING_S, exact_s / 5):
         return
+
     text = (
         f"Note: {links.text}, a round transfers for {format_duration(exact_s)}. With "
-        f'delivery.compression = "float16" it would be {format_duration(half_s)}'
+        f'delivery.compression = "float16" it would be {format_duration(float16_s)}'
     )
-    trainers = (len(study.privacy.sites or ()) or links.sites) - len(study.validation_sites)
-    if not find_width_error(quarter, trainers):
-        text += f', and with "int8", which can cost accuracy, {format_duration(quarter_s)}'
-    yield textwrap.fill(text, 79, subsequent_indent="  ")
+    sites = len(study.privacy.sites) if study.privacy.sites else links.sites
+    trainers = sites - len(study.validation_sites)
+    if not find_width_error(int8_study, trainers):
+        text += f', and with "int8", which can cost accuracy, {format_duration(int8_s)}'
+    yield textwrap.fill(text, width=79, subsequent_indent="  ")
 
 
 def capacity_warnings(
@@ -93,30 +123,38 @@ def capacity_warnings(
 ) -> Iterator[str]:
     """Yield warnings about a model of this size. Raises OperatorError if this node can't train it at all.
 
-    ``exact_bytes`` of it can't be compressed.
+    ``exact_bytes`` is the part of the model that can't be compressed.
     """
-    size, global_bytes = format_size(model_bytes), global_model_bytes(study, model_bytes)
+    size = format_size(model_bytes)
+    global_bytes = global_model_bytes(study, model_bytes)
     if config.max_model_bytes is not None and global_bytes > config.max_model_bytes:
         problem = f"the global model of {format_size(global_bytes)} exceeds envelopes.max_message_mib"
         raise OperatorError(f"{problem}: raise or remove that key")
-    directory = next(each for each in (config.state, *config.state.parents) if os.path.exists(each))
-    free, needed = shutil.disk_usage(directory).free, global_bytes + round_disk_bytes(study, model_bytes)
+
+    # The state directory may not exist yet.
+    directory = next(path for path in (config.state, *config.state.parents) if os.path.exists(path))
+    free = shutil.disk_usage(directory).free
+    needed = global_bytes + round_disk_bytes(study, model_bytes)
     disk = f"the disk of {directory} has {format_size(free)} free"
     if free < needed:
         raise OperatorError(f"a round with a model of {size} needs {format_size(needed)}, and {disk}: free some space")
+
     retained = config.models.keep + config.models.hourly + config.models.daily
-    needed += min(retained, retained if study.rounds.last is None else study.rounds.last) * global_bytes
+    if study.rounds.last is not None:
+        retained = min(retained, study.rounds.last)
+    needed += retained * global_bytes
     if free < needed:
         yield format_warning(
             f"the retained models can grow to {format_size(needed)}, and {disk}; "
             "free some space, or lower models.keep, models.hourly and models.daily"
         )
+
     links = _Links.observe(config, network)
     transfer_s = links.transfer_s(study, model_bytes, exact_bytes)
     includes = ""
     if study.privacy.exchange == "sum" and study.delivery.compression != "float32":
         # The download is then the longer part, and a site that can't finish it within a round never returns.
-        transfer_s += global_bytes / (links.bytes_per_s or SLOWEST_LINK_BYTES_PER_S)
+        transfer_s += global_bytes / links.assumed_bytes_per_s
         includes = " if a site must download the model first"
     if transfer_s > study.rounds.deadline_s and not study.is_evaluation_only:
         yield format_warning(

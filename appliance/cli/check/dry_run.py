@@ -1,6 +1,6 @@
 """The part of ``p2pfl-node check`` that reads the site's data. It runs in the trainer's Python.
 
-That may be a site's own (``P2PFL_PYTHON``), so this module imports only the libraries that the trainer needs.
+That may be a site's own Python (``P2PFL_PYTHON``), so this module imports only the libraries that the trainer needs.
 """
 
 import tempfile
@@ -33,7 +33,7 @@ class DryRunJob(Job[DryRun], frozen=True):
     """Tries a study on this site's data, without leaving files behind.
 
     Attributes:
-        repin_hint: the remedy if the code is not the one that the study pins.
+        repin_hint: the remedy if the code differs from the code that the study pins.
     """
 
     result_type: ClassVar[Any] = DryRun
@@ -50,7 +50,7 @@ class DryRunJob(Job[DryRun], frozen=True):
 
     @property
     def needs_site_python(self) -> bool:
-        # A program is started in it, by a process with the node's libraries.
+        # A program is started in the site's Python, by a process with the node's libraries.
         return not task_type(self.study.task).runs_program
 
     @property
@@ -75,12 +75,15 @@ class DryRunJob(Job[DryRun], frozen=True):
             raise OperatorError(f"{error}; {self.repin_hint}") from None
 
         if python := trainer_python(self.config):
-            return replace(result, report="\n".join([*report_rows("python", [python]), result.report]))
+            lines = report_rows("python", [python])
+            lines.append(result.report)
+            return replace(result, report="\n".join(lines))
         return result
 
     def _run_task(self) -> DryRun:
         with code_folder(self.bundle, self.study.task, self.config.studies.code) as folder:
-            config = replace(self.config, studies=replace(self.config.studies, code=folder))
+            studies = replace(self.config.studies, code=folder)
+            config = replace(self.config, studies=studies)
             if self.study.kind.has_model:
                 return _run_training(config, self.study, self.base)
             return _run_analysis(config, self.study)
@@ -89,8 +92,10 @@ class DryRunJob(Job[DryRun], frozen=True):
 def _run_analysis(config: Config, study: Study) -> DryRun:
     from appliance.cli.check.analysis import dry_run_analysis  # noqa: PLC0415 - only analyses need it
 
-    report = dry_run_analysis(config, study)
-    return DryRun("\n".join(row for heading, lines in report.items() for row in report_rows(heading, lines)))
+    rows = []
+    for heading, lines in dry_run_analysis(config, study).items():
+        rows += report_rows(heading, lines)
+    return DryRun(report="\n".join(rows))
 
 
 def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRun:
@@ -106,6 +111,7 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
         code_dir=code_dir,
         trainer_dir=trainer_dir(config),
     )
+
     with (
         tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as cache,
         task_errors(f"the task {study.task.name} fails with this site's data", code_dir),
@@ -113,7 +119,8 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
         try:
             if study.privacy.epsilon is not None:
                 copy_ledgers(trainer_dir(config) / "privacy", Path(cache, "privacy"))
-            site = TaskSite(study, setup, Path(cache), None if base is None else base.producer)
+            producer = None if base is None else base.producer
+            site = TaskSite(study, setup, Path(cache), producer)
             metadata, model = create_initial_model(site, study, base)
             if base is None and study.initial is not None:  # a new model stands in for a trained one
                 metadata = replace(metadata, columns=0)
@@ -123,19 +130,23 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
             if trainer.account is not None and metadata.columns:
                 trainer.column_sums()  # a site pays for these before its first training round
 
-            columns = trainer.task.notes if task_type(study.task).has_feature_columns else ()
-            training, validation = len(trainer.task.training), len(trainer.task.held_out)
-            rounding = rounding_report(study.privacy, training, validation)
-            warning = no_metrics_warning(study.privacy, validation, MIN_VALIDATION_SAMPLES)
-            lines = [report, *report_rows("columns", columns), *report_rows("rounding", rounding), warning]
+            lines = [report]
+            if task_type(study.task).has_feature_columns:
+                lines += report_rows("columns", trainer.task.notes)
+            training_rows = len(trainer.task.training)
+            validation_rows = len(trainer.task.held_out)
+            lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
+            lines.append(no_metrics_warning(study.privacy, validation_rows, MIN_VALIDATION_SAMPLES))
             if site.history.removed_samples:
                 lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
             lines.append(budget_warning(study, config.node, trainer.account))
+
             return DryRun(
-                report="\n".join(filter(None, lines)),
+                report="\n".join(line for line in lines if line),
                 model=metadata,
                 exact_bytes=incompressible_bytes(model),
                 exclusion=find_exclusion(study, config.node, trainer.samples, trainer.account),
             )
         except StateError as error:  # the operator must find the ledger, not its copy
-            raise OperatorError(str(error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy"))) from None
+            original_error = error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy")
+            raise OperatorError(str(original_error)) from None

@@ -33,7 +33,8 @@ def find_exclusion(study: Study, site: NodeName, samples: int, account: "Privacy
                 "remove this key"
             )
 
-    if account is None or study.is_evaluation_only or not study.trains_at(site):
+    trains = not study.is_evaluation_only and study.trains_at(site)
+    if account is None or not trains:
         return ""
     budget = account.exceeded_budget()
     if budget is not None and account.next_round_exceeds_limit():
@@ -42,7 +43,7 @@ def find_exclusion(study: Study, site: NodeName, samples: int, account: "Privacy
 
 
 def budget_warning(study: Study, site: NodeName, account: "PrivacyAccount | None") -> str:
-    """Return a warning if the dataset's limit does not cover the study."""
+    """Return a warning if the dataset's privacy limit does not cover the study; otherwise an empty string."""
     if account is None or not study.includes(site):
         return ""
     budget = account.exceeded_budget()

@@ -26,7 +26,7 @@ from appliance.protocol.study import Study
 
 
 def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseModel | None) -> DryRun:
-    """Raises OperatorError."""
+    """Train a bundle's program for one round if this site trains, and then evaluate. Raises OperatorError."""
     machine = config.trainer
     if python := machine.python or trainer_python(config):
         machine = replace(machine, python=Path(python))
@@ -40,25 +40,30 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
         log = SimulatedLog(study, initial, model, [config.node])
         update = None
         if study.trains_at(config.node) and not study.is_evaluation_only:
-            update = site.execute(log.work_order(config.node, "train", initial.digest), model)
+            train_order = log.work_order(config.node, "train", initial.digest)
+            update = site.execute(train_order, model)
 
         weights = model if update is None else update.weights
         order = log.work_order(config.node, "judge", compute_digest(weights))
         evaluation = site.execute(order, weights)
         metrics = local_counts(order, evaluation.result).metrics()
 
-    exclusion = find_exclusion(study, config.node, (update or evaluation).result.samples)
+    samples = evaluation.result.samples if update is None else update.result.samples
+    exclusion = find_exclusion(study, config.node, samples)
 
-    summary = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows" if metrics else "no metrics"
+    summary = "no metrics"
+    if metrics:
+        summary = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows"
     if update is not None:
         summary = f"an update with the weight {update.result.samples}; then {summary}"
-    lines = [
-        *report_rows("python", [escape_unprintable(site.settings.python)]),
-        *report_rows("model", [f"{format_size(len(model))} per update"]),
-        *report_rows("one round", [summary]),
-    ]
+    size = format_size(len(model))
+    lines = report_rows("python", [escape_unprintable(site.settings.python)])
+    lines += report_rows("model", [f"{size} per update"])
+    lines += report_rows("one round", [summary])
 
     budget = study.privacy.epsilon
-    if update is not None and budget is not None and is_unaccounted(update.result.epsilon, budget, has_trained=True):
-        lines.append(format_warning(unaccounted_warning(update.result.epsilon, budget)))
+    if update is not None and budget is not None:
+        if is_unaccounted(update.result.epsilon, budget, has_trained=True):
+            warning = unaccounted_warning(update.result.epsilon, budget)
+            lines.append(format_warning(warning))
     return DryRun(report="\n".join(lines), model=initial, exact_bytes=incompressible_bytes(model), exclusion=exclusion)

@@ -14,14 +14,20 @@ class DryRun(Struct, frozen=True):
 
     Attributes:
         exact_bytes: the part of the model that a sum does not compress.
-        exclusion: why the site could contribute no update, although the task runs.
+        exclusion: why the site could contribute no update, although the task runs; empty if it could contribute.
     """
 
     report: str
-    model: InitialModel = InitialModel(compute_digest(b""))
+    model: InitialModel = InitialModel(digest=compute_digest(b""))
     exact_bytes: int = 0
     exclusion: str = ""
 
 
 def report_rows(heading: str, lines: Iterable[str]) -> list[str]:
-    return [f"  {'' if index else heading:12}{wrap_warning(text, ' ' * 14)}" for index, text in enumerate(lines)]
+    """Return the lines as indented rows of a report. Only the first row shows the heading."""
+    rows = []
+    for index, line in enumerate(lines):
+        label = heading if index == 0 else ""
+        text = wrap_warning(line, indent=" " * 14)  # the column in which the text begins
+        rows.append(f"  {label:12}{text}")
+    return rows

@@ -38,12 +38,15 @@ class StartCheck:
         """Ask the running node. Without one, take the members from the configuration."""
         api = NodeApi(config.state)
         try:
-            status, studies = api.status(), api.studies()
-            # A node reports protocol 1 until a new cluster's first leader has committed the configured one.
-            protocol = status.protocol if studies else max(status.protocol, config.cluster.founding_protocol)
-            return cls(config, [config.node, *status.peers], protocol, studies)
+            status = api.status()
+            studies = api.studies()
+            protocol = status.protocol
+            if not studies:
+                # A node reports protocol 1 until a new cluster's first leader has committed the configured one.
+                protocol = max(protocol, config.cluster.founding_protocol)
+            return cls(config=config, members=[config.node, *status.peers], protocol=protocol, studies=studies)
         except OperatorError:
-            return cls(config, [*config.cluster.members])
+            return cls(config=config, members=list(config.cluster.members))
 
     def has_started(self, study: Study) -> bool:
         """Return whether the cluster has this very study, so that a site only checks whether it can take part."""
@@ -54,33 +57,46 @@ class StartCheck:
         validate_start(study, self.facts)
 
     def size_warning(self, study: Study) -> str:
-        """Return why a single node, on which studies for larger clusters are tried, could not start this one."""
-        problem = self.facts.members is None and find_membership_error(study, self.members)
-        return f"this single node can't start the study: {problem}" if problem else ""
+        """Return why a cluster of a single node could not start the study; otherwise an empty string.
+
+        This is only a warning, because studies for larger clusters are tried on a single node.
+        """
+        if len(self.members) != 1:
+            return ""
+        if problem := find_membership_error(study, self.members):
+            return f"this single node can't start the study: {problem}"
+        return ""
 
     @property
     def facts(self) -> ClusterFacts:
         members = None if len(self.members) == 1 else self.members  # see ``size_warning``
         started_by = {name: details.by for name, details in self._by_name.items()}
-        return ClusterFacts(members, self.protocol, self.config.max_message_bytes, started_by)
+        return ClusterFacts(
+            members=members,
+            protocol=self.protocol,
+            max_message_bytes=self.config.max_message_bytes,
+            started_by=started_by,
+        )
 
     def base_model(self, study: Study, from_file: bytes | None) -> BaseModel | None:
-        """Return the model that a study starts from; None if it has none, or that needs a running node."""
+        """Return the model that a study starts from; None if it names no model, or only the stopped node has it."""
         api = NodeApi(self.config.state)
         if from_file is not None:
             model = from_file
             origin = None if self.studies is None else find_origin(api, model)
         elif study.initial is not None and self.studies is not None:
-            named = [each for each in self.studies if STUDY_REF_PREFIX + each.study.name == study.initial]
+            named = [details for details in self.studies if STUDY_REF_PREFIX + details.study.name == study.initial]
             digest, origin = resolve_reference(study.initial, _known_studies(api, named))
-            model = api.model(next(entry for entry in api.lineage(origin.name) if entry.digest == digest))
+            entry = next(entry for entry in api.lineage(origin.name) if entry.digest == digest)
+            model = api.model(entry)
         else:
             return None
 
         validate_initial_schema(study, model, origin)
         if origin is None:
             return BaseModel(content=model)
-        return BaseModel(content=model, producer=Producer(study=origin, started_at=api.study(origin.name).at))
+        producer = Producer(study=origin, started_at=api.study(origin.name).at)
+        return BaseModel(content=model, producer=producer)
 
     def validate_model(self, study: Study, model: InitialModel) -> None:
         """Check that the initial model suits the study and the cluster's protocol."""
@@ -100,6 +116,8 @@ def _known_studies(api: NodeApi, studies: Iterable[StudyDetails]) -> Iterator[Kn
     for details in studies:
         models = api.lineage(details.study.name)
         digests = {entry.version: entry.digest for entry in models}
-        best = None if details.view.best is None else digests.get(details.view.best.version)
+        best = None
+        if details.view.best is not None:
+            best = digests.get(details.view.best.version)
         stored = {entry.digest for entry in models if entry.here}
         yield KnownStudy(study=details.study, models=models, best=best, stored=stored)
