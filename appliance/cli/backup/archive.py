@@ -51,11 +51,14 @@ class Item(Struct, frozen=True, forbid_unknown_fields=True):
 
     @classmethod
     def from_status(cls, status: os.stat_result, size: int = 0, sha256: str | None = None) -> "Item":
-        return cls(stat.S_IMODE(status.st_mode) & 0o777, *_owner_names(status.st_uid, status.st_gid), size, sha256)
+        user, group = _owner_names(status.st_uid, status.st_gid)
+        mode = stat.S_IMODE(status.st_mode) & 0o777
+        return cls(mode=mode, user=user, group=group, size=size, sha256=sha256)
 
 
 @functools.cache
 def _owner_names(uid: int, gid: int) -> tuple[str | int, str | int]:
+    """Return the names of a user and a group. An id without a name stays a number."""
     user: str | int = uid
     group: str | int = gid
     with contextlib.suppress(KeyError):
@@ -69,7 +72,7 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True):
     """The description of a backup.
 
     Attributes:
-        protocol: the cluster's protocol version at the time.
+        protocol: the cluster's protocol version when the backup was made.
         authorities: the SHA-256 of each CA certificate that the node trusts for itself.
         trainer: where the trainer's directory was: in the state directory, at the installed service's place, or where
             the operator said.
@@ -107,13 +110,17 @@ class ArchiveWriter:
 
     def add_file(self, name: str, fd: int, status: os.stat_result, size: int | None = None) -> None:
         """Add an open file, without what was appended after ``status`` was taken, or after ``size`` bytes."""
-        digest, copied, size = hashlib.sha256(), 0, status.st_size if size is None else size
+        if size is None:
+            size = status.st_size
+
+        digest = hashlib.sha256()
+        copied = 0
         with self._archive.open(name, "w", force_zip64=True) as target:
             while chunk := os.pread(fd, min(_CHUNK_BYTES, size - copied), copied):
                 target.write(chunk)
                 digest.update(chunk)
                 copied += len(chunk)
-        self.items[name] = Item.from_status(status, copied, digest.hexdigest())
+        self.items[name] = Item.from_status(status, size=copied, sha256=digest.hexdigest())
 
     def finish(self, manifest: Manifest) -> None:
         self._archive.writestr(MANIFEST, msgspec.json.encode(manifest))
@@ -123,47 +130,69 @@ class Archive:
     """A backup whose names and checksums have been verified. Create it with ``open_archive``."""
 
     def __init__(self, origin: str, archive: zipfile.ZipFile, size: int) -> None:
-        self._origin, self._archive = origin, archive
+        self._origin = origin
+        self._archive = archive
         if any(info.compress_type != zipfile.ZIP_STORED for info in archive.infolist()):
             raise _invalid(origin, "it has compressed files")
         self.manifest = self._read_manifest()
+        self._verify_items(size)
+
+    def _verify_items(self, archive_size: int) -> None:
+        """Raise OperatorError unless the archive is complete, has safe names, and matches its manifest."""
         items = self.manifest.items
         files = [name for name, item in items.items() if item.sha256 is not None]
-        if sorted(archive.namelist()) != sorted([*files, MANIFEST]) or self.manifest.size > size:
-            raise _invalid(origin, "its files differ from its manifest")
-        if not {CONFIG_NAME, "state/consensus/log"} <= {*files} or not {"config", "state"} <= items.keys():
-            raise _invalid(origin, "it lacks node.toml or the consensus log")
+        stored_names = sorted(self._archive.namelist())
+        listed_names = sorted([*files, MANIFEST])
+        if stored_names != listed_names or self.manifest.size > archive_size:
+            raise _invalid(self._origin, "its files differ from its manifest")
+
+        has_required_files = CONFIG_NAME in files and "state/consensus/log" in files
+        has_required_areas = "config" in items and "state" in items
+        if not has_required_files or not has_required_areas:
+            raise _invalid(self._origin, "it lacks node.toml or the consensus log")
+
         for name in items:
             if not self._is_safe(name):
-                raise _invalid(origin, f"it has the forbidden name {name[:100]!r}")
+                raise _invalid(self._origin, f"it has the forbidden name {name[:100]!r}")
         for name in files:
-            self.copy(name, len)
+            self.copy(name, write=lambda _: None)  # only verifies the checksum
 
     def _read_manifest(self) -> Manifest:
         with _translate_zip_errors(self._origin), self._archive.open(MANIFEST) as file:
             content = file.read(_MAX_MANIFEST_BYTES)
-            if msgspec.json.decode(content, type=_Header).format != FORMAT:
+            header = msgspec.json.decode(content, type=_Header)
+            if header.format != FORMAT:
                 raise _invalid(self._origin, "it has another format, perhaps of a newer release of p2pfl-node")
             return msgspec.json.decode(content, type=Manifest)
 
     def _is_safe(self, name: str) -> bool:
         """Return whether a name stays inside its area, is not hidden, and is in a listed directory."""
-        parts, items = name.split("/"), self.manifest.items
-        if parts[0] not in _AREAS or not all(map(is_allowed_name, parts)):
+        parts = name.split("/")
+        if parts[0] not in _AREAS:
             return False
-        directory = items.get(name if len(parts) == 1 else str(PurePosixPath(name).parent))
+        if not all(is_allowed_name(part) for part in parts):
+            return False
+
+        if len(parts) == 1:  # an area has no parent, and must itself be a directory
+            directory_name = name
+        else:
+            directory_name = str(PurePosixPath(name).parent)
+        directory = self.manifest.items.get(directory_name)
         return directory is not None and directory.sha256 is None
 
     def copy(self, name: str, write: Callable[[bytes], object]) -> None:
         """Pass a file's content to ``write`` in chunks. Raises OperatorError unless it matches the manifest."""
-        item, digest, size = self.manifest.items[name], hashlib.sha256(), 0
+        item = self.manifest.items[name]
+        digest = hashlib.sha256()
+        size = 0
         for chunk in self._chunks(name):
             size += len(chunk)
             if size > item.size:
                 break
             digest.update(chunk)
             write(chunk)
-        if (size, digest.hexdigest()) != (item.size, item.sha256):
+
+        if size != item.size or digest.hexdigest() != item.sha256:
             raise _invalid(self._origin, f"{name} does not match its checksum")
 
     def _chunks(self, name: str) -> Iterator[bytes]:
@@ -181,16 +210,25 @@ class Archive:
 
 
 def is_allowed_name(name: str) -> bool:
-    """Return whether a backup may hold a file or directory of this name. Hidden ones are temporary, or foreign."""
-    return name.isprintable() and 0 < len(name.encode()) <= _MAX_NAME_BYTES and not name.startswith(".")
+    """Return whether a backup may hold a file or directory of this name. Hidden files are temporary, or foreign."""
+    if name.startswith(".") or not name.isprintable():
+        return False
+    return 0 < len(name.encode()) <= _MAX_NAME_BYTES
 
 
 @contextlib.contextmanager
 def open_archive(source: Path | IO[bytes]) -> Iterator[Archive]:
     """Open a backup in a file or a stream, and verify all of it. Raises OperatorError."""
-    origin = str(source) if isinstance(source, Path) else "the input"
-    with _open_file(source) if isinstance(source, Path) else _spool(source) as file:
-        if not (size := file.seek(0, os.SEEK_END)):
+    if isinstance(source, Path):
+        origin = str(source)
+        file = _open_file(source)
+    else:
+        origin = "the input"
+        file = _spool(source)
+
+    with file:
+        size = file.seek(0, os.SEEK_END)
+        if size == 0:
             raise _invalid(origin, "it is empty")
         with _translate_zip_errors(origin):
             archive = zipfile.ZipFile(file)
@@ -200,15 +238,20 @@ def open_archive(source: Path | IO[bytes]) -> Iterator[Archive]:
 
 def _spool(stream: IO[bytes]) -> IO[bytes]:
     """Copy a stream to an unnamed file with mode 0600: a ZIP archive is read from its end, and may exceed memory."""
-    directory = os.environ.get("TMPDIR") or (_SPOOL_DIR if os.access(_SPOOL_DIR, os.W_OK) else None)
+    directory = os.environ.get("TMPDIR") or None
+    if directory is None and os.access(_SPOOL_DIR, os.W_OK):
+        directory = _SPOOL_DIR
+
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
             shutil.copyfileobj(stream, file)
             file.flush()
-            return open(os.dup(file.fileno()), "rb")
+            duplicate = os.dup(file.fileno())  # keeps the unnamed file alive after this block
+            return open(duplicate, "rb")
     except OSError as error:
+        place = directory or "a temporary file"
         raise OperatorError(
-            f"nothing was restored: the input can't be copied to {directory or 'a temporary file'}: {error.strerror}; "
+            f"nothing was restored: the input can't be copied to {place}: {error.strerror}; "
             "set TMPDIR to a directory with room for the backup"
         ) from None
 

@@ -73,21 +73,27 @@ def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool)
         check_overwrite(Path(target), force=force)
     if trainer_folder is not None and not trainer_folder.is_dir():
         raise OperatorError(f"--trainer-folder: {trainer_folder} is not a directory")
+
+    trainer = trainer_folder or trainer_dir(config)
+    output = _binary_stream(sys.stdout, "output") if is_piped else Path(target)
     try:
         manifest, warnings = create_backup(
             config,
             file,
-            trainer_folder or trainer_dir(config),
-            _binary_stream(sys.stdout, "output") if is_piped else Path(target),
+            trainer,
+            output,
             now=wall_clock().timestamp(),
             trainer_place="custom" if trainer_folder else "service",
         )
     except BrokenPipeExit:
         raise OperatorError("the backup is incomplete: its reader closed the pipe; correct that command") from None
-    written = f"{'standard output' if is_piped else target} ({format_size(manifest.size)})"
-    _say(f"Backed up {config.node} to {written}. It holds private keys: keep it secret.", err=is_piped)
+
+    destination = "standard output" if is_piped else target
+    size = format_size(manifest.size)
+    _say(f"Backed up {config.node} to {destination} ({size}). It holds private keys: keep it secret.", err=is_piped)
     for line in _describe_contents(config, manifest):
         _say(line, err=is_piped)
+
     if manifest.protocol < SIGNED_CHANGES_VERSION:
         warnings.append("under protocol 1, a restored node can't rejoin by itself; see p2pfl-node member finalize")
     for warning in warnings:
@@ -112,12 +118,15 @@ def restore(
     \b
       gpg --decrypt node.zip.gpg | p2pfl-node restore -
     """
-    if reconcile == (source is not None):
-        raise click.UsageError("give either FILE or --reconcile")
-    if source is None:
+    if reconcile and source is None:
         _reconcile(file, trainer_folder, is_confirmed=yes)
         return
-    with open_archive(_binary_stream(sys.stdin, "input") if source == "-" else Path(source)) as archive:
+    if reconcile or source is None:
+        raise click.UsageError("give either FILE or --reconcile")
+
+    is_piped = source == "-"
+    archive_source = _binary_stream(sys.stdin, "input") if is_piped else Path(source)
+    with open_archive(archive_source) as archive:
         restoration = Restoration(
             archive, file, state=state, trainer=trainer_folder, service_trainer=TRAINER_SERVICE_DIR
         )
@@ -127,11 +136,16 @@ def restore(
 
 
 def _binary_stream(stream: TextIO | None, name: str) -> IO[bytes]:
+    """Return the binary buffer of standard input or output. Raises OperatorError if it is closed or a terminal."""
     if stream is None or stream.isatty():
-        raise OperatorError(f"standard {name} is {'a terminal' if stream else 'closed'}; use a pipe, or name a file")
-    with contextlib.suppress(OSError):
-        if stream is sys.stdout and stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
-            os.fchmod(stream.fileno(), 0o600)  # the shell created it with the umask
+        problem = "closed" if stream is None else "a terminal"
+        raise OperatorError(f"standard {name} is {problem}; use a pipe, or name a file")
+
+    if stream is sys.stdout:
+        with contextlib.suppress(OSError):
+            status = os.fstat(stream.fileno())
+            if stat.S_ISREG(status.st_mode):
+                os.fchmod(stream.fileno(), 0o600)  # the shell created the file with the umask
     return stream.buffer
 
 
@@ -140,14 +154,18 @@ def _describe_contents(config: Config, manifest: Manifest) -> Iterator[str]:
         sizes = ", ".join(f"{name} ({format_size(size)})" for name, size in workspaces.items())
         yield f"It holds the workspaces of scripts and apps, which may contain copies of your data: {sizes}"
     if paths := config.trainer_paths:
-        yield f"Back up these paths separately: {', '.join(map(str, paths))}"
+        listing = ", ".join(map(str, paths))
+        yield f"Back up these paths separately: {listing}"
 
 
 def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]:
-    created = datetime.fromtimestamp(min(manifest.created_at, wall_clock().timestamp()), UTC)
+    """Yield the lines that say what a restore has done, and what the operator must do next."""
+    now = wall_clock().timestamp()
+    created = datetime.fromtimestamp(min(manifest.created_at, now), UTC)
     yield f"Restored {manifest.node} of the cluster {manifest.cluster} from {created:%Y-%m-%d %H:%M} UTC."
     yield f"Node state: {outcome.state}"
     yield f"Trainer state: {outcome.trainer}"
+
     if outcome.kept_configuration:
         yield f"Kept the configuration and keys on this machine. To restore them too, move {file} away, and repeat."
     for directory in outcome.aside:
@@ -158,11 +176,13 @@ def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]
         yield f"Before you start the node, move {unpacked} to {expected}"
     if not outcome.outside:
         try:
-            load_identities(config := load(file))
+            config = load(file)
+            load_identities(config)
             if config.network.proxy_credentials is not None:
                 read_secret(config.network.proxy_credentials)
         except OperatorError as error:
             yield f"The node can't start yet: {error}"
+
     if manifest.was_only_voter:
         yield _ONLY_VOTER
     elif manifest.protocol < SIGNED_CHANGES_VERSION:
@@ -214,7 +234,8 @@ def _compare_with_cluster(config: Config, directory: Path) -> None:
 
     if not directory.parent.is_dir():  # only the trainer creates it, with the right owner
         _say(f"{directory.parent} does not exist. If the trainer has its state elsewhere, use --trainer-folder.")
-        if lost := sorted({each.name for each in studies if each.last_round is not None}):
+        lost = sorted({study.name for study in studies if study.last_round is not None})
+        if lost:
             _say(f"Otherwise the trainer will count these studies with their entire budgets: {', '.join(lost)}")
         return
 
@@ -223,7 +244,9 @@ def _compare_with_cluster(config: Config, directory: Path) -> None:
             prepare_directory(directory)
         charged = set(charge_shortfall(directory, studies))
         exhausted = read_record(directory).exhausted
-    charged.update((each.data, each.name) for each in studies if each.digest in exhausted.get(each.data, {}))
+    for study in studies:
+        if study.digest in exhausted.get(study.data, {}):
+            charged.add((study.data, study.name))
 
     if not charged:
         _say(f"The privacy ledgers in {directory} need no reconciliation.")

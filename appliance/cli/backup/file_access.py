@@ -11,8 +11,12 @@ from appliance.common.errors import OperatorError
 @contextlib.contextmanager
 def acting_as_owner(directory: Path) -> Iterator[None]:
     """As root, access files with the rights of a directory's owner, who may be changing it meanwhile."""
+    owner = None
+    if os.geteuid() == 0 and directory.exists():
+        owner = directory.stat()
+
     with contextlib.ExitStack() as stack:
-        if os.geteuid() == 0 and directory.exists() and (owner := directory.stat()).st_uid != 0:
+        if owner is not None and owner.st_uid != 0:
             stack.callback(os.setgroups, os.getgroups())
             os.setgroups([])
             stack.callback(os.setegid, os.getegid())

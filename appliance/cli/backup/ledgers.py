@@ -14,34 +14,42 @@ from appliance.trainer.privacy.path_record import add_paths, read_paths
 from appliance.trainer.privacy.restore_record import RestoreRecord, cost_at_limit_delta, read_record, write_record
 
 MAX_CLOCK_SKEW_S = 600.0
-"""A study that started this long after the restore, by its leader's clock, can't have spent anything before it."""
+"""A study that started this long after the restore, by its leader's clock, spent nothing before the restore."""
 
 _Entries = dict[Digest, LedgerEntry]
 _Exhausted = dict[DataName, dict[Digest, float | None]]
 
 
 def merge_ledgers(restored: Path, surviving: Path, now: float) -> list[DataName]:
-    """Add what the ``surviving`` ledgers know to the ``restored`` ones, and record the restore.
+    """Merge the ledgers in the directory ``surviving`` into the ledgers in ``restored``, and record the restore.
 
-    Returns the datasets whose surviving ledgers continue the backup's, and so stay in use. Raises StateError.
+    Returns the datasets whose surviving ledgers are ahead of the backup, and so stay in use. Raises StateError.
     """
-    backup_record, surviving_record = read_record(restored), RestoreRecord(restored_at=now)
+    backup_record = read_record(restored)
+    surviving_record = RestoreRecord(restored_at=now)
     with contextlib.suppress(StateError):  # a damaged file is moved aside, and its ledgers count as outdated
         surviving_record = read_record(surviving)
+
     current = []
     for path in sorted(surviving.glob("*.json")):
-        old, new = read_entries(restored / path.name), {}
+        backup_entries = read_entries(restored / path.name)
+        surviving_entries = {}
         with contextlib.suppress(StateError):
-            new = read_entries(path)
-        is_ahead = old and old != new and all(digest in new and new[digest].covers(old[digest]) for digest in old)
-        if is_ahead and not surviving_record.is_outdated(path.stem):
-            current.append(path.stem)
-        write_atomically(restored / path.name, encode_entries(new if is_ahead else {**new, **old}))
+            surviving_entries = read_entries(path)
+
+        if _is_ahead(surviving_entries, backup_entries):
+            merged = surviving_entries
+            if not surviving_record.is_outdated(path.stem):
+                current.append(path.stem)
+        else:
+            merged = {**surviving_entries, **backup_entries}
+        write_atomically(restored / path.name, encode_entries(merged))
+
     exhausted: _Exhausted = {}
     for record in (backup_record, surviving_record):
         for data, studies in record.exhausted.items():
             exhausted.setdefault(data, {}).update(studies)
-    write_record(restored, RestoreRecord(now, current, exhausted))
+    write_record(restored, RestoreRecord(restored_at=now, current=current, exhausted=exhausted))
 
     paths = {}
     with contextlib.suppress(StateError):  # as above
@@ -50,51 +58,82 @@ def merge_ledgers(restored: Path, surviving: Path, now: float) -> list[DataName]
     return current
 
 
+def _is_ahead(surviving: _Entries, backup: _Entries) -> bool:
+    """Return whether a surviving ledger covers every entry of the backup's ledger, and has changed since.
+
+    No ledger counts as ahead of an empty ledger.
+    """
+    if not backup or surviving == backup:
+        return False
+    return all(digest in surviving and surviving[digest].covers(entry) for digest, entry in backup.items())
+
+
 def recorded_studies(node: NodeName, studies: Iterable[StudyDetails]) -> list[RecordedStudy]:
     """Return what the ledgers must hold, as far as the operator API shows it: a site's part in training rounds."""
     records = []
     for details in studies:
         if not is_charged_to_ledger(details.study):
             continue
+
         participation = details.view.participation.get(node)
         is_own_program = is_served_by_own_program(details.study, details.fingerprint, is_starter=details.by == node)
-        if is_own_program or participation is None or not participation.present:
-            records.append(RecordedStudy.of_study(details.study, rounds=0, last_round=None))
-        else:
-            rounds = participation.present if participation.trains else 0
-            records.append(RecordedStudy.of_study(details.study, rounds=rounds, last_round=0))
+        if is_own_program:  # the built-in trainer's ledger has no part in its rounds
+            participation = None
+
+        rounds = 0
+        last_round = None
+        if participation is not None and participation.present:
+            last_round = 0  # the site took part, but the round's number is unknown
+            if participation.trains:
+                rounds = participation.present
+        records.append(RecordedStudy.of_study(details.study, rounds=rounds, last_round=last_round))
     return records
 
 
 def reconcile(
     directory: Path, node: NodeName, studies: Iterable[StudyDetails]
 ) -> tuple[RestoreRecord, list[tuple[DataName, StudyName]]]:
-    """Return the record after charging every study that may have spent budget here, and those studies.
+    """Charge its entire budget to every study that may have spent budget at this site. Nothing is written.
 
-    Committed rounds are no upper bound: a site also pays for updates that were never aggregated. Raises StateError.
+    Committed rounds are no upper bound: a site also pays for updates that were never aggregated.
+
+    Returns the new restore record, and the dataset and the name of each charged study. Raises StateError.
     """
     record = read_record(directory)
-    exhausted: _Exhausted = {data: dict(each) for data, each in record.exhausted.items()}
+    exhausted: _Exhausted = {data: dict(costs) for data, costs in record.exhausted.items()}
     charged: dict[tuple[DataName, Digest], StudyName] = {}
+
+    restored_at = record.restored_at or 0.0
     for details in studies:
-        study, view = details.study, details.view
-        predates_restore = details.at <= (record.restored_at or 0.0) + MAX_CLOCK_SKEW_S
-        may_have_spent = predates_restore and study.privacy.epsilon is not None and _has_decided(node, details)
-        if may_have_spent and record.is_outdated(study.task.data):
-            epsilon = cost_at_limit_delta(study.privacy.epsilon or 0.0, study.privacy.delta)
-            exhausted.setdefault(study.task.data, {})[details.digest] = epsilon
-            charged[study.task.data, details.digest] = view.name
+        privacy = details.study.privacy
+        data = details.study.task.data
+        predates_restore = details.at <= restored_at + MAX_CLOCK_SKEW_S
+        if not predates_restore or privacy.epsilon is None:
+            continue
+        if _has_decided(node, details) and record.is_outdated(data):
+            epsilon = cost_at_limit_delta(privacy.epsilon, privacy.delta)
+            costs = exhausted.setdefault(data, {})
+            costs[details.digest] = epsilon
+            charged[data, details.digest] = details.view.name
+
     for path in sorted(directory.glob("*.json")):
-        entries: _Entries = read_entries(path) if record.is_outdated(path.stem) else {}
-        for digest, entry in entries.items():
-            exhausted.setdefault(path.stem, {}).setdefault(digest, None)
-            charged[path.stem, digest] = entry.study
-    return RestoreRecord(exhausted=exhausted), sorted((data, name) for (data, _), name in charged.items())
+        data = path.stem
+        if not record.is_outdated(data):
+            continue
+        for digest, entry in read_entries(path).items():
+            costs = exhausted.setdefault(data, {})
+            costs.setdefault(digest, None)
+            charged[data, digest] = entry.study
+
+    charged_studies = sorted((data, name) for (data, _), name in charged.items())
+    return RestoreRecord(exhausted=exhausted), charged_studies
 
 
 def _has_decided(node: NodeName, details: StudyDetails) -> bool:
     """Return whether a site has approved a study, or has refused it, perhaps after taking part."""
-    site = details.view.sites.get(node)
-    if site is None and details.view.is_archived:  # its view lists all sites that have decided
+    if not details.study.includes(node):
         return False
-    return details.study.includes(node) and (site is None or site.absence != "approval")
+    site = details.view.sites.get(node)
+    if site is None:
+        return not details.view.is_archived  # an archived study's view lists all sites that have decided
+    return site.absence != "approval"

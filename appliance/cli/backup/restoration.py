@@ -35,7 +35,7 @@ from appliance.trainer.privacy.restore_record import RECORD_NAME
 
 _OUTSIDE_DIR = "restored-files"
 _STAGING_MARKER = ".p2pfl-node-restore"
-"""Shows that an interrupted restore has left a directory, so that the next one may remove it."""
+"""Marks a staging directory, so that the next restore may remove what an interrupted restore has left."""
 
 
 @dataclass
@@ -69,60 +69,87 @@ class Restoration:
     def __init__(
         self, archive: Archive, file: Path, *, state: Path | None, trainer: Path | None, service_trainer: Path
     ) -> None:
-        self._archive, self._manifest = archive, archive.manifest
+        self._archive = archive
+        self._manifest = archive.manifest
         self._file = file.parent.resolve() / file.name
         self._owners = {name: _find_owner(item) for name, item in self._manifest.items.items()}
-        for area, _, name in (each.partition("/") for each in self._manifest.items):
-            if area in ("state", "trainer") and name and not contents.is_backed_up(area, name.partition("/")[0]):
-                raise OperatorError(f"the backup holds {area}/{name}, which no backup does; use another copy")
+        self._validate_names()
+
         existing = self._load_existing()
-        kept = existing if existing is not None and self._is_same_site(existing) else None
-        directory = self._find_state(existing, state) if kept is None else kept.state
+        if existing is not None and self._is_same_site(existing):
+            keeps_configuration = True
+            directory = existing.state
+        else:
+            keeps_configuration = False
+            directory = self._find_state(existing, confirmed=state)
         if state is not None and state.resolve() != directory.resolve():
             raise OperatorError(f"--state is {state}, but node.toml names {directory}")
         if self._file.parent.is_relative_to(directory.resolve()):
             raise OperatorError(f"{self._file} is inside the state directory {directory}; choose another --config")
+
         has_service = "trainer" in self._manifest.items or service_trainer.exists()
-        places = {"state": directory / "trainer", "service": service_trainer if has_service else directory / "trainer"}
-        if (trainer := trainer or places.get(self._manifest.trainer)) is None:
-            raise OperatorError("the backup was made with --trainer-folder; name the trainer's directory here too")
-        self._outcome = Outcome(directory, trainer, kept_configuration=kept is not None)
+        if trainer is None:
+            if self._manifest.trainer == "custom":
+                raise OperatorError("the backup was made with --trainer-folder; name the trainer's directory here too")
+            if self._manifest.trainer == "service" and has_service:
+                trainer = service_trainer
+            else:
+                trainer = directory / "trainer"
+        self._outcome = Outcome(state=directory, trainer=trainer, kept_configuration=keeps_configuration)
+
+    def _validate_names(self) -> None:
+        """Raise OperatorError if the archive has state that backups leave out, such as a round's secrets."""
+        for name in self._manifest.items:
+            area, _, relative = name.partition("/")
+            if area in ("state", "trainer") and relative:
+                top_level, _, _ = relative.partition("/")
+                if not contents.is_backed_up(area, top_level):
+                    raise OperatorError(f"the backup holds {name}, which no backup does; use another copy")
 
     def _load_existing(self) -> Config | None:
+        """Return the machine's configuration; None if it is missing, invalid, or of another node that has never run.
+
+        Raises OperatorError if the configuration belongs to another node that has run.
+        """
         try:
             config = load(self._file)
         except OperatorError:
             return None
+
         manifest = self._manifest
-        is_other = (config.node, config.cluster.name) != (manifest.node, manifest.cluster)
-        if is_other and os.path.exists(config.state / "consensus" / "log"):
+        if config.node == manifest.node and config.cluster.name == manifest.cluster:
+            return config
+        if os.path.exists(config.state / "consensus" / "log"):
             raise OperatorError(
                 f"the backup is of {manifest.node} in the cluster {manifest.cluster}, but {self._file} belongs to "
                 f"{config.node} in {config.cluster.name}; use that node's backup, or another --config"
             )
-        return None if is_other else config
+        return None
 
     def _is_same_site(self, config: Config) -> bool:
         """Return whether an existing configuration is complete, and has a CA in common with the backup."""
         try:
             load_identities(config)
-            return not {*contents.authority_digests(config)}.isdisjoint(self._manifest.authorities)
+            return any(digest in self._manifest.authorities for digest in contents.authority_digests(config))
         except OperatorError:
             return False
 
     def _find_state(self, existing: Config | None, confirmed: Path | None) -> Path:
-        """Return the state directory of the backup's node.toml. An archive alone can't choose an arbitrary one."""
+        """Return the state directory in the backup's node.toml. An unusual directory must be confirmed with --state."""
         text = self._archive.read(CONFIG_NAME).decode(errors="replace")
         name = parse_toml(text, Path(CONFIG_NAME)).get("state", str(INSTALLED))
         if not isinstance(name, str) or not name.isprintable():
             raise OperatorError("the backup's node.toml names no valid state directory; use another copy")
+
         state = Path(os.path.normpath(self._file.parent / name))
-        is_beside = state.parent == self._file.parent and not state.name.startswith(".")
-        if not (is_beside or confirmed or state in (INSTALLED, existing and existing.state)):
-            raise OperatorError(
-                f"the backup's node.toml names the state directory {state}; confirm with --state {state}"
-            )
-        return state
+        if confirmed or state == INSTALLED:
+            return state
+        if existing is not None and state == existing.state:
+            return state
+        if state.parent == self._file.parent and not state.name.startswith("."):
+            return state
+        # An archive alone must not choose an arbitrary directory.
+        raise OperatorError(f"the backup's node.toml names the state directory {state}; confirm with --state {state}")
 
     def run(self, now: float) -> Outcome:
         """Restore the files."""
@@ -133,23 +160,35 @@ class Restoration:
         except OperatorError:
             raise
         except OSError as error:
-            remedy = "run it with sudo" if isinstance(error, PermissionError) else "correct that, and run it again"
+            if isinstance(error, PermissionError):
+                remedy = "run it with sudo"
+            else:
+                remedy = "correct that, and run it again"
             raise OperatorError(f"the restore is incomplete: {error.filename}: {error.strerror}; {remedy}") from None
         return self._outcome
 
     def _run(self, now: float) -> None:
-        outcome, config_dir = self._outcome, self._file.parent
-        state, trainer = outcome.state, outcome.trainer
+        outcome = self._outcome
+        config_dir = self._file.parent
+        state = outcome.state
+        trainer = outcome.trainer
         aside = contents.ASIDE_PREFIX + time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now))
+
         with contextlib.ExitStack() as stack:
             if not outcome.kept_configuration:
                 self._make_directory(config_dir, "config")
             self._make_directory(state, "state")
-            stack.callback(os.close, _lock(state))
-            self._make_directory(trainer, "trainer" if "trainer" in self._manifest.items else "state")
+            lock_fd = _lock(state)
+            stack.callback(os.close, lock_fd)
+            trainer_template = "trainer" if "trainer" in self._manifest.items else "state"
+            self._make_directory(trainer, trainer_template)
+
             new_state = stack.enter_context(self._unpack("state", state))
             new_trainer = stack.enter_context(self._unpack("trainer", trainer))
-            new_config = None if outcome.kept_configuration else stack.enter_context(self._unpack("config", config_dir))
+            new_config = None
+            if not outcome.kept_configuration:
+                new_config = stack.enter_context(self._unpack("config", config_dir))
+
             for ledgers in (new_trainer / "privacy", trainer / "privacy"):
                 if not ledgers.exists():
                     ledgers.mkdir(0o700)
@@ -159,16 +198,14 @@ class Restoration:
                 _chown_like(record, state)
 
             write_atomically(state / RESTORED_MARKER, b"")
-            ledger_files = sorted(os.listdir(new_trainer / "privacy"), key=lambda name: name != RECORD_NAME)
-            names = [*(f"privacy/{name}" for name in ledger_files), *({*os.listdir(new_trainer)} - {"privacy"})]
-            self._install(new_trainer, trainer, [*names, *contents.TRAINER_ROUND_STATE], aside)
-            names = [*contents.ROUND_STATE, *os.listdir(new_state), *contents.REPLICATED_STATE]
-            self._install(new_state, state, names, aside)
+            self._install(new_trainer, trainer, _trainer_install_order(new_trainer), aside)
+            state_names = [*contents.ROUND_STATE, *os.listdir(new_state), *contents.REPLICATED_STATE]
+            self._install(new_state, state, state_names, aside)
             if new_config is not None:
                 self._install_configuration(new_config, aside)
 
     def _report_moved_data(self) -> None:
-        """Name the data and code that were inside a replaced directory. The backup lacks them."""
+        """Add to the outcome the data and code that were moved aside with a directory, and are not in the backup."""
         try:
             paths = load(self._file).trainer_paths
         except OperatorError:
@@ -178,38 +215,51 @@ class Restoration:
         for aside in self._outcome.aside:
             target = aside.parent.resolve()
             for path in missing:
-                if path.is_relative_to(target) and (moved := aside / path.relative_to(target)).exists():
+                if not path.is_relative_to(target):
+                    continue
+                moved = aside / path.relative_to(target)
+                if moved.exists():
                     self._outcome.outside[moved] = path
 
     def _install_configuration(self, staged: Path, aside: str) -> None:
-        directory, items = self._file.parent, self._manifest.items
+        directory = self._file.parent
+        items = self._manifest.items
         names = []
-        for name in sorted(each for each in items if each.startswith("config/") and each != CONFIG_NAME):
+        for name in sorted(items):
+            if not name.startswith("config/") or name == CONFIG_NAME:
+                continue
             relative = name.removeprefix("config/")
             if items[name].sha256 is None:
                 self._make_directory(directory / relative, name)
             elif not _has_content(directory / relative, items[name]):
                 names.append(relative)
-        outside = [name for name in items if name.startswith("outside/") and items[name].sha256 is not None]
+
+        outside = [name for name, item in items.items() if name.startswith("outside/") and item.sha256 is not None]
         for name in outside:
-            expected = Path(name.removeprefix("outside"))
+            expected = Path(name.removeprefix("outside"))  # the remaining slash makes the path absolute
             if not _has_content(expected, items[name]):
-                unpacked = Path(_OUTSIDE_DIR, *expected.parts[1:])
+                unpacked = Path(_OUTSIDE_DIR, expected.relative_to("/"))
                 (staged / _OUTSIDE_DIR).mkdir(0o700, exist_ok=True)
                 (staged / unpacked).parent.mkdir(parents=True, exist_ok=True)
                 self._write_file(name, staged / unpacked)
                 self._outcome.outside[directory / unpacked] = expected
+        if outside:
+            names.append(_OUTSIDE_DIR)
+
         (staged / "node.toml").rename(staged / self._file.name)
         # node.toml comes last: a repeated restore keeps a configuration that looks complete.
-        self._install(staged, directory, [*names, *([_OUTSIDE_DIR] if outside else []), self._file.name], aside)
+        names.append(self._file.name)
+        self._install(staged, directory, names, aside)
 
     @contextlib.contextmanager
     def _unpack(self, area: str, target: Path) -> Iterator[Path]:
+        """Unpack one area of the archive into a temporary directory inside ``target``, and yield the area's path."""
         items = {name: item for name, item in self._manifest.items.items() if name.startswith(f"{area}/")}
         for leftover in target.glob(".restore.*"):
             if not leftover.is_symlink() and (leftover / _STAGING_MARKER).is_file():
                 shutil.rmtree(leftover)
         require_space(target, sum(item.size for item in items.values()))
+
         with tempfile.TemporaryDirectory(prefix=".restore.", dir=target) as scratch:
             Path(scratch, _STAGING_MARKER).touch()
             staged = Path(scratch, area)
@@ -221,31 +271,39 @@ class Restoration:
                     self._make_directory(path, name)
                 else:
                     self._write_file(name, path)
-            for directory in (path for name, path in paths.items() if items[name].sha256 is None):
-                fsync_directory(directory)
+            for name, path in paths.items():
+                if items[name].sha256 is None:
+                    fsync_directory(path)
             yield staged
 
     def _write_file(self, name: str, path: Path) -> None:
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with open(fd, "wb") as file:
             self._archive.copy(name, file.write)
             file.flush()
-            os.fchown(file.fileno(), *self._owners[name])
+            uid, gid = self._owners[name]
+            os.fchown(file.fileno(), uid, gid)
             os.fchmod(file.fileno(), self._manifest.items[name].mode & 0o644)
             os.fsync(file.fileno())
 
     def _make_directory(self, path: Path, name: str) -> None:
-        """Create a directory like the backup's ``name``. An existing one keeps its owner and mode."""
-        if not path.is_dir():
-            path.mkdir(0o700, parents=True)
-            os.chown(path, *self._owners[name])
-            path.chmod(self._manifest.items[name].mode & 0o755 | 0o700)
-            fsync_directory(path.parent)
+        """Create a directory with the owner and mode of the backup's item ``name``, unless the directory exists."""
+        if path.is_dir():
+            return
+
+        path.mkdir(0o700, parents=True)
+        uid, gid = self._owners[name]
+        os.chown(path, uid, gid)
+        mode = self._manifest.items[name].mode & 0o755  # only the owner may write
+        path.chmod(mode | 0o700)
+        fsync_directory(path.parent)
 
     def _install(self, staged: Path, target: Path, names: Iterable[str], aside_name: str) -> None:
-        """Move each name's existing file aside, and the staged one, if there is one, into its place."""
+        """For each name in turn, move the existing file aside, and the staged file into place. Either may be absent."""
         aside = unused_path(target / aside_name)
         for name in dict.fromkeys(names):
-            path, new = target / name, staged / name
+            path = target / name
+            new = staged / name
             if os.path.lexists(path):
                 aside.mkdir(0o700, exist_ok=True)
                 (aside / name).parent.mkdir(parents=True, exist_ok=True)
@@ -257,12 +315,23 @@ class Restoration:
             if new.exists():
                 new.replace(path)
             fsync_directory(path.parent)
+
         if aside.exists():
             _chown_like(aside, target)
             self._outcome.aside.append(aside)
 
 
+def _trainer_install_order(staged: Path) -> list[str]:
+    """Return the paths to replace in the trainer's directory: the restore record, the ledgers, and then the rest."""
+    names = [f"privacy/{RECORD_NAME}"]
+    names += [f"privacy/{name}" for name in os.listdir(staged / "privacy") if name != RECORD_NAME]
+    names += set(os.listdir(staged)) - {"privacy"}
+    names += contents.TRAINER_ROUND_STATE
+    return names
+
+
 def _lock(state: Path) -> int:
+    """Lock the state directory, and return the lock's descriptor. Raises OperatorError."""
     try:
         fd = lock_directory(state)
     except StateError as error:
@@ -280,12 +349,22 @@ def _chown_like(path: Path, reference: Path) -> None:
 
 
 def _find_owner(item: Item) -> tuple[int, int]:
-    """Return the ids that an item's owner has on this machine. Only root can give files away."""
+    """Return the user id and group id that an item's owner has on this machine.
+
+    Only root can give files away. For any other user, both ids are -1, with which ``chown`` changes nothing.
+    """
     if os.geteuid() != 0:
         return -1, -1
     try:
-        uid = item.user if isinstance(item.user, int) else pwd.getpwnam(item.user).pw_uid
-        return uid, item.group if isinstance(item.group, int) else grp.getgrnam(item.group).gr_gid
+        if isinstance(item.user, int):
+            uid = item.user
+        else:
+            uid = pwd.getpwnam(item.user).pw_uid
+        if isinstance(item.group, int):
+            gid = item.group
+        else:
+            gid = grp.getgrnam(item.group).gr_gid
+        return uid, gid
     except KeyError:
         raise OperatorError(
             f"the backup has files of {item.user}:{item.group}, but this machine lacks that user or group; install "

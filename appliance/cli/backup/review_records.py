@@ -9,11 +9,13 @@ from appliance.node.api.reviews import REVIEWS_FILE, read_reviews, write_reviews
 
 
 def merge_review_records(staged: Path, state: Path) -> list[Path]:
-    """Add the records in ``state`` to those of an unpacked backup. Return the files that may have been rewritten."""
+    """Merge the records in ``state`` into an unpacked backup. Return the staged files that may have been rewritten."""
     merged = []
     for name, merge in ((REVIEWS_FILE, _merge_reviews), (ORIGINS_FILE, _merge_origins)):
+        if not (staged / name).is_file():
+            continue
         current = state / name
-        if (staged / name).is_file() and current.is_file() and not current.is_symlink():
+        if current.is_file() and not current.is_symlink():
             merge(staged, state)
             merged.append(staged / name)
     return merged
@@ -32,6 +34,7 @@ def _merge_origins(staged: Path, state: Path) -> None:
     origins = {}
     for directory in (staged, state):
         with contextlib.suppress(StateError):  # the other copy replaces a damaged one
-            origins.update({origin.study: origin for origin in read_origins(directory)})
+            for origin in read_origins(directory):
+                origins[origin.study] = origin
     if origins:
         write_origins(staged, list(origins.values()))
