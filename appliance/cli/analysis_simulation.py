@@ -15,17 +15,25 @@ from appliance.tables.report_lines import warning_line
 
 
 def print_analysis(job: AnalysisSimulationJob, outcome: AnalysisOutcome, folder: Path | None) -> None:
-    """Print the result, and write it to any ``folder``. Raises OperatorError, also if only one table has failed."""
+    """Print the result, and write its files to ``folder`` unless that is None.
+
+    Raises OperatorError if the analysis has failed, even in only one table.
+    """
     for warning in outcome.warnings:
-        click.echo(wrap_warning(warning_line(escape_unprintable(warning))), err=True)
+        line = warning_line(escape_unprintable(warning))
+        click.echo(wrap_warning(line), err=True)
 
     study = job.study
     result = build_result(study.name, job.sites.names, outcome.sums, outcome.tables, outcome.error)
-    origin = "random shards of one table" if job.sites.is_partition else "one for each table"
-    sums = f"{result.sums} sum{'s' * (result.sums != 1)}"
-    sites = f"{len(result.sites)} simulated site{'s' * (len(result.sites) != 1)}"
-    click.echo(f"{study.name} on {sites} ({origin}), in {sums}\n")
+    if job.sites.is_partition:
+        origin = "random shards of one table"
+    else:
+        origin = "one for each table"
+    site_noun = "site" if len(result.sites) == 1 else "sites"
+    sum_noun = "sum" if result.sums == 1 else "sums"
+    click.echo(f"{study.name} on {len(result.sites)} simulated {site_noun} ({origin}), in {result.sums} {sum_noun}\n")
     print_tables(result.tables, result.sites)
+
     if folder is not None:
         write_result(result, folder)
     if outcome.error:

@@ -22,7 +22,14 @@ from appliance.trainer.process.analysis_session import find_analysis_data
 
 
 class AnalysisOutcome(Struct, frozen=True):
-    """``tables`` is the result as a cluster would commit it."""
+    """The outcome of a simulated analysis.
+
+    Attributes:
+        tables: the encoded result, as a cluster would commit it.
+        sums: the number of sums that the analysis needed.
+        error: why the analysis or one of its tables has failed; empty after a success.
+        warnings: the warnings about the data, each after the name of its table or site.
+    """
 
     tables: bytes
     sums: int
@@ -63,16 +70,23 @@ class AnalysisSimulationJob(Job[AnalysisOutcome], frozen=True):
         ):
             analysis = load_analysis(task, code)
             tables = {name: load_rows(task, data) for name, data in datasets.items()}
+
             sites = tables
             if self.sites.is_partition:
                 (whole,) = tables.values()
-                sites = dict(zip(self.sites.names, whole.split(len(self.sites.names)), strict=True))
+                shards = whole.split(len(self.sites.names))
+                sites = dict(zip(self.sites.names, shards, strict=True))
             for name, rows in sites.items():
-                rows.site = name.encode()[-SITE_NAME_BYTES:].decode(errors="ignore")  # it may be a long path
+                name_end = name.encode()[-SITE_NAME_BYTES:]  # the name may be a long path
+                rows.site = name_end.decode(errors="ignore")
+
             transcript, error = run_locally(analysis, task.options, sites, self.study.digest)
 
-        warnings = [f"{name}: {text}" for name, rows in tables.items() for text in rows.warnings]
-        warnings += [f"{name}: {text}" for name, rows in sites.items() for text in rows.findings]
+        warnings = []
+        for name, rows in tables.items():
+            warnings += [f"{name}: {text}" for text in rows.warnings]
+        for name, rows in sites.items():
+            warnings += [f"{name}: {text}" for text in rows.findings]
         return AnalysisOutcome(
             tables=transcript.result or b"{}", sums=len(transcript.sums), error=error, warnings=warnings
         )
@@ -82,7 +96,8 @@ class AnalysisSimulationJob(Job[AnalysisOutcome], frozen=True):
         sites = self.sites
         if sites.is_partition:
             whole = replace(sites.shards[0], shards=1)
-            return {Path(whole.path or "").stem: whole}
+            name = Path(whole.path or "").stem
+            return {name: whole}
         if sites.shards:
             return dict(zip(sites.names, sites.shards, strict=True))
 

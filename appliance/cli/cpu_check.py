@@ -1,5 +1,6 @@
 """Checks CPU features before NumPy is imported; on an unsupported CPU, the import dies with "Illegal instruction"."""
 
+import contextlib
 import re
 import subprocess
 import sys
@@ -12,16 +13,24 @@ _X86_64_V2 = frozenset({"cx16", "lahf_lm", "popcnt", "pni", "ssse3", "sse4_1", "
 
 def check_cpu() -> None:
     """Exit with an error message if this CPU cannot run the installed NumPy."""
-    try:
-        with CPUINFO.open() as lines:
-            flags = next((line.split() for line in lines if re.match(r"flags\s*:", line)), None)
-    except OSError:
+    missing = _missing_features()
+    if not missing:
         return
-    if flags is None or not (missing := _X86_64_V2.difference(flags)):  # None: not x86
-        return
+
     # Older releases and distribution builds of NumPy have lower requirements, so test the installed one.
-    if subprocess.run([sys.executable, "-P", "-c", "import numpy"], capture_output=True, check=False).returncode:
+    numpy_import = subprocess.run([sys.executable, "-P", "-c", "import numpy"], capture_output=True, check=False)
+    if numpy_import.returncode != 0:
+        names = ", ".join(sorted(missing))
         sys.exit(
-            f"Error: NumPy needs a processor with x86-64-v2, and this one lacks {', '.join(sorted(missing))}; "
+            f"Error: NumPy needs a processor with x86-64-v2, and this one lacks {names}; "
             "give a virtual machine a newer CPU model, such as the host's, or use a newer machine"
         )
+
+
+def _missing_features() -> frozenset[str]:
+    """Return the x86-64-v2 flags that the CPU lacks; empty if it is not an x86 CPU, or its flags can't be read."""
+    with contextlib.suppress(OSError), CPUINFO.open() as lines:
+        for line in lines:
+            if re.match(r"flags\s*:", line):
+                return _X86_64_V2.difference(line.split())
+    return frozenset()

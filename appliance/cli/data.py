@@ -14,8 +14,9 @@ from appliance.cli.shared.rendering import console, table
 from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.config import load
+from appliance.config.config import Config, load
 from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Data
 from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
 
@@ -31,33 +32,46 @@ def data() -> None:
 def describe(file: Path, name: str | None) -> None:
     """Summarize the columns of this site's table NAME. No data leaves this machine."""
     config = load(file)
-    tables = {key: item for key, item in config.data.items() if item.source == "table"}
-    if not tables:
-        raise OperatorError(f'this site has no table; add one to {file}: [data.NAME], source = "table", path = ...')
-    if name not in tables and (name is not None or len(tables) > 1):
-        available = ", ".join(sorted(tables))
-        raise OperatorError(
-            f"{'specify a table' if name is None else f'there is no table {name}'}; this site has {available}"
-        )
-    source = tables[name] if name else next(iter(tables.values()))
-    content = run_job(DescribeJob(source), LocalSite(file, config))
+    source = _select_table(config, file, name)
+    content = run_job(DescribeJob(source), LocalSite(file=file, config=config))
 
     headings = ("missing", "distinct", "min", "mean", "max")
     columns = table("column", *headings, right=headings)
     for column in content.columns:
-        display_name = column.name if column.study_name == column.name else f"{column.name} = {column.study_name}"
+        display_name = column.name
+        if column.study_name != column.name:
+            display_name += f" = {column.study_name}"
         values = map(_format_number, column.statistics)
         columns.add_row(Text(escape_unprintable(display_name)), str(column.missing), str(column.distinct), *values)
     click.echo(f"{source.path}: {content.rows} rows")
     console().print(columns)
-    if days := [column.name for column in content.columns if column.is_days]:
-        click.echo(f"in days (dates since 1970): {escape_unprintable(', '.join(days))}")
+
+    day_columns = [column.name for column in content.columns if column.is_days]
+    if day_columns:
+        names = escape_unprintable(", ".join(day_columns))
+        click.echo(f"in days (dates since 1970): {names}")
     if content.unreadable:
-        click.echo(
-            f"unsupported columns (neither text nor numeric): {escape_unprintable(', '.join(content.unreadable))}"
-        )
+        names = escape_unprintable(", ".join(content.unreadable))
+        click.echo(f"unsupported columns (neither text nor numeric): {names}")
     for warning in content.warnings:
-        click.echo(wrap_warning(warning_line(escape_unprintable(warning))))
+        line = warning_line(escape_unprintable(warning))
+        click.echo(wrap_warning(line))
+
+
+def _select_table(config: Config, file: Path, name: str | None) -> Data:
+    """Return the named table or, without a name, the site's only table. Raises OperatorError."""
+    tables = {key: dataset for key, dataset in config.data.items() if dataset.source == "table"}
+    if not tables:
+        raise OperatorError(f'this site has no table; add one to {file}: [data.NAME], source = "table", path = ...')
+
+    available = ", ".join(sorted(tables))
+    if name is None:
+        if len(tables) > 1:
+            raise OperatorError(f"specify a table; this site has {available}")
+        return next(iter(tables.values()))
+    if name not in tables:
+        raise OperatorError(f"there is no table {name}; this site has {available}")
+    return tables[name]
 
 
 @data.command(short_help="Show column statistics pooled across all sites.")
@@ -73,26 +87,33 @@ def statistics(file: Path, study: str | None) -> None:
     lineage = api.lineage(study)
     if not lineage:
         raise OperatorError("there is no model yet; see p2pfl-node study list")
+
     latest = lineage[-1]
     pooled = read_statistics(api.model(latest))
     task = api.study(latest.study).study.task
-    names = [*task.options.get("numbers", [])]
-    label = [task.options["label"]] if task_type(task).has_feature_columns and "classes" not in task.options else []
-    if pooled is None or not names + label:
+    features = list(task.options.get("numbers", []))
+    has_numeric_target = task_type(task).has_feature_columns and "classes" not in task.options
+    target = task.options["label"] if has_numeric_target else ""
+    has_numeric_columns = bool(features) or has_numeric_target
+    if pooled is None or not has_numeric_columns:
         raise OperatorError(f"the study {latest.study} does not use a table with numeric columns")
     if not pooled.any():
         raise OperatorError(f"the statistics round of the study {latest.study} has not finished; try again soon")
+
     headings = ("count", "missing", "mean", "std")
     columns = table("column", *headings, right=headings)
     # Column order in ``pooled``: the numeric features, their logarithms, then the target for regression.
-    column_stats = [*zip(names, pooled.T, strict=False), *zip(label, pooled.T[-1:], strict=False)]
-    for name, (values, missing, mean, std) in column_stats:
-        columns.add_row(
-            Text(escape_unprintable(name)), f"{values:.0f}", f"{missing:.0f}", _format_number(mean), _format_number(std)
-        )
+    column_stats = list(zip(features, pooled.T, strict=False))
+    if has_numeric_target:
+        column_stats.append((target, pooled.T[-1]))
+    for name, (count, missing, mean, std) in column_stats:
+        label = Text(escape_unprintable(name))
+        columns.add_row(label, f"{count:.0f}", f"{missing:.0f}", _format_number(mean), _format_number(std))
     click.echo(f"{latest.study}: statistics pooled across all sites")
     console().print(columns)
 
 
 def _format_number(value: float) -> str:
-    return f"{value:.0f}" if 1e5 <= abs(value) < 1e15 else f"{value:.5g}"
+    if 1e5 <= abs(value) < 1e15:  # five significant digits would need an exponent
+        return f"{value:.0f}"
+    return f"{value:.5g}"

@@ -46,7 +46,7 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
     succeeds.
     """
     console = Console()
-    mnist_path = data[1]
+    _, mnist_path = data
     with _working_directory(keep) as folder, exit_on_interrupt():
         if story == "fraud":
             _run_fraud_demo(console, folder)
@@ -54,15 +54,18 @@ def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Pa
         if story == "survival":
             _run_survival_demo(console, folder, is_kept=keep is not None)
             return
+
         files = create_cluster(folder / "cluster", demo_plan(nodes, mnist_path, interactive=stay))
         with LocalCluster.running(files) as cluster:
             if stay:
                 _run_interactive(console, cluster)
             else:
                 _run_failover_demo(console, cluster, rounds, is_mnist=mnist_path is not None)
-        closing_message = (
-            "All nodes have stopped." if stay else f"To kill the leader yourself, run:  {program_command()} demo --stay"
-        )
+
+        if stay:
+            closing_message = "All nodes have stopped."
+        else:
+            closing_message = f"To kill the leader yourself, run:  {program_command()} demo --stay"
         console.print(f"\n{closing_message}", highlight=False, soft_wrap=True)
 
 
@@ -73,13 +76,16 @@ def _run_fraud_demo(console: Console, folder: Path) -> None:
     echo("generating payment data for five banks")
     banks = scenario.write_datasets(folder / "payments", payments.SEEDS[0])
     lineage = scenario.train_federated(folder / "cluster", banks, echo)
+
     echo("training baselines: each bank alone, then on pooled data; this takes a minute or two")
     local_scores, pooled_score = scenario.train_baselines(folder / "payments", banks)
+
     final_metrics = lineage[-1].metrics
+    federated_score = 0.0
+    if final_metrics is not None and final_metrics.f1:
+        federated_score = final_metrics.f1
     console.print()
-    console.print(
-        scenario.comparison_table(local_scores, 0.0 if final_metrics is None else final_metrics.f1 or 0.0, pooled_score)
-    )
+    console.print(scenario.comparison_table(local_scores, federated_score, pooled_score))
 
 
 def _run_survival_demo(console: Console, folder: Path, *, is_kept: bool) -> None:
@@ -92,13 +98,17 @@ def _run_survival_demo(console: Console, folder: Path, *, is_kept: bool) -> None
     sizes = ", ".join(str(hospital.patients) for hospital in patients.HOSPITALS)
     echo(f"Five hospitals with invented cancer patients: {sizes}.")
     echo("Each runs a node. No row leaves a hospital; members see only totals of all five.\n")
+
     result = scenario.analyze_federated(folder, hospitals, echo)
-    cox, curves = result.tables["cox"], result.tables["survival"]
+    cox = result.tables["cox"]
+    curves = result.tables["survival"]
     echo()
     print_tables({"cox": cox}, result.sites)
     echo("", *scenario.draw_curves(curves), sep="\n")
+
     echo("\nOnly a demo can pool the rows. For comparison, a separate computation on them:\n")
     echo(scenario.cox_comparison(cox, hospitals), "", scenario.survival_comparison(curves, hospitals))
+
     if is_kept:
         write_result(result, folder / "result")
     else:
@@ -108,7 +118,8 @@ def _run_survival_demo(console: Console, folder: Path, *, is_kept: bool) -> None
 def _run_interactive(console: Console, cluster: LocalCluster) -> None:
     """Run the interactive demo until Ctrl-C, which is the normal way to exit."""
     with contextlib.suppress(KeyboardInterrupt):
-        asyncio.run(stay_up(cluster, functools.partial(console.print, highlight=False, soft_wrap=True, markup=False)))
+        echo = functools.partial(console.print, highlight=False, soft_wrap=True, markup=False)
+        asyncio.run(stay_up(cluster, echo))
 
 
 def _run_failover_demo(console: Console, cluster: LocalCluster, rounds: int, *, is_mnist: bool) -> None:
@@ -125,16 +136,21 @@ def _run_failover_demo(console: Console, cluster: LocalCluster, rounds: int, *, 
             raise
         finally:
             scenario.close()
+
     round_ = scenario.table_round()
     if round_ is None:
         raise OperatorError("no round included updates from all nodes")
+
     by_round = {model.round: model for model in scenario.lineage}
     console.print()
     console.print(table_one(scenario.lineage[0], scenario.updates[round_], by_round[round_], is_mnist=is_mnist))
     console.print()
     console.print(table_two(scenario.timeline.rows()))
+
+    trained_rounds = len(scenario.lineage) - 1  # without the initial model
+    elapsed_s = time.monotonic() - started
     console.print(
-        f"\n{len(scenario.lineage) - 1} rounds in {time.monotonic() - started:.0f} s. The leader was killed in round "
+        f"\n{trained_rounds} rounds in {elapsed_s:.0f} s. The leader was killed in round "
         f"{scenario.killed_in_round}. A new leader was elected after {scenario.election_s:.2f} s (the paper: "
         f"{paper_results.NEW_LEADER_S:.0f} s), and the round was committed after {scenario.recovery_s:.2f} s. No node "
         "repeated its training, and all nodes have the same models.",

@@ -4,7 +4,6 @@ import base64
 import contextlib
 import shlex
 import ssl
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -75,7 +74,9 @@ def evidence(
     \b
       p2pfl-node evidence --recompute STUDY-evidence.json --trust cluster.json
     """
-    root = check.RootOfTrust([check.parse_names(value) for value in founders], revoked, allow_majority)
+    root = check.RootOfTrust(
+        founders=[check.parse_names(value) for value in founders], revoked=revoked, allow_majority=allow_majority
+    )
     if recompute:
         if out or force or totals:
             raise click.UsageError("--recompute reads a file, so --out, --force and --totals have no effect")
@@ -86,27 +87,46 @@ def evidence(
         fields = _read_verified(Path(study), list(trust), root, merge)
         recompute_result(fields, code, LocalSite.find(file, is_required=False), digest)
         return
+
     if code:
         raise click.UsageError("--code needs --recompute")
     if digest:
         raise click.UsageError("--digest needs --recompute")
     config = load(file)
-    if not founders and (allow_majority or (revoked and config.cluster.file is None)):
+    revokes_with_shared_ca = bool(revoked) and config.cluster.file is None
+    needs_founders = allow_majority or revokes_with_shared_ca
+    if needs_founders and not founders:
         raise click.UsageError("--revoked and --allow-majority need --founders")
+
     path = out or Path(f"{study}-evidence.json")
     check_overwrite(path, force=force)
     with show_progress("collecting the signed entries"):
         chunks = NodeApi(config.state).evidence_chunks(study, totals=totals)
-        write_atomically(path, chunks, 0o600 if totals else 0o644, chown=False)
+        mode = 0o600 if totals else 0o644
+        write_atomically(path, chunks, mode, chown=False)
     if totals:
         click.echo(f"warning: {path} has all totals of the analysis.\n{_TOTALS_WARNING}", err=True)
-    cluster_files = [] if config.cluster.file is None else [config.cluster.file, *_earlier_files(config.cluster.file)]
+    _verify_export(config, path, trust, root, merge)
+
+
+def _verify_export(
+    config: Config, path: Path, trust: tuple[Path, ...], root: check.RootOfTrust, merge: tuple[Path, ...]
+) -> None:
+    """Verify an exported file with the node's cluster files or shared CAs, and ``trust``. Raises OperatorError."""
+    cluster_files = []
+    if config.cluster.file is not None:
+        cluster_files = [config.cluster.file, *_earlier_files(config.cluster.file)]
+
     try:
-        shared_cas = _shared_cas(config, path) if founders or not cluster_files else []
+        shared_cas = []
+        if root.founders or not cluster_files:
+            shared_cas = _shared_cas(config, path)
         try:
             _verify(path, [*cluster_files, *shared_cas, *trust], root, merge)
         except check.UnanchoredError as error:
-            if any(root) or trust or not cluster_files:
+            has_trust_options = _is_supplied(root) or bool(trust)
+            if has_trust_options or not cluster_files:
+                raise
                 raise
             click.echo(f"the cluster file does not verify all of it: {error}")
             _verify(path, _shared_cas(config, path), root, merge)
@@ -114,10 +134,21 @@ def evidence(
         raise OperatorError(f"{path} failed verification: {error}") from None
 
 
+def _is_supplied(root: check.RootOfTrust) -> bool:
+    """Return whether the command line has set any field of the root of trust."""
+    return any(root)
+
+
+def _check_file(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> list[str]:
+    """Verify an evidence file, and return the lines of the report. Raises VerificationError."""
+    supplied_root = root if _is_supplied(root) else None
+    return check.check(path, ca_path=None, models=[], root=supplied_root, trust=trust, merge=merge)
+
+
 def _read_verified(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> dict[str, Any]:
-    """Print the report on a file, and return its fields."""
+    """Verify an evidence file, print the report, and return the file's fields. Raises OperatorError."""
     try:
-        lines = check.check(path, None, [], root=root if any(root) else None, trust=trust, merge=merge)
+        lines = _check_file(path, trust, root, merge)
         fields = check.read_header(path)
     except check.VerificationError as error:
         raise OperatorError(f"{path} failed verification: {error}") from None
@@ -126,26 +157,29 @@ def _read_verified(path: Path, trust: list[Path], root: check.RootOfTrust, merge
 
 
 def _verify(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> None:
-    """Print the report, and the command with which an auditor gets the same one. Raises VerificationError."""
+    """Verify an evidence file, and print an auditor's command for that, and the report. Raises VerificationError."""
     with show_progress("verifying the signatures"):
-        lines = check.check(path, None, [], root=root if any(root) else None, trust=trust, merge=merge)
-    founders = [",".join(names) for names in root.founders]
-    options: dict[str, Sequence[object]] = {
-        "trust": trust[1:],
-        "founders": founders,
-        "revoked": root.revoked,
-        "merge": merge,
-    }
-    command = ["python", check.__file__, str(path), *map(str, trust[:1])]
-    command += [f"--{option}={value}" for option, values in options.items() for value in values]
-    click.echo(f"{path} can be verified offline: {shlex.join(command + ['--allow-majority'] * root.allow_majority)}")
+        lines = _check_file(path, trust, root, merge)
+
+    command = ["python", check.__file__, str(path)]
+    if trust:
+        command.append(str(trust[0]))
+        command += [f"--trust={file}" for file in trust[1:]]
+    command += ["--founders=" + ",".join(names) for names in root.founders]
+    command += [f"--revoked={file}" for file in root.revoked]
+    command += [f"--merge={file}" for file in merge]
+    if root.allow_majority:
+        command.append("--allow-majority")
+
+    click.echo(f"{path} can be verified offline: {shlex.join(command)}")
     for line in lines:
         click.echo(line)
 
 
 def _earlier_files(cluster_file: Path) -> list[Path]:
     """Return the cluster files from before recoveries, which ``member recover`` and ``member join`` keep."""
-    current, paths = read_cluster_file(cluster_file), []
+    current = read_cluster_file(cluster_file)
+    paths = []
     for path in sorted(cluster_file.parent.glob(f"{cluster_file.name}.former*")):
         with contextlib.suppress(OperatorError):  # if the study needs it, the verification names it
             former = read_cluster_file(path)
@@ -155,15 +189,30 @@ def _earlier_files(cluster_file: Path) -> list[Path]:
 
 
 def _shared_cas(config: Config, path: Path) -> list[Path]:
-    """Return the file with the node's shared CAs, if it has had any. Retired ones are written beside the evidence."""
-    installed = None if config.shared_identity is None else config.shared_identity.ca
-    content = (installed and read_if_exists(installed)) or b""
-    remembered = check.read_header(path).get("authorities", ())
-    retired = [der for der in remembered if der.encode() not in b"".join(content.split())]
+    """Return a list with one file that holds the node's shared CAs; empty if the node has never had a shared CA.
+
+    If the evidence at ``path`` names retired CAs, a file with the retired and the installed CAs is written beside it.
+    """
+    installed = None
+    installed_pem = b""
+    if config.shared_identity is not None:
+        installed = config.shared_identity.ca
+        installed_pem = read_if_exists(installed) or b""
+
+    # The evidence has each certificate in base64, which is how it appears in PEM without the line breaks.
+    unwrapped_pem = b"".join(installed_pem.split())
+    authorities = check.read_header(path).get("authorities", ())
+    retired = [authority for authority in authorities if authority.encode() not in unwrapped_pem]
     if not retired:
-        return [installed] if installed and content else []
+        if installed is not None and installed_pem:
+            return [installed]
+        return []
+
     bundle = path.with_name(f"{path.stem}-ca.pem")
-    certificates = (ssl.DER_cert_to_PEM_cert(base64.b64decode(der)).encode() for der in retired)
-    write_atomically(bundle, [*certificates, content], 0o644, chown=False)
+    retired_pems = []
+    for authority in retired:
+        der = base64.b64decode(authority)
+        retired_pems.append(ssl.DER_cert_to_PEM_cert(der).encode())
+    write_atomically(bundle, [*retired_pems, installed_pem], 0o644, chown=False)
     click.echo(f"{bundle} includes the retired CAs; an auditor must obtain each from its owner")
     return [bundle]

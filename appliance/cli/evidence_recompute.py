@@ -33,7 +33,8 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
     Args:
         evidence: the fields of a file that ``check`` has verified.
         code_dir: the directory in which the auditor supplies a plug-in. No other plug-in is imported.
-        site, digest: as for ``run_job``.
+        site: this machine's site, whose consent the plug-in may need.
+        digest: the value of ``--digest``, with which the operator agrees to run the plug-in.
     """
     task = msgspec.json.decode(evidence["study"], type=_Study).task
     if "result" not in evidence:
@@ -44,22 +45,26 @@ def recompute_result(evidence: dict[str, Any], code_dir: Path | None, site: Loca
         raise OperatorError("the file has no totals; ask a member to export it with --totals")
     if not task_type(task).declares_totals:
         _require_supplied(task, code_dir)
-    job = RecomputeJob(
-        task=task,
-        study=compute_digest(evidence["study"].encode()),
-        bundle=read_bundle(code_dir, task.bundle) if task.bundle and code_dir else None,
-        code_dir=code_dir,
-        totals=base64.b64decode(evidence["totals"]),
-    )
+
+    study = compute_digest(evidence["study"].encode())
+    bundle = None
+    if task.bundle and code_dir:
+        bundle = read_bundle(code_dir, task.bundle)
+    totals = base64.b64decode(evidence["totals"])
+    job = RecomputeJob(task=task, study=study, bundle=bundle, code_dir=code_dir, totals=totals)
+
     result = run_job(job, site, digest=digest)
     if result != evidence["result"].encode():
         raise OperatorError("the totals give another result than the signed one; use the release that the sites ran")
     click.echo("recomputed: the totals give exactly the signed result\n")
-    print_tables(decode_tables(result), ())
+    print_tables(decode_tables(result), sites=())
 
 
 def _require_supplied(task: TaskSettings, code_dir: Path | None) -> None:
-    """A matching ``task.code`` is not enough: a file could name any installed module, with its true hash."""
+    """Raise OperatorError unless the auditor supplies the plug-in in ``code_dir``.
+
+    A matching ``task.code`` is not enough: a file could name any installed module, with its true hash.
+    """
     if code_dir is None:
         raise OperatorError(
             f"the analysis is the plug-in {escape_unprintable(task.name)}, and recomputing runs its code; "
@@ -67,7 +72,10 @@ def _require_supplied(task: TaskSettings, code_dir: Path | None) -> None:
         )
     if task.bundle:
         return  # it runs only from its own files
-    module = resolve_factory(task.name).partition(":")[0].partition(".")[0]
-    sources = code_dir / f"{module}.py", code_dir / module / "__init__.py"
-    if not (module.isidentifier() and any(source.is_file() for source in sources)):
+
+    dotted_name, _, _ = resolve_factory(task.name).partition(":")
+    module, _, _ = dotted_name.partition(".")
+    sources = [code_dir / f"{module}.py", code_dir / module / "__init__.py"]
+    is_supplied = module.isidentifier() and any(source.is_file() for source in sources)
+    if not is_supplied:
         raise OperatorError(f"--code: {code_dir} has no module {escape_unprintable(module)}")

@@ -21,7 +21,7 @@ from appliance.local.experiment.result import Result
 from appliance.local.experiment.runner import ExperimentRunner, ProgressReporter
 from appliance.local.experiment.table_one import table_one
 from appliance.local.experiment.table_two import table_two
-from appliance.protocol.settings import Data
+from appliance.protocol.settings import Data, SourceName
 
 _Experiment = Callable[[ExperimentRunner], Result]
 
@@ -95,13 +95,18 @@ def _run_experiment(data: tuple[str, Path | None] | None, out: Path, run: _Exper
     """Run an experiment, write its result files and print a summary."""
     console = Console()
     report.create_output_dir(out)
+
     source, path = data or ("digits", None)
-    settings = Data(source="mnist" if source == "mnist" else "digits", path=path.absolute() if path else None)
+    absolute_path = path.absolute() if path else None
+    source_name: SourceName = "mnist" if source == "mnist" else "digits"
+    settings = Data(source=source_name, path=absolute_path)
+
     with exit_on_interrupt(), ProgressReporter(console) as reporter:
         if data is None:
             reporter.log(DEFAULT_DATA_NOTICE)
         with ExperimentRunner.temporary(settings, reporter) as runner:
             result = run(runner)
+
     files = report.write(result, out, _environment_info(), datetime.now(UTC))
     report.show(result, files, console)
 

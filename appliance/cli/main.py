@@ -45,14 +45,16 @@ class _LazyGroup(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - override
         if cmd_name not in _COMMANDS:
             return None
-        command: click.Command = getattr(importlib.import_module(f"appliance.cli.{_COMMANDS[cmd_name]}"), cmd_name)
+        module = importlib.import_module(f"appliance.cli.{_COMMANDS[cmd_name]}")
+        command: click.Command = getattr(module, cmd_name)
         return command
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Help texts always show ``p2pfl-node`` as the program name, even under ``python -m``."""
         install_checked_stdout()
         check_cpu()
-        return super().main(*args, **{"prog_name": PROGRAM, **kwargs})
+        kwargs.setdefault("prog_name", PROGRAM)
+        return super().main(*args, **kwargs)
 
     def invoke(self, ctx: click.Context) -> object:
         try:

@@ -45,8 +45,12 @@ def show(file: Path) -> None:
     if config.cluster.file is None:
         _show_shared(config, config.identity)
         return
+
     _show_anchor(config, config.cluster.file)
-    if (shared := config.shared_identity) is not None and shared.ca.exists() and shared.certificate.exists():
+    shared = config.shared_identity
+    if shared is None:
+        return
+    if shared.ca.exists() and shared.certificate.exists():
         click.echo("\nFrom the shared CA, in use until the migration is complete:")
         _show_shared(config, shared)
 
@@ -55,32 +59,51 @@ def _show_anchor(config: Config, cluster_file: Path) -> None:
     files = config.own_identity
     certificate = read_certificate(files.certificate)
     trust = TrustStore.read_anchor(files.ca, config.node, certificate)
-    trust = trust.with_crls(split_crls(read_if_exists(config.state / "crls.pem") or b""))
-    for level, authority in enumerate(parse_authorities(trust.anchors[config.node])):
-        click.echo(f"{'Intermediate' if level else 'Root'} CA {format_name(authority.subject)}")
+    stored_crls = read_if_exists(config.state / "crls.pem") or b""
+    trust = trust.with_crls(split_crls(stored_crls))
+
+    authorities = parse_authorities(trust.anchors[config.node])
+    for level, authority in enumerate(authorities):
+        kind = "Root" if level == 0 else "Intermediate"
+        click.echo(f"{kind} CA {format_name(authority.subject)}")
         click.echo(f"  {_format_validity(authority)}\n{_format_digest(authority)}")
-    validity = "REVOKED, RENEW IT" if trust.is_revoked(certificate) else _format_validity(certificate)
+
+    if trust.is_revoked(certificate):
+        validity = "REVOKED, RENEW IT"
+    else:
+        validity = _format_validity(certificate)
     click.echo(f"{config.node}: {validity}, {files.certificate}")
     click.echo(f"  subject {format_name(certificate.subject)}\n  serial  {certificate.serial_number:x}")
+
     member = read_member_file(member_file_path(cluster_file.parent, config.node))
     click.echo(f"Member fingerprint:  {member.fingerprint}")
     click.echo(f"Cluster fingerprint: {read_cluster_file(cluster_file).fingerprint}")
 
 
 def _format_digest(certificate: x509.Certificate) -> str:
-    return f"  SHA-256 {certificate.fingerprint(SHA256()).hex()}"
+    digest = certificate.fingerprint(SHA256())
+    return f"  SHA-256 {digest.hex()}"
 
 
 def _show_shared(config: Config, files: Identity) -> None:
-    trust, stored_trust = TrustStore.read(files.ca), config.state / "trust.pem"
-    revoked = (trust.merged(TrustStore.read(stored_trust)) if stored_trust.exists() else trust).revoked
+    trust = TrustStore.read(files.ca)
+    stored_trust = config.state / "trust.pem"
+    if stored_trust.exists():
+        revoked = trust.merged(TrustStore.read(stored_trust)).revoked
+    else:
+        revoked = trust.revoked
+
     for authority in trust.authorities:
-        click.echo(
-            f"CA of {escape_unprintable(get_cluster_name(authority))}: {_format_validity(authority)}, {files.ca}"
-        )
+        cluster = escape_unprintable(get_cluster_name(authority))
+        click.echo(f"CA of {cluster}: {_format_validity(authority)}, {files.ca}")
+
     certificate = read_certificate(files.certificate)
-    validity = "REVOKED, RENEW IT" if certificate.serial_number in revoked else _format_validity(certificate)
+    if certificate.serial_number in revoked:
+        validity = "REVOKED, RENEW IT"
+    else:
+        validity = _format_validity(certificate)
     click.echo(f"{get_node_name(certificate)}: {validity}, {files.certificate}")
+
     for authority in trust.authorities:
         click.echo(f"Fingerprint of the CA that expires on {authority.not_valid_after_utc:%Y-%m-%d}")
         click.echo(_format_digest(authority))
@@ -92,17 +115,24 @@ def _show_shared(config: Config, files: Identity) -> None:
 @click.option("--after", type=FILE, help="The ca.pem of the CA to replace. The rotation needs no downtime.")
 def create(cluster: str, folder: Path, after: Path | None) -> None:
     """Create a CA for CLUSTER in DIR (ca.pem, ca.key). Keep ca.key off the nodes."""
-    key, certificate, bundle = (folder / name for name in ("ca.key", "ca.pem", "both.pem"))
+    key = folder / "ca.key"
+    certificate = folder / "ca.pem"
+    bundle = folder / "both.pem"
     _require_absent(key, certificate, bundle)
+
     authority = Authority.create(cluster)
-    trust, previous_trust = TrustStore.from_authority(authority), TrustStore.read(after) if after else None
+    trust = TrustStore.from_authority(authority)
+    previous_trust = TrustStore.read(after) if after else None
+
     _make_directory(folder)
     write_atomically(key, key_pem(authority.key), 0o600)
     write_atomically(certificate, trust.pem, 0o644)
     click.echo(f"{key}: keep it here and back it up")
+
     if previous_trust is None:
         click.echo(f"{certificate}: copy it to every node")
         return
+
     write_atomically(bundle, trust.pem + previous_trust.pem, 0o644)
     click.echo(
         f"{bundle}: copy it to every node, replacing ca.pem\n"
@@ -116,8 +146,10 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
 @click.argument("folder", metavar="DIR", type=FILE)
 def csr(node: str, folder: Path) -> None:
     """Generate a private key (node.key) and a certificate signing request (node.csr) for NODE in DIR."""
-    key, request = folder / "node.key", folder / "node.csr"
+    key = folder / "node.key"
+    request = folder / "node.csr"
     _require_absent(key, request)
+
     private_key = generate_key()
     content = csr_pem(node, private_key)
     _make_directory(folder)
@@ -136,6 +168,7 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
     """Issue a certificate for the signing request in REQUEST."""
     out = out or request.with_suffix(".pem")
     _require_absent(out)
+
     ca_store = CaStore.open(folder)
     certificate = ca_store.authority.issue_from_csr(read_file(request), host=host)
     name = get_node_name(certificate) or ""
@@ -144,6 +177,7 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
             f"{request}: {name} has a valid certificate, and the holder of another one could impersonate {name}; "
             f"if this request really comes from {name}, add --renew"
         )
+
     ca_store.record(certificate)
     write_atomically(out, certificate_pem(certificate), 0o644)
     click.echo(f"{out}: {get_node_name(certificate)}, valid until {certificate.not_valid_after_utc:%Y-%m-%d}")
@@ -155,12 +189,13 @@ def list_(folder: Path) -> None:
     """List the certificates that the CA has issued, and their status."""
     ca_store = CaStore.open(folder)
     revoked = ca_store.crl
-    click.echo(
-        f"CA of {escape_unprintable(get_cluster_name(ca_store.authority.certificate))}: "
-        f"{_format_validity(ca_store.authority.certificate)}"
-    )
+    authority = ca_store.authority.certificate
+    cluster = escape_unprintable(get_cluster_name(authority))
+    click.echo(f"CA of {cluster}: {_format_validity(authority)}")
+
     for certificate in ca_store.issued():
-        state = "REVOKED" if certificate.serial_number in revoked.serials else _format_validity(certificate)
+        is_revoked = certificate.serial_number in revoked.serials
+        state = "REVOKED" if is_revoked else _format_validity(certificate)
         click.echo(f"{get_node_name(certificate)}: {state}, serial {certificate.serial_number:x}")
 
 
@@ -176,6 +211,7 @@ def revoke(folder: Path, what: tuple[str, ...]) -> None:
             click.echo(f"{get_node_name(certificate)}, serial {certificate.serial_number:x}: revoked")
         if not newly_revoked:
             click.echo(f"{target}: was revoked already")
+
     path = folder / "revoked.pem"
     click.echo(f"{path}: distribute it from any one node: p2pfl-node pki distribute {path}")
 
@@ -187,10 +223,12 @@ def distribute(file: Path, revoked: Path) -> None:
     """Load the CA's latest CRL (revoked.pem) into the running node, which forwards it to all other nodes."""
     content = read_file(revoked)
     if len(content) > 2 * MAX_CRL_BYTES:
+        max_mib = MAX_CRL_BYTES // 2**20
         raise OperatorError(
-            f"{revoked}: a CRL may have {MAX_CRL_BYTES // 2**20} MiB. To lock out an old certificate without one, get "
+            f"{revoked}: a CRL may have {max_mib} MiB. To lock out an old certificate without one, get "
             "one with another subject, and have the anchor replaced: p2pfl-node member create --replace"
         )
+
     NodeApi(load(file).state).revoke(content)
     click.echo("the CRL is active here and is being sent to the other nodes; nodes that are down receive it later")
 
@@ -205,16 +243,24 @@ def renew(file: Path, folder: Path | None) -> None:
     if folder is not None:
         _renew_with_ca(config, CaStore.open(folder))
         return
-    key, request = _new_key_path(config.own_identity.private_key), _request_path(config)
+
+    key = _new_key_path(config.own_identity.private_key)
+    request = _request_path(config)
     # An old CSR from ``pki csr`` may be overwritten: it is useless without its key.
     _require_absent(key)
+
     private_key = generate_key()
-    content = csr_pem(config.node, private_key) if config.cluster.file is None else renewal_csr(config, private_key)
+    if config.cluster.file is None:
+        content = csr_pem(config.node, private_key)
+    else:
+        content = renewal_csr(config, private_key)
     write_atomically(key, key_pem(private_key), 0o600)
     write_atomically(request, content, 0o644)
+
     if config.cluster.file is not None:
         text = f"{request}: have your corporate CA issue it with the same subject, or your own root CA:"
-        echo_step(text, "pki", "issue", "--renew", "--ca", "CA_DIR", "--out", "new.pem", request.name, is_local=False)
+        command = ["pki", "issue", "--renew", "--ca", "CA_DIR", "--out", "new.pem", request.name]
+        echo_step(text, *command, is_local=False)
         echo_step("Then install the certificate, followed by any new intermediate CAs:", "pki", "install", "new.pem")
         return
     click.echo(
@@ -224,9 +270,11 @@ def renew(file: Path, folder: Path | None) -> None:
 
 
 def _renew_with_ca(config: Config, ca_store: CaStore) -> None:
-    files, private_key = config.own_identity, generate_key()
+    files = config.own_identity
+    private_key = generate_key()
     if ca_store.authority.certificate not in read_certificates([files.ca]):
         raise OperatorError(f"{ca_store.directory}: is not the CA in {files.ca}; nothing was changed")
+
     certificate = ca_store.authority.issue(config.node, private_key.public_key(), host=config.me.host)
     ca_store.record(certificate)
     write_atomically(_new_key_path(files.private_key), key_pem(private_key), 0o600)
@@ -247,20 +295,24 @@ def install(file: Path, certificate: Path, chain: tuple[Path, ...]) -> None:
     is_shared = config.cluster.file is None
     if is_shared and chain:
         raise click.UsageError("a shared CA has no chain")
-    _install(
-        config, [read_certificate(certificate)] if is_shared else read_certificates([certificate, *chain]), certificate
-    )
+
+    if is_shared:
+        certificates = [read_certificate(certificate)]
+    else:
+        certificates = read_certificates([certificate, *chain])
+    _install(config, certificates, source=certificate)
 
 
 def _install(config: Config, certificates: list[x509.Certificate], source: Path) -> None:
+    """Install a renewed certificate and its key. Errors name ``source`` as the origin of the certificates."""
     files = config.own_identity
     key = _new_key_path(files.private_key)
     if config.cluster.file is None:
         renewed = _install_shared(config, key, certificates[0], source)
     else:  # a corporate CA may also renew the certificate of the current key
-        renewed = install_renewed(
-            config, config.cluster.file.parent, key if key.exists() else files.private_key, certificates
-        )
+        certified_key = key if key.exists() else files.private_key
+        renewed = install_renewed(config, config.cluster.file.parent, certified_key, certificates)
+
     key.unlink(missing_ok=True)
     _request_path(config).unlink(missing_ok=True)
     click.echo(f"{files.certificate}: {_format_validity(renewed)}; a running node uses it within seconds")
@@ -269,18 +321,24 @@ def _install(config: Config, certificates: list[x509.Certificate], source: Path)
 def _install_shared(config: Config, key: Path, renewed: x509.Certificate, source: Path) -> x509.Certificate:
     content = read_secret(key)
     try:
-        key_matches = load_pem_private_key(content, None).public_key() == renewed.public_key()
+        public_key = load_pem_private_key(content, password=None).public_key()
+        key_matches = public_key == renewed.public_key()
     except X509_ERRORS:
         raise OperatorError(f"{key}: is not a private key; generate a new one: p2pfl-node pki renew") from None
-    if (
-        not key_matches
-        or get_node_name(renewed) != config.node
-        or TrustStore.read(config.identity.ca).find_issuer(renewed) is None
-    ):
+    if not key_matches or not _is_issued_to_node(config, renewed):
         raise OperatorError(f"{source}: does not match this node's signing request or CA; nothing was changed")
+
     write_atomically(config.identity.private_key, content, 0o600)
     write_atomically(config.identity.certificate, certificate_pem(renewed), 0o644)
     return renewed
+
+
+def _is_issued_to_node(config: Config, certificate: x509.Certificate) -> bool:
+    """Return whether a certificate names this node, and comes from a shared CA that the node trusts."""
+    if get_node_name(certificate) != config.node:
+        return False
+    trust = TrustStore.read(config.identity.ca)
+    return trust.find_issuer(certificate) is not None
 
 
 def _request_path(config: Config) -> Path:
@@ -298,7 +356,9 @@ def _format_validity(certificate: x509.Certificate) -> str:
     days = (expires_at - datetime.now(UTC)) / timedelta(days=1)
     if days < 0:
         return f"EXPIRED on {expires_at:%Y-%m-%d}"
-    advice = ", RENEW IT" if days < warning_days(lifetime_days(certificate)) else ""
+
+    expires_soon = days < warning_days(lifetime_days(certificate))
+    advice = ", RENEW IT" if expires_soon else ""
     return f"valid until {expires_at:%Y-%m-%d} ({int(days)} days left{advice})"
 
 

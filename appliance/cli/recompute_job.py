@@ -38,15 +38,17 @@ class RecomputeJob(Job[bytes], frozen=True):
 
     def run(self, _: Caller) -> bytes:
         task = self.task
-        # The first sum differs between the versions of statistics. Those of a plug-in only read the rows differently.
+        # The first sum differs between the versions of statistics. A plug-in's versions only read the rows differently.
         versions = VERSIONS if task_type(task).declares_totals else VERSIONS[:1]
 
         with code_folder(self.bundle, task, self.code_dir) as code_dir:
             analyses = [load_analysis(task, code_dir, version) for version in versions]
             try:
                 transcript = Transcript.decode(self.totals)
-                matching = (each for each in analyses if begins_with(each, task.options, transcript))
-                return recompute(next(matching, analyses[0]), task.options, transcript)
+                for analysis in analyses:
+                    if begins_with(analysis, task.options, transcript):
+                        return recompute(analysis, task.options, transcript)
+                return recompute(analyses[0], task.options, transcript)
             except (OperatorError, RemoteError) as error:
                 raise OperatorError(
                     f"the result can't be recomputed: {error}; use the release that the sites ran"

@@ -31,13 +31,17 @@ from appliance.tables.errors import InvalidValueError
 from appliance.trainer.loading.bundle_folder import code_folder
 
 Curve = dict[int, tuple[Metrics, Margins]]
-"""The metrics of the model after each training round; at 0, those of the initial model."""
+"""The model's metrics and their noise margins after each training round. Round 0 stands for the initial model."""
 
 
 class SimulationResult(Struct, frozen=True):
-    """``names`` are those of the simulated sites, of which ``personalizing`` train a local model.
+    """The result of training a study with each strategy.
 
-    ``gains`` has their gains with the last strategy and their numbers of samples; None if gains do not apply.
+    Attributes:
+        names: the names of the simulated sites.
+        personalizing: the sites that train a local model.
+        gains: for each personalizing site, its gain with the last strategy and its number of samples; None if gains
+            do not apply.
     """
 
     names: list[str]
@@ -48,7 +52,7 @@ class SimulationResult(Struct, frozen=True):
 
 
 class SimulationJob(Job[SimulationResult], frozen=True):
-    """Trains a study once with each aggregation. ``rounds`` and ``patience`` replace the study's."""
+    """Trains a study once with each aggregation. ``rounds`` and ``patience`` override the study's settings."""
 
     result_type: ClassVar[Any] = SimulationResult
 
@@ -74,7 +78,8 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         return self.sites.inputs(self.study)
 
     def run(self, caller: Caller) -> SimulationResult:
-        study = replace(self.study, rounds=replace(self.study.rounds, last=self.rounds, patience=self.patience))
+        rounds = replace(self.study.rounds, last=self.rounds, patience=self.patience)
+        study = replace(self.study, rounds=rounds)
         program = self.bundle if task_type(study.task).runs_program else None
         if self.sites.code_dir is None:
             verify_site_code(study.task, self.sites.configs)
@@ -124,7 +129,9 @@ class SimulationJob(Job[SimulationResult], frozen=True):
         # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
         has_own_data = len(simulation.names) > 1 and not self.sites.is_partition
         has_local_model = task_type(study.task).local_model is not None and not study.is_evaluation_only
-        gains = simulation.gains() if has_own_data and has_local_model else None
+        gains = None
+        if has_own_data and has_local_model:
+            gains = simulation.gains()
         return SimulationResult(
             names=simulation.names, curves=curves, events=events, personalizing=simulation.personalizing, gains=gains
         )
@@ -139,12 +146,14 @@ class SimulationJob(Job[SimulationResult], frozen=True):
                 machine=Machine(python=sites.python),
                 code_dir=sites.code_dir,
             )
+
         for config in sites.configs:
             python = sites.python or config.trainer.python or trainer_python(config)
+            python_path = Path(python) if python else None
             yield SiteSetup(
                 name=config.node,
                 datasets=config.data,
-                machine=replace(config.trainer, python=Path(python) if python else None),
+                machine=replace(config.trainer, python=python_path),
                 code_dir=sites.code_dir or config.studies.code,
                 trainer_dir=trainer_dir(config),
             )

@@ -20,8 +20,9 @@ def find_limits(study: Study, variants: Sequence[Study], sites: SimulatedSites, 
     """Return how a cluster would differ. ``variants`` are the studies that have run in place of ``study``."""
     limits = [*_site_limits(study, sites, cluster), *_task_limits(study, sites)]
     for variant in variants:
-        if cluster.members is None and (problem := find_study_error(variant, len(sites.names))):
-            limits.append(f"These sites alone can't start the study: {problem}.")
+        if cluster.members is None:
+            if problem := find_study_error(variant, len(sites.names)):
+                limits.append(f"These sites alone can't start the study: {problem}.")
         limits += _adapted_keys(study, variant)
         if variant.privacy.exchange == "sum" and variant.delivery.compression != "float32":
             limits.append("delivery.compression rounds a sum at random, so a cluster's models differ slightly.")
@@ -32,6 +33,7 @@ def find_limits(study: Study, variants: Sequence[Study], sites: SimulatedSites, 
 
 
 def _adapted_keys(study: Study, variant: Study) -> Iterator[str]:
+    """Yield a sentence for each key of the study that had to change for the variant's strategy."""
     strategy = variant.aggregation.strategy
     if variant.privacy.exchange != study.privacy.exchange:
         yield 'The robust strategies ran with privacy.exchange = "sealed", which they need.'
@@ -79,11 +81,15 @@ def _task_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
 
 def _timing_keys(study: Study) -> list[str]:
     """Return the keys in use that decide which updates a round gets, or how they travel."""
-    is_set = {
-        "rounds.quorum": study.rounds.quorum != Rounds().quorum,
-        "rounds.deadline_s": study.rounds.deadline_s != Rounds().deadline_s,
-        "rounds.grace_s": study.rounds.grace_s != Rounds().grace_s,
-        "delivery.mode": study.delivery.mode != Delivery().mode,
-        "delivery.window_s": study.delivery.window_s != Delivery().window_s,
-    }
-    return [key for key in is_set if is_set[key]]
+    keys = []
+    if study.rounds.quorum != Rounds().quorum:
+        keys.append("rounds.quorum")
+    if study.rounds.deadline_s != Rounds().deadline_s:
+        keys.append("rounds.deadline_s")
+    if study.rounds.grace_s != Rounds().grace_s:
+        keys.append("rounds.grace_s")
+    if study.delivery.mode != Delivery().mode:
+        keys.append("delivery.mode")
+    if study.delivery.window_s != Delivery().window_s:
+        keys.append("delivery.window_s")
+    return keys

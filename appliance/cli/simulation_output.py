@@ -26,38 +26,58 @@ from appliance.protocol.study import Study
 
 
 def print_result(study: Study, result: SimulationResult, names: Sequence[str], plots: Path | None) -> None:
-    """``names`` are the sites' names in the output."""
-    curves = result.curves
-    events = result.events
-    gains = result.gains
+    """Print the learning curves, the events and the sites' gains, and write plots to ``plots`` unless it is None.
+
+    ``names`` are the sites' names in the output, in the order of ``result.names``.
+    """
+    first_curve = next(iter(result.curves.values()))
+    final_metrics, _ = list(first_curve.values())[-1]
+    metric = select_metric(final_metrics, study.rounds.monitored_metric)
+
     sites = len(result.names)
-    metric = select_metric([*next(iter(curves.values())).values()][-1][0], study.rounds.monitored_metric)
-    metric_name = escape_unprintable(metric.name.replace("_", " "))
-    click.echo(f"{study.name} on {sites} site{'s' * (sites != 1)}: {metric_name} on all validation samples")
-    _print_curves(curves, metric)
+    noun = "site" if sites == 1 else "sites"
+    click.echo(f"{study.name} on {sites} {noun}: {_metric_name(metric)} on all validation samples")
+    _print_curves(result.curves, metric)
+
     site_names = dict(zip(result.names, names, strict=True))
-    for name, strategy_events in events.items():
-        for text in _describe_events(strategy_events, site_names):
-            _print_note(f"{name}: {text}" if len(events) > 1 else text)
-    _print_site_findings(study, list(events.values()), site_names)
+    for strategy, events in result.events.items():
+        prefix = f"{strategy}: " if len(result.events) > 1 else ""
+        for text in _describe_events(events, site_names):
+            _print_note(prefix + text)
+    _print_site_findings(study, list(result.events.values()), site_names)
+    _print_gains(study, result, site_names, metric)
+
+    if plots is not None:
+        _write_plots(study, sites, result.curves, folder=plots, metric=metric)
+
+
+def _metric_name(metric: MetricSpec) -> str:
+    return escape_unprintable(metric.name.replace("_", " "))
+
+
+def _print_gains(study: Study, result: SimulationResult, site_names: Mapping[str, str], metric: MetricSpec) -> None:
+    gains = result.gains
+    if gains is None:
+        return
+
     if gains:
         trainers = [site_names[site] for site in result.personalizing]
-        click.echo(f"\nBenefit of federation per site: {metric_name} on its own validation set")
-        if len(curves) > 1:
-            click.echo(f"The global model is that of {list(curves)[-1]}, the last --strategy.")
+        click.echo(f"\nBenefit of federation per site: {_metric_name(metric)} on its own validation set")
+        if len(result.curves) > 1:
+            last_strategy = list(result.curves)[-1]
+            click.echo(f"The global model is that of {last_strategy}, the last --strategy.")
         console().print(_gains_table(trainers, gains, metric))
-        for site, (gain, _) in zip(trainers, gains, strict=True):
+        for name, (gain, _) in zip(trainers, gains, strict=True):
             if gain.why and gain.alone is not None:
-                _print_note(f"{site}: the global model predicts: {gain.why}")
+                _print_note(f"{name}: the global model predicts: {gain.why}")
+
     for site, name in site_names.items():
-        if gains is not None and study.trains_at(site) and site not in result.personalizing:
+        if study.trains_at(site) and site not in result.personalizing:
             _print_note(f"{name}: no local model to compare with, because trainer.personalization is off")
-    if plots is not None:
-        _write_plots(study, sites, curves, plots, metric)
 
 
 def _print_note(text: str) -> None:
-    click.echo(textwrap.fill(escape_unprintable(text), 80, subsequent_indent="  "))
+    click.echo(textwrap.fill(escape_unprintable(text), width=80, subsequent_indent="  "))
 
 
 def _print_site_findings(study: Study, runs: Sequence[Events], site_names: Mapping[str, str]) -> None:
@@ -68,20 +88,25 @@ def _print_site_findings(study: Study, runs: Sequence[Events], site_names: Mappi
     if runs[0].may_overlap:
         click.echo(format_warning(OVERLAP_WARNING), err=True)
 
-    reported = [epsilon for events in runs for epsilon in events.unaccounted.values()]
-    if reported and study.privacy.epsilon is not None:
-        click.echo(format_warning(unaccounted_warning(min(reported), study.privacy.epsilon)), err=True)
+    reported_epsilons: list[float] = []
+    for events in runs:
+        reported_epsilons.extend(events.unaccounted.values())
+    if reported_epsilons and study.privacy.epsilon is not None:
+        warning = unaccounted_warning(min(reported_epsilons), study.privacy.epsilon)
+        click.echo(format_warning(warning), err=True)
 
 
 def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[str]:
     for site, name in site_names.items():
         if rounds := events.limited.get(site):
             numbers = ", ".join(map(str, rounds))
-            yield f"Scaled down the oversized update of {name} in round{'s' * (len(rounds) > 1)} {numbers}"
+            noun = "rounds" if len(rounds) > 1 else "round"
+            yield f"Scaled down the oversized update of {name} in {noun} {numbers}"
         if reason := events.rejected.get(site):
             yield f"Rejected the update of {name}: {reason}"
         if evidence := events.outliers.get(site):
             yield f"The metrics of {name} stand apart: {evidence}"
+
     for text in events.rollbacks:
         yield f"Rolled back {text}"
     if events.best_round is not None:
@@ -91,14 +116,27 @@ def _describe_events(events: Events, site_names: Mapping[str, str]) -> Iterator[
 
 
 def _print_curves(curves: Mapping[StrategyName, Curve], metric: MetricSpec) -> None:
-    result = table("after round", *curves, right=("after round", *curves))
-    for round_number in sorted(set[int]().union(*curves.values())):
-        values = (
-            _format_metric(metric, *each[round_number]) if round_number in each else "" for each in curves.values()
-        )
-        result.add_row(str(round_number), *values)
+    round_numbers: set[int] = set()
+    for curve in curves.values():
+        round_numbers.update(curve)
+
+    headings = ("after round", *curves)
+    result = table(*headings, right=headings)
+    has_margins = False
+    for round_number in sorted(round_numbers):
+        cells = []
+        for curve in curves.values():
+            if round_number not in curve:
+                cells.append("")
+                continue
+            metrics, margins = curve[round_number]
+            cells.append(_format_metric(metric, metrics, margins))
+            if margins:
+                has_margins = True
+        result.add_row(str(round_number), *cells)
+
     console().print(result)
-    if any(margins for curve in curves.values() for _, margins in curve.values()):
+    if has_margins:
         click.echo(f"{MARGIN_NOTE}\nA site reports no metrics if it has too few validation samples for this noise.")
 
 
@@ -106,41 +144,57 @@ def _gains_table(names: Sequence[str], gains: Sequence[tuple[Gain, int]], metric
     headings = ("samples", "local only", "global", "personalized", "loss reduction")
     result = table("site", *headings, right=headings)
     for name, (gain, samples) in zip(names, gains, strict=True):
-        scores = [
-            "" if metrics is None else _format_metric(metric, metrics)
-            for metrics in (gain.alone, gain.together, gain.own)
-        ]
-        loss_reduction = gain.why if gain.alone is None else f"{gain.saved:+.3f} ± {gain.error:.3f}"
+        scores = []
+        for metrics in (gain.alone, gain.together, gain.own):
+            score = "" if metrics is None else _format_metric(metric, metrics)
+            scores.append(score)
+        if gain.alone is None:
+            loss_reduction = gain.why
+        else:
+            loss_reduction = f"{gain.saved:+.3f} ± {gain.error:.3f}"
         result.add_row(Text(name), str(samples), *scores, Text(loss_reduction))
     return result
 
 
 def _format_metric(metric: MetricSpec, metrics: Metrics, margins: Margins | None = None) -> str:
     value = metric.get_value(metrics) if metrics.samples else None
-    if value is not None and margins and metric.name in margins:
+    if value is None:
+        return "-"
+    if margins and metric.name in margins:
         return format_interval(value, margins[metric.name])
-    return "-" if value is None else f"{value:.4f}"
+    return f"{value:.4f}"
 
 
 def _chart_series(name: str, curve: Curve, metric: MetricSpec) -> Line:
     """Return a strategy's chart series, skipping rounds that lack this metric."""
-    values = {
-        round_number: value
-        for round_number, (metrics, _) in curve.items()
-        if metrics.samples and (value := metric.get_value(metrics)) is not None
-    }
-    return Line(name, list(values), list(values.values()))
+    values = {}
+    for round_number, (metrics, _) in curve.items():
+        value = metric.get_value(metrics) if metrics.samples else None
+        if value is not None:
+            values[round_number] = value
+    return Line(label=name, x=list(values), y=list(values.values()))
+
+
+def _largest_margin(curves: Mapping[StrategyName, Curve], metric: MetricSpec) -> float:
+    """Return the metric's largest noise margin in any round of any strategy; 0 if there is no noise."""
+    values = []
+    for curve in curves.values():
+        for metrics, margins in curve.values():
+            if metrics.samples:
+                values.append(margins.get(metric.name, 0.0))
+    return max(values, default=0.0)
 
 
 def _write_plots(
     study: Study, sites: int, curves: Mapping[StrategyName, Curve], folder: Path, metric: MetricSpec
 ) -> None:
     lines = [_chart_series(name, curve, metric) for name, curve in curves.items()]
-    title = f"{study.name} on {sites} simulated site{'s' * (sites != 1)}"
-    results = (result for curve in curves.values() for result in curve.values())
-    if margin := max((margins.get(metric.name, 0.0) for metrics, margins in results if metrics.samples), default=0.0):
+    noun = "site" if sites == 1 else "sites"
+    title = f"{study.name} on {sites} simulated {noun}"
+    if margin := _largest_margin(curves, metric):
         title += f", with DP noise of up to ± {margin:.2g}"
     chart = Chart(name=study.name, title=title, x_label="round", y_label=metric.name.replace("_", " "), lines=lines)
+
     for suffix in ("png", "svg"):
         require_trusted_output(folder / f"{chart.name}.{suffix}")
     folder.mkdir(parents=True, exist_ok=True)

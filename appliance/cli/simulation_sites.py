@@ -1,4 +1,4 @@
-"""The sites of ``p2pfl-node simulate``: those of node.toml files, or those that its data flags describe."""
+"""The sites of ``p2pfl-node simulate``, which either node.toml files or the command's data flags describe."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -19,13 +19,13 @@ Sources = Sequence[tuple[str, Path | None]]
 
 
 class SimulatedSites(Struct, frozen=True, kw_only=True):
-    """Either ``configs`` or ``shards`` has one item for each site.
+    """The sites of a simulation. Either ``configs`` or ``shards`` has one item for each site, and the other is empty.
 
     Attributes:
         names: the sites' names in the output.
         is_partition: whether the sites are parts of one source.
-        code_dir, python: the values of ``--code`` and ``--python``, which override those of a node.toml.
-        installed: the name of the site that is this machine's installed node.
+        code_dir, python: the values of ``--code`` and ``--python``, which override the settings in a node.toml.
+        installed: the name of the site that is this machine's installed node; None if no site is.
     """
 
     names: list[str]
@@ -37,7 +37,7 @@ class SimulatedSites(Struct, frozen=True, kw_only=True):
     installed: str | None = None
 
     def inputs(self, study: Study) -> Inputs:
-        """Return the paths that the job needs beyond those that the trainer service can read."""
+        """Return the paths that the job needs, except the paths that the trainer service can already read."""
         datasets = list(self.shards)
         code_dir = self.code_dir
         python = self.python
@@ -50,16 +50,19 @@ class SimulatedSites(Struct, frozen=True, kw_only=True):
             code_dir = code_dir or config.studies.code
             python = python or config.trainer.python
 
-        of_task = Inputs.of_task(study.task, code_dir)
-        paths += [*of_task.paths, *Inputs.of_data(datasets).paths]
+        task_inputs = Inputs.of_task(study.task, code_dir)
+        paths += task_inputs.paths
+        paths += Inputs.of_data(datasets).paths
         for data in datasets:
             paths += _node_config_paths(data)
-        return Inputs(paths=tuple(dict.fromkeys(paths)), code_dir=of_task.code_dir, python=python)
+        distinct_paths = tuple(dict.fromkeys(paths))
+        return Inputs(paths=distinct_paths, code_dir=task_inputs.code_dir, python=python)
 
 
 def _node_config_paths(data: Data) -> list[Path]:
-    """Return the absolute paths among the values, except top-level directories such as /tmp."""
-    paths = [Path(value) for value in (data.node_config or {}).values() if isinstance(value, str)]
+    """Return the absolute paths among the values of ``node_config``, except top-level directories such as /tmp."""
+    node_config = data.node_config or {}
+    paths = [Path(value) for value in node_config.values() if isinstance(value, str)]
     return [path for path in paths if path.is_absolute() and len(path.parents) > 1]
 
 
@@ -86,14 +89,25 @@ def sites_of_nodes(study: Study, nodes: Sequence[LocalSite]) -> SimulatedSites:
 def sites_of_sources(
     sources: Sources, count: int, alpha: float | None, formats: dict[str, str], node_configs: Sequence[str]
 ) -> SimulatedSites:
-    """Return one site for each source, or ``count`` parts of a single one. Raises OperatorError."""
-    shards = [replace(Data(cast(SourceName, source), path), **formats) for source, path in sources]
+    """Return one site for each source, or ``count`` sites that divide a single source. Raises OperatorError.
+
+    If there are ``node_configs``, each belongs to one site, and their number replaces ``count``.
+    """
+    datasets = []
+    for source, path in sources:
+        dataset = Data(source=cast(SourceName, source), path=path)
+        datasets.append(replace(dataset, **formats))
+
+    kinds = {source for source, _ in sources}
+    is_repeatable = kinds in ({"table"}, {"images"})
     if len(sources) == 1:
-        count = len(node_configs) or count
+        if node_configs:
+            count = len(node_configs)
         names = [f"site{number}" for number in range(count)]
-        shards = [replace(shards[0], shard=number, shards=count, alpha=alpha) for number in range(count)]
-    elif alpha is None and {source for source, _ in sources} in ({"table"}, {"images"}):
+        shards = [replace(datasets[0], shard=number, shards=count, alpha=alpha) for number in range(count)]
+    elif is_repeatable and alpha is None:
         names = _file_names(sources)
+        shards = datasets
     else:
         raise OperatorError(
             "--data can be repeated only with tables or with images (one per site), and not together with --alpha"
@@ -107,6 +121,9 @@ def sites_of_sources(
 
 
 def _file_names(sources: Sources) -> list[str]:
+    """Return a site name for each source: the file's stem if all stems differ, and otherwise its path."""
     files = [path for _, path in sources if path is not None]
     stems = [file.stem for file in files]
-    return stems if len(set(stems)) == len(files) else list(map(str, files))
+    if len(set(stems)) == len(files):
+        return stems
+    return [str(file) for file in files]

@@ -5,7 +5,7 @@ import sys
 import textwrap
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
@@ -38,7 +38,9 @@ REFRESH_INTERVAL_S = 1.0
 MAX_FINISHED_STUDIES = 3
 RESIGN_TIMEOUT_S = 15.0
 NOTICE_WIDTH = 64
-"""Redirected output is not wrapped, and all rows are padded to the longest."""
+"""The width to which long details are wrapped. Rich does not wrap redirected output, and pads rows to the longest."""
+_NO_LEADER_EXIT_CODE = 3
+_NODE_STATE_STYLES = {"missing": "red", "resting": "dim"}
 
 
 @click.command(short_help="Show the status of the node and the cluster.")
@@ -51,19 +53,27 @@ def status(file: Path, *, as_json: bool, watch: bool) -> None:
     if as_json:
         content = api.get("/v1/status")
         click.echo(content)
-        raise SystemExit(0 if msgspec.json.decode(content, type=Status).ready else 3)
-    if not watch:
+        state = msgspec.json.decode(content, type=Status)
+    elif watch:
+        with contextlib.suppress(KeyboardInterrupt):
+            _watch(api)
+        return
+    else:
         state = api.status()
         console().print(render(state))
-        raise SystemExit(0 if state.ready else 3)
-    with contextlib.suppress(KeyboardInterrupt):
-        _watch(api)
+
+    exit_code = 0 if state.ready else _NO_LEADER_EXIT_CODE
+    raise SystemExit(exit_code)
 
 
 def _watch(api: NodeApi) -> None:
     """Print the status every second: updated in place on a terminal, appended otherwise."""
     out = console()
-    with Live(console=out, auto_refresh=False) if sys.stdout.isatty() else contextlib.nullcontext() as live:
+    with contextlib.ExitStack() as stack:
+        live = None
+        if sys.stdout.isatty():
+            live = stack.enter_context(Live(console=out, auto_refresh=False))
+
         while True:
             rendered = _render_status_or_error(api)
             if live is None:
@@ -87,40 +97,57 @@ def render(state: Status, *, brief: bool = False) -> RenderableType:
         brief: omit internal details, so that five nodes and one problem fit in 24 lines.
     """
     # Use ``Text`` so that strings from a peer or the OS are not interpreted as markup.
-    leader_text = "No leader." if state.leader is None else f"{state.leader} is the leader."
-    leader_text = leader_text if state.is_member else f"{state.node} is not a member."
-    style = "bold red" if state.problems else "bold" if state.leader is None or state.member_requests else "bold green"
-    headline = Text.assemble((leader_text, "bold"), " ", (state.verdict, style))
+    headline = _render_headline(state)
     reporter = f"{state.node} of {state.cluster}"
     subtitle = Text(
         f"For {format_duration(state.leader_since_s)}, in term {state.term}. Reported by {reporter}.", style="dim"
     )
-    counts = Text("   ").join(
-        Text(f"{count} {name}", style="bold red" if count else "") for name, count in state.must_be_zero.items()
-    )
-    studies = () if brief else _render_studies(state)
-    return Group(
-        headline,
-        subtitle,
-        "",
-        counts,
-        "",
-        *_render_problems(state),
-        *_render_member_requests(state),
-        _render_nodes(state),
-        "",
-        *studies,
-        _render_details(state, brief=brief),
-    )
+
+    parts: list[RenderableType] = [headline, subtitle, "", _render_counts(state), ""]
+    parts += _render_problems(state)
+    parts += _render_member_requests(state)
+    parts += [_render_nodes(state), ""]
+    if not brief:
+        parts += _render_studies(state)
+    parts.append(_render_details(state, brief=brief))
+    return Group(*parts)
+
+
+def _render_headline(state: Status) -> Text:
+    if not state.is_member:
+        leader_text = f"{state.node} is not a member."
+    elif state.leader is None:
+        leader_text = "No leader."
+    else:
+        leader_text = f"{state.leader} is the leader."
+
+    if state.problems:
+        verdict_style = "bold red"
+    elif state.leader is None or state.member_requests:
+        verdict_style = "bold"
+    else:
+        verdict_style = "bold green"
+    return Text.assemble((leader_text, "bold"), " ", (state.verdict, verdict_style))
+
+
+def _render_counts(state: Status) -> Text:
+    counts = []
+    for name, count in state.must_be_zero.items():
+        style = "bold red" if count else ""
+        counts.append(Text(f"{count} {name}", style=style))
+    return Text("   ").join(counts)
 
 
 def _render_problems(state: Status) -> Iterator[RenderableType]:
     for problem in state.problems:
-        since = "" if problem.since_s is None else f" For {format_duration(problem.since_s)}."
+        since = ""
+        if problem.since_s is not None:
+            since = f" For {format_duration(problem.since_s)}."
         yield Text.assemble((problem.what, "red"), (since, "dim"))
         yield Padding.indent(Text(problem.todo), 2)
         if problem.command:
-            yield Padding.indent(Text.assemble(f"On {problem.on}: ", (with_config(problem.command), "bold")), 2)
+            command = Text.assemble(f"On {problem.on}: ", (with_config(problem.command), "bold"))
+            yield Padding.indent(command, 2)
         yield ""
 
 
@@ -128,55 +155,77 @@ def _render_member_requests(state: Status) -> Iterator[RenderableType]:
     for request in state.member_requests:
         text, *details = format_member_request(request)
         yield Text(f"{text}.", style="yellow")
-        yield from (Padding.indent(Text(line), 2) for line in details)
+        for line in details:
+            yield Padding.indent(Text(line), 2)
         yield ""
 
 
 def _render_nodes(state: Status) -> Table:
     grid = table("node", "role", "state")
     for name, node in state.nodes.items():
-        role = "leader" if name == state.leader else "" if node.is_down else "follower"
-        since = "" if node.since_s is None else f", for {format_duration(node.since_s)}"
-        style = {"missing": "red", "resting": "dim"}.get(node.state, "")
-        grid.add_row(Text(name), Text(role, style="bold" if role == "leader" else ""), Text(node.text + since, style))
+        if name == state.leader:
+            role = Text("leader", style="bold")
+        elif node.is_down:
+            role = Text("")
+        else:
+            role = Text("follower")
+
+        description = node.text
+        if node.since_s is not None:
+            description += f", for {format_duration(node.since_s)}"
+        style = _NODE_STATE_STYLES.get(node.state, "")
+        grid.add_row(Text(name), role, Text(description, style))
     return grid
 
 
 def _render_studies(state: Status) -> Iterator[RenderableType]:
     """Yield a table of unfinished and recently finished studies, or nothing if the only study is training."""
-    if [study.state for study in state.studies] in ([], ["training"]):
+    if not state.studies:
         return
+    if len(state.studies) == 1 and state.studies[0].state == "training":
+        return
+
+    unfinished = [study for study in state.studies if study.state != "finished"]
     finished = [study for study in state.studies if study.state == "finished"]
+    recently_finished = finished[-MAX_FINISHED_STUDIES:]
     grid = table("study", "state")
-    for study in [
-        *(study for study in state.studies if study not in finished),
-        *finished[: -MAX_FINISHED_STUDIES - 1 : -1],
-    ]:
-        grid.add_row(
-            Text(study.name),
-            Text("; ".join(filter(None, (describe_study(study), study.approvals, _format_result(study))))),
-        )
+    for study in [*unfinished, *reversed(recently_finished)]:
+        parts = [describe_study(study), study.approvals, _format_result(study)]
+        summary = "; ".join(part for part in parts if part)
+        grid.add_row(Text(study.name), Text(summary))
     yield grid
+
     explained = {problem.study for problem in state.problems if problem.command}
     for study in state.studies:
-        if study.command and not study.is_preempted and study.name not in explained:
+        if study.is_preempted or study.name in explained:
+            continue
+        if study.command:
             yield Text(with_config(describe_command(study)))
     if finished and finished[-1].has_result:
         yield Text(with_config(describe_result(finished[-1])))
-    if len(finished) > MAX_FINISHED_STUDIES:
-        yield Text(f"{len(finished) - MAX_FINISHED_STUDIES} more finished: p2pfl-node study list", style="dim")
+
+    omitted = len(finished) - len(recently_finished)
+    if omitted:
+        yield Text(f"{omitted} more finished: p2pfl-node study list", style="dim")
     yield ""
 
 
 def _format_result(study: StudyView) -> str:
     if study.best is not None:
         return f"best version {study.best.version}, {format_study_metric(study)}"
-    return "" if study.model is None else f"version {study.model.version}"
+    if study.model is not None:
+        return f"version {study.model.version}"
+    return ""
 
 
 def _format_study_counts(studies: list[StudyView]) -> str:
     """Count studies by state, e.g. "1 training, 2 waiting, 5 finished"."""
-    counts = Counter("running" if each.is_analysis and each.state == "training" else each.state for each in studies)
+    counts: Counter[str] = Counter()
+    for study in studies:
+        if study.is_analysis and study.state == "training":
+            counts["running"] += 1
+        else:
+            counts[study.state] += 1
     return ", ".join(f"{count} {state}" for state, count in counts.most_common())
 
 
@@ -189,51 +238,89 @@ def _add_model_rows(grid: Table, state: Status, *, brief: bool) -> None:
         grid.add_row("latest model", f"{format_duration(model.committed_s)} ago, version {model.version}{study_suffix}")
         if not brief:
             grid.add_row("", model.digest.removeprefix("sha256:"))
+
     if state.quality is not None:
         grid.add_row(state.quality.name.lower(), f"{state.quality.value}; {state.quality.detail}")
         if state.quality.here:
-            grid.add_row("", state.quality.local_score if brief else state.quality.here)
+            local_quality = state.quality.local_score if brief else state.quality.here
+            grid.add_row("", local_quality)
     grid.add_row("trend", Text(state.trend))
 
 
 def _describe_participation(state: Status) -> Iterator[str]:
     """Yield a line for each site that was not in every round of the study that trained last."""
-    for study in (each for each in state.studies if each.name == state.study):
-        yield from (f"{site} {each.text}" for site, each in study.participation.items() if each.present < each.rounds)
+    for study in state.studies:
+        if study.name != state.study:
+            continue
+        for site, participation in study.participation.items():
+            if participation.present < participation.rounds:
+                yield f"{site} {participation.text}"
 
 
 def _render_details(state: Status, *, brief: bool) -> Table:
     grid = details_grid()
-    if not state.studies or not all(study.is_analysis for study in state.studies):
+    has_only_analyses = bool(state.studies) and all(study.is_analysis for study in state.studies)
+    if not has_only_analyses:
         _add_model_rows(grid, state, brief=brief)
-    time_left = "".join(
-        f" {format_time_left(study).capitalize()}." for study in state.studies if study.left_s is not None
-    )
-    grid.add_row("activity", Text(state.underway + time_left))
-    for wait in () if brief else state.waiting:
-        remaining = "" if wait.until_s is None else f", {format_duration(wait.until_s)} left"
-        grid.add_row(
-            "", Text(f"{wait.who}: {wait.reason} (for {format_duration(wait.since_s)}{remaining})", style="dim")
-        )
-    if state.device and not brief:
-        grid.add_row("device", Text(state.device))
-    if brief and len(state.studies) > 1:
+
+    activity = state.underway
+    for study in state.studies:
+        if study.left_s is not None:
+            time_left = format_time_left(study).capitalize()
+            activity += f" {time_left}."
+    grid.add_row("activity", Text(activity))
+
+    if not brief:
+        _add_round_rows(grid, state)
+    elif len(state.studies) > 1:
         grid.add_row("studies", _format_study_counts(state.studies))
-    for index, text in enumerate(() if brief else _describe_participation(state)):
-        grid.add_row("" if index else "rounds", Text(textwrap.fill(text, NOTICE_WIDTH, subsequent_indent="  ")))
-    notes = [] if brief else next((study.notes for study in state.studies if study.name == state.study), [])
-    for index, text in enumerate(notes):
-        grid.add_row("" if index else "notes", Text(textwrap.fill(text, NOTICE_WIDTH)))
+
+    _add_cluster_rows(grid, state, brief=brief)
+    return grid
+
+
+def _add_round_rows(grid: Table, state: Status) -> None:
+    """Add the current waits, the training device, and the absences and notes of the study that trained last."""
+    for wait in state.waiting:
+        duration = format_duration(wait.since_s)
+        if wait.until_s is not None:
+            duration += f", {format_duration(wait.until_s)} left"
+        grid.add_row("", Text(f"{wait.who}: {wait.reason} (for {duration})", style="dim"))
+    if state.device:
+        grid.add_row("device", Text(state.device))
+
+    absences = [textwrap.fill(text, NOTICE_WIDTH, subsequent_indent="  ") for text in _describe_participation(state)]
+    _add_rows(grid, "rounds", absences)
+
+    for study in state.studies:
+        if study.name == state.study:
+            _add_rows(grid, "notes", [textwrap.fill(note, NOTICE_WIDTH) for note in study.notes])
+            break
+
+
+def _add_cluster_rows(grid: Table, state: Status, *, brief: bool) -> None:
     versions = {name: node.version for name, node in state.nodes.items() if node.version is not None}
-    if len(set(versions.values())) > 1:
+    has_mixed_versions = len(set(versions.values())) > 1
+    if has_mixed_versions:
         grid.add_row("versions", ", ".join(f"{name} runs {version}" for name, version in versions.items()))
-    for index, text in enumerate(state.outlook[:1] if brief else state.outlook):
-        grid.add_row("" if index else "resilience", Text(text))
-    for index, change in enumerate(state.member_changes[-1:] if brief else state.member_changes):
-        grid.add_row("" if index else "membership", Text(format_member_change(change)))
+
+    outlook = state.outlook
+    changes = state.member_changes
+    if brief:  # at most one row of each
+        outlook = outlook[:1]
+        changes = changes[-1:]
+    _add_rows(grid, "resilience", outlook)
+    _add_rows(grid, "membership", [format_member_change(change) for change in changes])
+
     if state.trust_notice and not brief:
         grid.add_row("trust", Text(textwrap.fill(state.trust_notice, NOTICE_WIDTH)))
-    return grid
+
+
+def _add_rows(grid: Table, heading: str, texts: Iterable[str]) -> None:
+    """Add a row for each text. Only the first row shows the heading."""
+    for index, text in enumerate(texts):
+        label = heading if index == 0 else ""
+        grid.add_row(label, Text(text))
 
 
 @click.command(short_help="Transfer leadership to another node.")
@@ -243,6 +330,7 @@ def resign(file: Path) -> None:
     api = NodeApi(load(file).state)
     before = api.status()
     api.resign()
+
     deadline = time.monotonic() + RESIGN_TIMEOUT_S
     while time.monotonic() < deadline:
         current = api.status()

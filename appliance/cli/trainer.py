@@ -54,6 +54,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     os.nice(NICENESS)
     # Every mini-batch allocates its gradients anew. With huge pages, PyTorch spends far less time in page faults.
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+
     configs = [load(file) for file in files]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
@@ -66,23 +67,26 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         directory = folder or config.state / "trainer"
         record_ledger_paths(directory / "privacy", config.data)
 
-    setups = [
-        ProcessSetup(
-            Approvals.of_node(file, config.studies),
-            functools.partial(_create_session, file, config, folder or config.state / "trainer"),
-            config.state / SOCKET,
-            folder or config.state / "trainer",
+    setups = []
+    for file, config in zip(files, configs, strict=True):
+        directory = folder or config.state / "trainer"
+        setup = ProcessSetup(
+            approvals=Approvals.of_node(file, config.studies),
+            create_session=functools.partial(_create_session, file, config, directory),
+            socket=config.state / SOCKET,
+            directory=directory,
             personalization=config.trainer.personalization,
             code_dir=config.studies.code,
             program_settings=functools.partial(_program_settings, file, config),
         )
-        for file, config in zip(files, configs, strict=True)
-    ]
-    Supervisor([SupervisedProcess(setup) for setup in setups]).run()
+        setups.append(setup)
+
+    processes = [SupervisedProcess(setup) for setup in setups]
+    Supervisor(processes).run()
 
 
 def _config_for(file: Path, config: Config, study: Study) -> Config:
-    """Return the configuration without the other datasets, if the study is exempt from their privacy budgets."""
+    """Return the configuration for a study. It omits the other datasets if the study is exempt from their budgets."""
     approvals = Approvals.of_node(file, config.studies)
     if approvals.predates_shared_budgets(study) and describe_exemption(study, config.data):
         return replace(config, data={study.task.data: config.data[study.task.data]})
@@ -107,7 +111,7 @@ def _create_session(
 
 
 def _load_session(config: Config, folder: Path, study: Study, code_dir: Path | None) -> "Session | AnalysisSession":
-    from appliance.trainer.evaluation.sample_history import SampleHistory  # noqa: PLC0415 - as above
+    from appliance.trainer.evaluation.sample_history import SampleHistory  # noqa: PLC0415 - slow import
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
@@ -115,15 +119,16 @@ def _load_session(config: Config, folder: Path, study: Study, code_dir: Path | N
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
         return AnalysisSession(study, config.data, folder, code_dir, config.node)
+
     history = SampleHistory(folder, study)
     study_trainer = create_trainer(
         study, config.data, config.trainer, folder, code_dir, node=config.node, history=history
     )
+
     checkpoint_interval_s = config.trainer.checkpoint_s
-    local_model = (
-        None
-        if study.is_evaluation_only or not study_trainer.may_train
-        else LocalModel(
+    local_model = None
+    if not study.is_evaluation_only and study_trainer.may_train:
+        local_model = LocalModel(
             study_trainer,
             study,
             folder,
@@ -131,7 +136,7 @@ def _load_session(config: Config, folder: Path, study: Study, code_dir: Path | N
             clock=system_clock,
             enabled=config.trainer.personalization,
         )
-    )
+
     checkpoints = folder / "checkpoint"
     return Session(
         study_trainer, checkpoint_interval_s, checkpoints, system_clock, local_model=local_model, history=history
