@@ -24,7 +24,13 @@ from appliance.sdk.views.studies import SiteView, StudyPhase, StudyView
 
 
 class _Wait(NamedTuple):
-    """The ``phrase`` of an approved analysis, the study that runs instead, and the problem if that is a fault."""
+    """What an analysis is doing or waiting for.
+
+    Attributes:
+        phrase, step: the values of the ``StudyView`` fields with these names.
+        ahead: the study that runs instead of the analysis, if any.
+        problems: the problem that causes the wait; empty if the wait is normal.
+    """
 
     phrase: str
     ahead: tuple[StudyState, ...] = ()
@@ -34,21 +40,33 @@ class _Wait(NamedTuple):
 
 def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
     """Build the view of an analysis."""
-    core, progress, is_open = context.core, state.progress.analysis, state.state == "open"
-    names, needed = state.sites(core.aggregator.membership.sites), core.scheduler.sites_needed(state)
-    sites = study_sites(names, context.sites if is_open else {}, is_current=state is context.current)
-    sites |= {} if progress.has_result else unapproved_sites(state, names)
+    core = context.core
+    progress = state.progress.analysis
+    is_open = state.state == "open"
+    names = state.sites(core.aggregator.membership.sites)
+    needed = core.scheduler.sites_needed(state)
+
+    round_sites = context.sites if is_open else {}
+    sites = study_sites(names, round_sites, is_current=state is context.current)
+    if not progress.has_result:
+        sites |= unapproved_sites(state, names)
+
     phase: StudyPhase = "waiting"
     if state.state != "open":
         phase = state.state
-        wait = _Wait(f"{phase}: {state.state_reason}", problems=(*pause_problems(state, table.ANALYSIS_PAUSED),))
+        problems = tuple(pause_problems(state, table.ANALYSIS_PAUSED))
+        wait = _Wait(phrase=f"{phase}: {state.state_reason}", problems=problems)
     elif needed > len(names):
         wait = _Wait(f"waiting for more sites: it needs {needed}, but the cluster has {len(names)}")
-    elif lacks := core.scheduler.missing_approvals(state):
-        wait = _Wait(f"waiting for approvals: it has {needed - lacks} of {needed}")
+    elif missing_approvals := core.scheduler.missing_approvals(state):
+        approvals = needed - missing_approvals
+        wait = _Wait(f"waiting for approvals: it has {approvals} of {needed}")
     else:
-        phase = "training" if state is context.current else "waiting"
-        wait = _describe_wait(state, sites, context.current, core.analysis_absences.get(state.digest, {}))
+        if state is context.current:
+            phase = "training"
+        absences = core.analysis_absences.get(state.digest, {})
+        wait = _describe_wait(state, sites, context.current, absences)
+
     view = base_view(context, state, phase, wait.phrase, sites=sites, members=names, ahead=wait.ahead)
     return replace(
         view,
@@ -74,30 +92,39 @@ def _describe_wait(
 
     Args:
         current: the study whose turn it is.
-        absences: those of the analysis's last turn; empty if this node has not seen it.
+        absences: the sites that were absent in the analysis's last turn; empty if this node has not seen that turn.
     """
     next_sum = f"sum {state.progress.analysis.sums + 1}"
     if missing := describe_missing(sites):
         return _Wait(missing)
     if current is state:
-        return _Wait(f"running: {next_sum}", step=next_sum)
+        return _Wait(phrase=f"running: {next_sum}", step=next_sum)
     if current is None or current.state != "open":
         return _Wait("next")
-    if state.lineage.head is not None:  # once it has begun, it gives up its turn only if it can't continue
+
+    has_begun = state.lineage.head is not None
+    if has_begun:  # once it has begun, it gives up its turn only if it can't continue
+        phrase = f"waiting to retry {next_sum}"
         failed = [site for site, reason in absences.items() if reason in ("task", "privacy")]
-        problems = () if absences and not failed else (_retry_problem(state, current, sites, failed),)
-        return _Wait(f"waiting to retry {next_sum}", (current,), problems)
-    name = current.study.name
-    is_queued = current.study.kind.runs_between_rounds
-    phrase = f"queued behind {name}" if is_queued else f"waiting for the end of a round of {name}"
-    return _Wait("next") if current.study.is_trial else _Wait(phrase, (current,))
+        if absences and not failed:
+            return _Wait(phrase=phrase, ahead=(current,))
+        problem = _retry_problem(state, current, sites, failed)
+        return _Wait(phrase=phrase, ahead=(current,), problems=(problem,))
+
+    if current.study.is_trial:
+        return _Wait("next")
+    if current.study.kind.runs_between_rounds:
+        return _Wait(phrase=f"queued behind {current.study.name}", ahead=(current,))
+    return _Wait(phrase=f"waiting for the end of a round of {current.study.name}", ahead=(current,))
 
 
 def _retry_problem(
     state: StudyState, current: StudyState, sites: Collection[NodeName], failed: Collection[NodeName]
 ) -> ProblemView:
+    """Report that an analysis must retry a sum. ``failed`` is empty if no site is known to be the cause."""
+    problem = table.ANALYSIS_TASK_FAILED if failed else table.ANALYSIS_SUM_FAILED
     return report(
-        table.ANALYSIS_TASK_FAILED if failed else table.ANALYSIS_SUM_FAILED,
+        problem,
         study=state.study.name,
         waits_for=sorted(failed),
         failed=format_names(failed) if failed else "",

@@ -21,14 +21,20 @@ class DataWarning(NamedTuple):
     advice: str
 
 
+class _Column(NamedTuple):
+    """A column's name, its position in the statistics, and the position of its logarithm if it has one."""
+
+    name: str
+    position: int
+    log_position: int | None = None
+
+
 def data_fault(warnings: Sequence[DataWarning]) -> Fault:
-    """Return the one fault for all current warnings."""
-    return Fault(
-        SUSPECT_DATA,
-        reason="; ".join(f"{finding}: {advice}" for finding, advice in warnings),
-        findings=" ".join(_sentence(each.finding) for each in warnings),
-        advice=" ".join(dict.fromkeys(_sentence(each.advice) for each in warnings)),
-    )
+    """Combine all current warnings into a single fault."""
+    reasons = [f"{warning.finding}: {warning.advice}" for warning in warnings]
+    findings = [_sentence(warning.finding) for warning in warnings]
+    distinct_advice = dict.fromkeys(_sentence(warning.advice) for warning in warnings)
+    return Fault(SUSPECT_DATA, reason="; ".join(reasons), findings=" ".join(findings), advice=" ".join(distinct_advice))
 
 
 def _sentence(text: str) -> str:
@@ -37,55 +43,88 @@ def _sentence(text: str) -> str:
 
 def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included: bool) -> list[DataWarning]:
     """Return the warnings about columns that stand apart at this site, or that have no pooled statistics."""
-    columns, warnings = _columns(study, pooled.shape[1]), []
-    if empty := [name for name, index, _ in columns if not pooled[0, index]]:
+    columns = _columns(study, count=pooled.shape[1])
+    value_counts = pooled[0]
+    empty = [column.name for column in columns if not value_counts[column.position]]
+
+    warnings = []
+    if empty:
+        finding = f"the study {study.name} can't standardize {_enumerate(empty)}"
         advice = f"no site has reported {MIN_ROWS} values, so the model may be poor; add rows and start a new study"
-        warnings.append(DataWarning(f"the study {study.name} can't standardize {_enumerate(empty)}", advice))
+        warnings.append(DataWarning(finding=finding, advice=advice))
     if study.privacy.epsilon is not None:  # the noise can exceed any threshold
         return warnings
+
     comparisons = compare_columns(own, pooled, is_included=is_included)
-    outlying = [
-        f"{name} has a mean of {values.mean:.5g} here and {values.other_mean:.5g} at the other sites"
-        for name, index, logarithm in columns
-        if (values := comparisons[index]) and is_outlying(values, None if logarithm is None else comparisons[logarithm])
-    ]
+    outlying = []
+    for name, position, log_position in columns:
+        values = comparisons[position]
+        if not values:
+            continue
+        logarithms = None if log_position is None else comparisons[log_position]
+        if is_outlying(values, logarithms):
+            outlying.append(
+                f"{name} has a mean of {values.mean:.5g} here and {values.other_mean:.5g} at the other sites"
+            )
+
     if outlying:
         advice = (
             "check the unit, and whether a code such as 0 or 999 stands for a missing value; after a correction, start "
             "a new study"
         )
-        warnings.append(DataWarning(f"in the study {study.name}, {_enumerate(outlying)}", advice))
+        warnings.append(DataWarning(finding=f"in the study {study.name}, {_enumerate(outlying)}", advice=advice))
     return warnings
 
 
 def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
     """Return the warning about classes with a low recall at this site only."""
     names = _option(study, "classes")
-    listed = _enumerate([names[index] if index < len(names) else str(index) for index in sorted(classes)])
+    labels = []
+    for index in sorted(classes):
+        label = names[index] if index < len(names) else str(index)
+        labels.append(label)
+
+    noun = "class" if len(classes) == 1 else "the classes"
     return DataWarning(
-        f"in the study {study.name}, the recall of {'class' if len(classes) == 1 else 'the classes'} {listed} is below "
+        finding=f"in the study {study.name}, the recall of {noun} {_enumerate(labels)} is below "
         f"{100 * LOW_RECALL:.0f} % here and above {100 * HIGH_RECALL:.0f} % at the other sites",
-        "check whether this site's labels are swapped or coded differently",
+        advice="check whether this site's labels are swapped or coded differently",
     )
 
 
-def _columns(study: Study, count: int) -> list[tuple[str, int, int | None]]:
-    """Return each column's name, its index in the statistics, and the index of its logarithm if there is one."""
-    names = _option(study, "numbers")
-    target = [] if _option(study, "classes") else [escape_unprintable(str(study.task.options.get("label")))]
-    if not task_type(study.task).has_feature_columns or count != 2 * len(names) + len(target):
-        return [(f"column {index + 1}", index, None) for index in range(count)]
-    return [
-        *((name, index, len(names) + index) for index, name in enumerate(names)),
-        *((name, count - 1, None) for name in target),
-    ]
+def _columns(study: Study, count: int) -> list[_Column]:
+    """Return the columns of statistics with ``count`` positions. If the study's names do not fit, number them."""
+    features = _option(study, "numbers")
+    is_regression = not _option(study, "classes")
+
+    # The statistics hold the features, then their logarithms, and last the target of a regression.
+    expected_count = 2 * len(features)
+    if is_regression:
+        expected_count += 1
+    if not task_type(study.task).has_feature_columns or count != expected_count:
+        return [_Column(name=f"column {index + 1}", position=index) for index in range(count)]
+
+    columns = []
+    for index, name in enumerate(features):
+        columns.append(_Column(name=name, position=index, log_position=len(features) + index))
+    if is_regression:
+        target = str(study.task.options.get("label"))
+        columns.append(_Column(name=escape_unprintable(target), position=count - 1))
+    return columns
 
 
 def _option(study: Study, key: str) -> list[str]:
+    """Return the items of a task option as printable texts; empty if the option is not a list."""
     values = study.task.options.get(key)
-    return [escape_unprintable(str(value)) for value in values] if isinstance(values, list | tuple) else []
+    if not isinstance(values, list | tuple):
+        return []
+    return [escape_unprintable(str(value)) for value in values]
 
 
 def _enumerate(items: Sequence[str]) -> str:
-    more = f" (and {len(items) - MAX_NAMES} more)" if len(items) > MAX_NAMES else ""
-    return ", ".join(items[:MAX_NAMES]) + more
+    """List the first few items, e.g. "age, height, weight (and 2 more)"."""
+    text = ", ".join(items[:MAX_NAMES])
+    omitted = len(items) - MAX_NAMES
+    if omitted > 0:
+        text += f" (and {omitted} more)"
+    return text

@@ -28,6 +28,7 @@ from appliance.node.status.cluster_health import (
     summarize_health,
 )
 from appliance.node.status.formatting import (
+    active_study,
     as_sentence,
     build_quality_view,
     describe_activity,
@@ -46,10 +47,15 @@ EXPIRY_KINDS = frozenset({"certificate", "authority", fault_table.SHARED_CRL_EXP
 STARTUP_GRACE_S = 60.0
 """Time allowed after startup for the nodes to connect to each other."""
 
+_ABSENCE_FAULT_AREAS = frozenset({"training", "state", "trainer", "task"})
+"""A fault in one of these areas is reported instead of this site's absence."""
+
 
 def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
     """Return the status with its derived fields filled in, such as ``verdict``, ``nodes`` and ``problems``."""
-    problems = sorted(_find_problems(status, faults), key=lambda problem: not problem.stops)
+    problems = list(_find_problems(status, faults))
+    problems.sort(key=lambda problem: not problem.stops)  # the problems that stop training come first
+
     return replace(
         status,
         nodes=build_node_views(status),
@@ -73,15 +79,19 @@ class FirstSeenTracker:
 
     def add_durations(self, status: Status, now: Monotonic) -> Status:
         """Return the status with the duration of each problem filled in."""
-        self._first_seen = {key: self._first_seen.get(key, now) for key in (item.key for item in status.problems)}
-        problems = [
-            problem
-            if problem.since_s is not None or problem.kind in EXPIRY_KINDS
-            else replace(problem, since_s=now - self._first_seen[problem.key])
-            for problem in status.problems
-        ]
-        missing = {problem.node: problem.since_s for problem in problems if problem.kind.startswith("site-")}
-        node_views = {node: replace(view, since_s=missing.get(node)) for node, view in status.nodes.items()}
+        keys = [problem.key for problem in status.problems]
+        self._first_seen = {key: self._first_seen.get(key, now) for key in keys}
+
+        problems = []
+        for problem in status.problems:
+            if problem.since_s is None and problem.kind not in EXPIRY_KINDS:
+                since_s = now - self._first_seen[problem.key]
+                problems.append(replace(problem, since_s=since_s))
+            else:
+                problems.append(problem)
+
+        missing_s = {problem.node: problem.since_s for problem in problems if problem.kind.startswith("site-")}
+        node_views = {node: replace(view, since_s=missing_s.get(node)) for node, view in status.nodes.items()}
         return replace(status, problems=problems, nodes=node_views)
 
 
@@ -98,42 +108,62 @@ def _find_problems(status: Status, faults: Sequence[Fault]) -> Iterator[ProblemV
 
 
 def _consensus_problems(status: Status) -> Iterator[ProblemView]:
-    if status.leader is not None or "members" in status.fault_areas:
+    """Yield the reason why this node has no leader, unless an election has only just begun."""
+    if status.leader is not None:
+        return
+    if "members" in status.fault_areas:
         return  # a membership fault is reported separately and explains the missing leader
-    count, since = count_quorum(status), status.leader_since_s
-    stop = partial(report, stops=True, since_s=since, local=status.node, reached=count.up - 1, others=count.members - 1)
+
+    count = count_quorum(status)
+    # The messages count the other voters, without this node.
+    report_stop = partial(
+        report,
+        stops=True,
+        since_s=status.leader_since_s,
+        local=status.node,
+        reached=count.up - 1,
+        others=count.members - 1,
+    )
     if not status.is_member:
-        yield stop(table.NO_MEMBER)
-    elif count.spare < 0:
-        failures = find_path_failures(status)
-        down = sorted(down_peers(status) & set(status.voters) - cluster_name_mismatches(status) - failures.keys())
-        if not down:
-            yield stop(table.NO_QUORUM_FAILED_PATHS if failures else table.NO_QUORUM_REJECTED, needed=count.needed - 1)
-            return
-        lacking = min(-count.spare, len(down))
-        yield stop(
-            for_host(table.NO_QUORUM, status, down[0]),
-            needed=count.needed - 1,
-            nodes=format_any_of(down, lacking),
-            they_are="it is" if lacking == 1 else "they are",
-            them="it" if lacking == 1 else "them",
-            reasons=_describe_failures(status, down),
-        )
-    elif since > ELECTION_GRACE_S:
-        yield stop(table.NO_LEADER)
+        yield report_stop(table.NO_MEMBER)
+        return
+    if count.spare >= 0:
+        if status.leader_since_s > ELECTION_GRACE_S:
+            yield report_stop(table.NO_LEADER)
+        return
+
+    failures = find_path_failures(status)
+    silent_voters = down_peers(status).intersection(status.voters)
+    with_other_cause = cluster_name_mismatches(status) | failures.keys()
+    down = sorted(silent_voters - with_other_cause)
+    if not down:
+        problem = table.NO_QUORUM_FAILED_PATHS if failures else table.NO_QUORUM_REJECTED
+        yield report_stop(problem, needed=count.needed - 1)
+        return
+
+    lacking = min(-count.spare, len(down))
+    yield report_stop(
+        for_host(table.NO_QUORUM, status, down[0]),
+        needed=count.needed - 1,
+        nodes=format_any_of(down, lacking),
+        they_are="it is" if lacking == 1 else "they are",
+        them="it" if lacking == 1 else "them",
+        reasons=_describe_failures(status, down),
+    )
 
 
 def _describe_failures(status: Status, peers: list[NodeName]) -> str:
     """Return a sentence for each reason why some of these peers have no route."""
     by_reason: dict[str, list[NodeName]] = {}
     for peer in peers:
-        if (route := status.network.routes.get(peer)) and route.failure:
+        route = status.network.routes.get(peer)
+        if route is not None and route.failure:
             by_reason.setdefault(route.failure.text, []).append(peer)
     return "".join(f" {format_names(names)}: {reason}." for reason, names in by_reason.items())
 
 
 def _path_problems(status: Status) -> Iterator[ProblemView]:
-    """Yield the known causes of failed connections. They need no quorum, and may be why there is none."""
+    """Yield the known causes of failed connections, also without a quorum: they may be why the quorum is lost."""
     for peer, (problem, reason) in find_path_failures(status).items():
         view = report(problem, node=peer, local=status.node, reason=reason)
         yield replace(view, todo=as_sentence(view.todo))
@@ -143,29 +173,43 @@ def _fault_problems(status: Status, faults: Sequence[Fault]) -> Iterator[Problem
     for fault in faults:
         if fault.problem.message:
             node = status.node if fault.problem.on else None  # otherwise this node has only observed it
-            yield report(for_host(fault.problem, status, status.node), **{"node": node, **fault.facts})
+            problem = for_host(fault.problem, status, status.node)
+            facts = {"node": node, **fault.facts}  # the fault's own facts may name another node
+            yield report(problem, **facts)
 
 
 def _relay_problems(status: Status) -> Iterator[ProblemView]:
     """Yield a problem for each peer that is reachable only through too few relays to tolerate their failure."""
+    if status.uptime_s < STARTUP_GRACE_S:
+        return
+
     routes = status.network.routes
-    relay_candidates = sum(route.kind == "direct" for route in routes.values())
+    relay_candidates = sum(1 for route in routes.values() if route.kind == "direct")
     for node, route in sorted(routes.items()):
         has_two_relays = len(route.relays) > 1
         is_tolerant = has_two_relays and relay_candidates > status.liars
-        if route.relays and not is_tolerant and status.uptime_s >= STARTUP_GRACE_S:
-            relays, fail = format_names(route.relays), "fail" if has_two_relays else "fails"
+        if route.relays and not is_tolerant:
+            relays = format_names(route.relays)
+            fail = "fail" if has_two_relays else "fails"
             yield report(table.FEW_RELAYS, node=node, local=status.node, relays=relays, fail=fail)
 
 
 def _site_problems(status: Status) -> Iterator[ProblemView]:
-    blocking, failures = blocking_sites(status), find_path_failures(status)
-    has_fault = not {"training", "state", "trainer", "task"}.isdisjoint(status.fault_areas)
-    active_study = next((study.name for study in status.studies if study.state == "training"), "NAME")
-    for node in sorted({*status.peers, *status.sites} - cluster_name_mismatches(status)):
+    """Yield a problem for each site with an unplanned absence that no other problem explains."""
+    blocking = blocking_sites(status)
+    failures = find_path_failures(status)
+    has_fault = bool(_ABSENCE_FAULT_AREAS.intersection(status.fault_areas))
+    study = active_study(status.studies)
+    study_name = "NAME" if study is None else study.name
+
+    nodes = {*status.peers, *status.sites} - cluster_name_mismatches(status)
+    for node in sorted(nodes):
         site = find_absence(status, node)
-        if site is None or (node == status.node and has_fault):
+        if site is None:
             continue
+        if node == status.node and has_fault:
+            continue
+
         if site.absence != "down":
             problem = table.ABSENCES.get(site.absence, table.SITE_MISSING)
         elif node in down_peers(status):
@@ -174,6 +218,7 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
             continue  # it has recovered, but no leader has announced that yet
         else:
             problem = table.SITE_CUT_OFF
+
         route = status.network.routes.get(node)
         yield report(
             for_host(problem, status, node),
@@ -182,6 +227,6 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
             reason=site.reason,
             local=status.node,
             leader=status.leader,
-            active_study=active_study,
+            active_study=study_name,
             cause="" if route is None else f"{status.node} cannot reach it: {route.text}. ",
         )

@@ -17,7 +17,9 @@ from appliance.sdk.views.models import QualityView
 from appliance.sdk.views.status import Status, TransferView
 from appliance.sdk.views.studies import StudyView
 
-SECONDS_PER_DAY, SECONDS_PER_HOUR, SECONDS_PER_MINUTE = 86_400, 3600, 60
+SECONDS_PER_DAY = 86_400
+SECONDS_PER_HOUR = 3600
+SECONDS_PER_MINUTE = 60
 MAX_NAMED_STUDIES = 3
 
 
@@ -30,14 +32,19 @@ def format_duration(seconds: float) -> str:
         return f"{total_s // SECONDS_PER_MINUTE} min"
     if total_s >= 2 * SECONDS_PER_DAY:
         return f"{total_s // SECONDS_PER_DAY} days"
-    return f"{total_s // SECONDS_PER_HOUR} h {total_s % SECONDS_PER_HOUR // SECONDS_PER_MINUTE} min"
+
+    hours, remaining_s = divmod(total_s, SECONDS_PER_HOUR)
+    minutes = remaining_s // SECONDS_PER_MINUTE
+    return f"{hours} h {minutes} min"
 
 
 def format_time_left(study: StudyView) -> str:
     """Format a study's estimated time, e.g. "about 12 min left", or "at most 12 min left" with early stopping."""
     if study.left_s is None:
         return ""
-    return f"{'at most' if study.patience else 'about'} {format_duration(max(1.0, study.left_s))} left"
+    qualifier = "at most" if study.patience else "about"
+    duration = format_duration(max(1.0, study.left_s))
+    return f"{qualifier} {duration} left"
 
 
 def describe_study(study: StudyView) -> str:
@@ -70,7 +77,8 @@ def describe_command(study: StudyView) -> str:
 
 def describe_result(study: StudyView) -> str:
     """Return the command that prints an analysis's result, with its purpose."""
-    return f"to see {'any valid tables' if study.has_failed else 'the result'}: p2pfl-node study result {study.name}"
+    content = "any valid tables" if study.has_failed else "the result"
+    return f"to see {content}: p2pfl-node study result {study.name}"
 
 
 def pause_command(names: Sequence[StudyName]) -> str:
@@ -98,6 +106,9 @@ def format_expiry(days: float) -> str:
 APPROVAL_GRACE_S = 10.0
 """Time allowed for automatic approvals to arrive before missing approvals are reported as a problem."""
 _START_COMMAND = "p2pfl-node study start FILE"
+_NOT_EVALUATED_TEXT = "No trained model has been evaluated yet."
+_MIN_DISPLAYED_MARGIN = 0.001
+"""The smallest margin that a percentage with one decimal can show."""
 
 _METRIC_NAMES: dict[MetricName, str] = {
     "accuracy": "Accuracy",
@@ -106,6 +117,21 @@ _METRIC_NAMES: dict[MetricName, str] = {
     "average_precision": "Average precision",
     "loss": "Loss",
 }
+
+
+def active_study(studies: Sequence[StudyView]) -> StudyView | None:
+    """Return the study that is training or computing a sum; None if no study is."""
+    for study in studies:
+        if study.state == "training":
+            return study
+    return None
+
+
+def active_or_first_study(studies: Sequence[StudyView]) -> StudyView | None:
+    """Return the active study, or else the first of the studies; None if there are no studies."""
+    if not studies:
+        return None
+    return active_study(studies) or studies[0]
 
 
 def _queued_studies(status: Status) -> list[StudyView]:
@@ -117,50 +143,80 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
 
     Being idle is not a problem: an operator has stopped the training, or has not started a study yet.
     """
-    queue = _queued_studies(status)
-    is_any_real = any(not study.is_preempted for study in status.studies)
-    paused = [
-        study.name for study in status.studies if study.state == "paused" and not (study.is_preempted and is_any_real)
-    ]
-    if queue and all(study.lacks for study in queue):
-        waiting_text = f"{format_names([study.name for study in queue])} {'is' if len(queue) == 1 else 'are'} waiting"
-        too_few_sites = all(study.needs > len(study.training_sites(status.site_names)) for study in queue)
-        headline = "Not training yet." if any(study.kind.has_model for study in queue) else "Not running yet."
-        return headline, f"{waiting_text} for {'more sites' if too_few_sites else 'approvals'}."
-    if queue or (not status.studies and status.is_beginning):
+    if not status.studies:
+        if status.is_beginning:
+            return None
+        return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
+
+    if queue := _queued_studies(status):
+        if all(study.lacks for study in queue):
+            return _explain_unapproved(status, queue)
         return None
+
+    paused = [study for study in status.studies if study.state == "paused"]
+    are_all_preempted = all(study.is_preempted for study in status.studies)
+    if not are_all_preempted:
+        paused = [study for study in paused if not study.is_preempted]
     if paused:
-        paused_text = f"{format_names(paused)} {'is' if len(paused) == 1 else 'are'} paused"
-        is_training = any(study.name in paused and study.kind.has_model for study in status.studies)
-        headline = "Training is paused." if is_training else "The analysis is paused."
-        return headline, f"{paused_text}. Run p2pfl-node study resume {paused[0]} to continue."
-    if status.studies:
-        return "All studies are finished.", f"No study is left to train. Run {_START_COMMAND} to start another."
-    return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
+        return _explain_paused(paused)
+    return "All studies are finished.", f"No study is left to train. Run {_START_COMMAND} to start another."
+
+
+def _explain_unapproved(status: Status, queue: Sequence[StudyView]) -> tuple[str, str]:
+    """Return the headline and the explanation for a queue in which every study lacks approvals."""
+    has_training = any(study.kind.has_model for study in queue)
+    headline = "Not training yet." if has_training else "Not running yet."
+
+    names = format_names([study.name for study in queue])
+    are = "is" if len(queue) == 1 else "are"
+    has_too_few_sites = all(study.needs > len(study.training_sites(status.site_names)) for study in queue)
+    awaited = "more sites" if has_too_few_sites else "approvals"
+    return headline, f"{names} {are} waiting for {awaited}."
+
+
+def _explain_paused(paused: Sequence[StudyView]) -> tuple[str, str]:
+    """Return the headline and the explanation for a cluster that is idle because these studies are paused."""
+    has_training = any(study.kind.has_model for study in paused)
+    headline = "Training is paused." if has_training else "The analysis is paused."
+
+    names = format_names([study.name for study in paused])
+    are = "is" if len(paused) == 1 else "are"
+    return headline, f"{names} {are} paused. Run p2pfl-node study resume {paused[0].name} to continue."
 
 
 def describe_activity(status: Status) -> str:
     """Describe the current activity, e.g. "Round 42: all 5 sites are training."."""
     if idle_texts := explain_idle(status):
-        return idle_texts[1]
+        _, explanation = idle_texts
+        return explanation
     if status.leader is None:
-        return f"{f'Round {status.study_round}' if status.study_round else 'The next round'} is waiting for a leader."
+        if status.study_round:
+            return f"Round {status.study_round} is waiting for a leader."
+        return "The next round is waiting for a leader."
+
     approved = [study for study in _queued_studies(status) if not study.lacks]
-    current = next((study for study in approved if study.state == "training"), approved[0] if approved else None)
-    if current is not None and not current.kind.has_model:
+    current = active_or_first_study(approved)
+    if current is None:
+        return "The initial model is being prepared."
+    if not current.kind.has_model:
         return _describe_sum(current)
-    if current is None or current.model is None:
-        study_suffix = f" of {current.name}" if current and len(status.studies) > 1 else ""
+    if current.model is None:
+        study_suffix = f" of {current.name}" if len(status.studies) > 1 else ""
         return f"The initial model{study_suffix} is being prepared."
-    return f"{current.name} is next." if current.state == "waiting" else _describe_round(status, current)
+    if current.state == "waiting":
+        return f"{current.name} is next."
+    return _describe_round(status, current)
 
 
 def _describe_sum(study: StudyView) -> str:
-    states = {site.state for site in study.sites.values()}
-    if study.state != "training" or "missing" in states or "training" not in states:
+    site_states = {site.state for site in study.sites.values()}
+    is_computing = "training" in site_states and "missing" not in site_states
+    if study.state != "training" or not is_computing:
         return f"The analysis {study.name} {study.text}."
+
     pending = [node for node, site in study.sites.items() if site.state != "finished"]
-    return f"Sum {study.sums + 1} of {study.name}: {format_training_progress(len(study.sites), pending, 'analyze')}."
+    progress = format_training_progress(len(study.sites), pending, "analyze")
+    return f"Sum {study.sums + 1} of {study.name}: {progress}."
 
 
 def _describe_round(status: Status, study: StudyView) -> str:
@@ -168,26 +224,46 @@ def _describe_round(status: Status, study: StudyView) -> str:
         # An evaluation-only round also waits for missing sites.
         sites = {node: site for node, site in study.sites.items() if site.absence != "refused"}
         pending = [node for node, site in sites.items() if site.state != "finished"]
-        return f"{format_training_progress(len(sites), pending, 'judge')}."
+        progress = format_training_progress(len(sites), pending, "judge")
+        return f"{progress}."
+
     is_open = any(site.state in ("training", "finished") for site in status.sites.values())
     if study.is_ending:
-        return "The sites are evaluating the final model." if is_open else "The final evaluation is next."
+        if is_open:
+            return "The sites are evaluating the final model."
+        return "The final evaluation is next."
     if study.study_round is None:
-        return "The sites are computing statistics of their data." if is_open else "The statistics round is next."
-    name = f"Round {study.study_round}{f' of {study.max_rounds}' if study.max_rounds else ''}"
-    return f"{name}: {describe_round_progress(status)}" if is_open else f"{name} is next."
+        if is_open:
+            return "The sites are computing statistics of their data."
+        return "The statistics round is next."
+
+    name = f"Round {study.study_round}"
+    if study.max_rounds:
+        name += f" of {study.max_rounds}"
+    if is_open:
+        return f"{name}: {describe_round_progress(status)}"
+    return f"{name} is next."
 
 
 def describe_round_progress(status: Status) -> str:
-    """Describe the open training round, e.g. "all 5 sites are training."; "" if there is none."""
-    study = next((study for study in status.studies if study.state == "training"), None)
-    if study is None or study.study_round is None or study.is_ending or study.only_judges or status.leader is None:
+    """Describe the open training round, e.g. "all 5 sites are training."; "" if no training round is open."""
+    study = active_study(status.studies)
+    if study is None or status.leader is None:
         return ""
+    is_evaluating = study.is_ending or study.only_judges
+    if study.study_round is None or is_evaluating:
+        return ""
+
     training = [node for node, site in status.sites.items() if site.state == "training"]
-    expected = len(training) + sum(site.state == "finished" for site in status.sites.values())
-    if len(training) == expected > 1 and not study.validation_only:
+    finished = [node for node, site in status.sites.items() if site.state == "finished"]
+    expected = len(training) + len(finished)
+    if not expected:
+        return ""
+
+    are_all_training = not finished and not study.validation_only
+    if are_all_training and expected > 1:
         return f"all {expected} sites are training."
-    return f"{format_training_progress(expected, training)}." if expected else ""
+    return f"{format_training_progress(expected, training)}."
 
 
 def describe_trend(status: Status) -> str:
@@ -198,27 +274,38 @@ def describe_trend(status: Status) -> str:
 
 
 def _compare_with_best(status: Status) -> str:
-    model, evaluated, best = status.model, status.judged, status.best
+    model = status.model
     if model is not None and model.rolled_back_to is not None:
         return f"Rolled back to version {model.rolled_back_to}: {as_sentence(model.because)}"
+
+    evaluated = status.judged
+    best = status.best
+    if evaluated is None:
+        return _NOT_EVALUATED_TEXT
     # Version 1 may be untrained too, if the first round only collected statistics of the sites' data.
-    if evaluated is None or (best is None and evaluated.version <= 1):
-        return "No trained model has been evaluated yet."
+    if best is None and evaluated.version <= 1:
+        return _NOT_EVALUATED_TEXT
     if best is None or best.version == evaluated.version:
         return f"Version {evaluated.version} is the best so far."
-    metric = MetricSpec(status.watch, status.better)
-    best_value, latest_value = metric.get_value(best.metrics), metric.get_value(evaluated.metrics)
+
+    metric = MetricSpec(name=status.watch, better=status.better)
+    best_value = metric.get_value(best.metrics)
+    latest_value = metric.get_value(evaluated.metrics)
     if best_value is None or latest_value is None:
         return f"Version {best.version} is the best so far."
-    sampling_error = 2**0.5 * margin_of_error(best_value, best.metrics.samples) if metric.is_proportion else 0.0
+
+    sampling_error = 0.0
+    if metric.is_proportion:
+        # The difference of two estimates has twice the variance of one estimate.
+        sampling_error = 2**0.5 * margin_of_error(best_value, best.metrics.samples)
     noise = best.margins.get(metric.name, 0.0) + evaluated.margins.get(metric.name, 0.0)
     if metric.improvement(best_value, latest_value) <= sampling_error + noise:
         return f"Version {evaluated.version} is on par with the best, version {best.version}."
-    name = f"{metric_display_name(metric.name)} " if metric.name != "accuracy" else ""
-    return (
-        f"Version {best.version} was better: "
-        f"{name}{format_metric_value(metric, best_value, best.margins)}{'' if name else ' accuracy'}."
-    )
+
+    score = format_metric_value(metric, best_value, best.margins)
+    if metric.name == "accuracy":
+        return f"Version {best.version} was better: {score} accuracy."
+    return f"Version {best.version} was better: {metric_display_name(metric.name)} {score}."
 
 
 def build_quality_view(status: Status) -> QualityView | None:
@@ -226,47 +313,81 @@ def build_quality_view(status: Status) -> QualityView | None:
     if status.judged is None:
         return None
     metrics = status.judged.metrics
-    metric = select_metric(metrics, MetricSpec(status.watch, status.better))
-    extra = "" if metrics.f1 is None or metric.name == "f1" else f"F1 {format_percent(metrics.f1)}; "
+    watched = MetricSpec(name=status.watch, better=status.better)
+    metric = select_metric(metrics, watched)
+
+    details = []
+    if metrics.f1 is not None and metric.name != "f1":
+        details.append(f"F1 {format_percent(metrics.f1)}")
     if metric.name == "loss" and metrics.usual is not None:
-        extra += f"accuracy {format_percent(metrics.accuracy)} (majority baseline {format_percent(metrics.usual)}); "
+        baseline = format_percent(metrics.usual)
+        details.append(f"accuracy {format_percent(metrics.accuracy)} (majority baseline {baseline})")
     if metric == LOSS:  # the loss alone is hard to interpret
-        extra += "".join(f"{name} {value:.4g}; " for name, value in metrics.own.items())
+        details.extend(f"{name} {value:.4g}" for name, value in metrics.own.items())
+
     has_budget = any(study.name == status.study and study.epsilon is not None for study in status.studies)
     noise_note = ", with DP noise" if has_budget else ""
-    detail = f"{extra}version {status.judged.version}, on {metrics.samples:,} pooled samples{noise_note}"
+    details.append(f"version {status.judged.version}, on {metrics.samples:,} pooled samples{noise_note}")
+
+    here, local_score = _describe_local_quality(status, noise_note)
     return QualityView(
-        metric_display_name(metric.name),
-        _format_metric(metric, metrics, status.judged.margins),
-        detail,
-        *_describe_local_quality(status, noise_note),
+        name=metric_display_name(metric.name),
+        value=_format_metric(metric, metrics, status.judged.margins),
+        detail="; ".join(details),
+        here=here,
+        local_score=local_score,
     )
 
 
 def _describe_local_quality(status: Status, noise_note: str) -> tuple[str, str]:
-    """Return ``here`` and ``local_score`` of ``QualityView``."""
+    """Return the model's score at this site, with and without the comparison with the site's local models.
+
+    Both texts are empty until there is a local and a pooled evaluation.
+    """
     if status.here is None or status.judged is None:
         return "", ""
-    watched, metrics = MetricSpec(status.watch, status.better), status.here.metrics
+
+    watched = MetricSpec(name=status.watch, better=status.better)
+    metrics = status.here.metrics
     metric = select_metric(metrics, watched)  # some metrics are undefined at a site that lacks a class
-    prefix = "" if metric == select_metric(status.judged.metrics, watched) else f"{metric_display_name(metric.name)}: "
-    version = "" if status.here.version == status.judged.version else f", version {status.here.version}"
+    pooled_metric = select_metric(status.judged.metrics, watched)
+
     value = _format_metric(metric, metrics, status.here.margins)
-    text = f"{prefix}{value} on this site's {metrics.samples:,} samples{version}"
+    score = f"{value} on this site's {metrics.samples:,} samples"
+    if metric != pooled_metric:
+        score = f"{metric_display_name(metric.name)}: {score}"
+    if status.here.version != status.judged.version:
+        score += f", version {status.here.version}"
+
     if status.here.gain is None:
-        return text + noise_note, text + noise_note
-    return text + _describe_gain(status.here.gain, metric), text  # the comparison is computed without DP noise
+        score += noise_note
+        return score, score
+    comparison = _describe_gain(status.here.gain, metric)  # the comparison is computed without DP noise
+    return score + comparison, score
 
 
 def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
     """Describe whether this site benefits from federation, if its validation set is large enough to tell."""
     if gain.why and gain.alone is None:
         return f"; no local model: {gain.why}"
-    variants = [("local only", gain.alone), ("personalized", gain.own)]
-    scores = ", ".join(f"{name} {_format_metric(metric, metrics)}" for name, metrics in variants if metrics is not None)
-    conclusions = {None: "too few samples to compare", True: "federation helps", False: "local-only training is better"}
-    fallback = f"; the global model predicts: {gain.why}" if gain.why else ""
-    return f"; {scores}: {conclusions[gain.is_beneficial]}{fallback}"
+
+    scores = []
+    if gain.alone is not None:
+        scores.append(f"local only {_format_metric(metric, gain.alone)}")
+    if gain.own is not None:
+        scores.append(f"personalized {_format_metric(metric, gain.own)}")
+
+    if gain.is_beneficial is None:
+        conclusion = "too few samples to compare"
+    elif gain.is_beneficial:
+        conclusion = "federation helps"
+    else:
+        conclusion = "local-only training is better"
+
+    text = f"; {', '.join(scores)}: {conclusion}"
+    if gain.why:
+        text += f"; the global model predicts: {gain.why}"
+    return text
 
 
 def select_metric(metrics: Metrics, watched: MetricSpec) -> MetricSpec:
@@ -284,7 +405,10 @@ def metric_display_name(metric: MetricName) -> str:
 def metric_label(metric: MetricName) -> str:
     """Return a metric's name as it is written inside a sentence or a table heading, e.g. "accuracy" or "AUROC"."""
     name = metric_display_name(metric)
-    return name.lower() if metric in _METRIC_NAMES and not name.isupper() else name
+    is_acronym = name.isupper()
+    if metric in _METRIC_NAMES and not is_acronym:
+        return name.lower()
+    return name
 
 
 def format_deciding_metrics(names: Sequence[str]) -> str:
@@ -294,21 +418,28 @@ def format_deciding_metrics(names: Sequence[str]) -> str:
 
 def format_metric_value(metric: MetricSpec, value: float, margins: Margins | None = None) -> str:
     """Format a metric value, e.g. "95.9 %" for a ratio, "0.3104" for a loss, or "95.9 ± 2.1 %" with DP noise."""
-    if margins and (margin := margins.get(metric.name)):
+    margin = margins.get(metric.name) if margins else None
+    if margin:
         if metric.is_proportion:
-            return f"{100 * value:.1f} ± {format_percent(max(margin, 0.001))}"
+            displayed_margin = max(margin, _MIN_DISPLAYED_MARGIN)
+            return f"{100 * value:.1f} ± {format_percent(displayed_margin)}"
         return format_interval(value, margin)
+
     if metric.is_proportion:
         return format_percent(value)
-    return f"{value:,.0f}" if 1000 <= abs(value) < 1e15 else f"{value:.4g}"
+    if 1000 <= abs(value) < 1e15:
+        return f"{value:,.0f}"
+    return f"{value:.4g}"
 
 
 def format_study_metric(study: StudyView) -> str:
     """Format the monitored metric of a study's best model, e.g. "AUROC: 95.9 %"; "" if it has no best model."""
     if study.best is None:
         return ""
-    metric = select_metric(study.best.metrics, MetricSpec(study.watch, study.better))
-    return f"{metric_display_name(metric.name)}: {_format_metric(metric, study.best.metrics, study.best.margins)}"
+    watched = MetricSpec(name=study.watch, better=study.better)
+    metric = select_metric(study.best.metrics, watched)
+    value = _format_metric(metric, study.best.metrics, study.best.margins)
+    return f"{metric_display_name(metric.name)}: {value}"
 
 
 def _format_metric(metric: MetricSpec, metrics: Metrics, margins: Margins | None = None) -> str:
@@ -328,10 +459,15 @@ def as_sentence(text: str) -> str:
 
 def format_member_request(request: MemberRequestView) -> list[str]:
     """Return a pending request's sentence, and lines with its fingerprint and command."""
-    fingerprint = [f"fingerprint {request.fingerprint}"] if request.fingerprint else []
-    return [request.text, *fingerprint, *([f"to agree: {request.command}"] if request.command else [])]
+    lines = [request.text]
+    if request.fingerprint:
+        lines.append(f"fingerprint {request.fingerprint}")
+    if request.command:
+        lines.append(f"to agree: {request.command}")
+    return lines
 
 
 def format_member_change(change: MemberChangeView) -> str:
     """Return a past membership change with its time."""
-    return f"{time.strftime('%Y-%m-%d %H:%M', time.gmtime(change.at))} UTC: {change.text}"
+    timestamp = time.strftime("%Y-%m-%d %H:%M", time.gmtime(change.at))
+    return f"{timestamp} UTC: {change.text}"

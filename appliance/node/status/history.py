@@ -23,33 +23,43 @@ class History:
 
     def add(self, at: float, text: str) -> None:
         """Record an event. ``at``: the wall-clock time on the machine that reported it."""
-        self._events.append(EventView(at, text))
+        self._events.append(EventView(at=at, text=text))
 
     def record_members(self, members: Collection[NodeName], at: float) -> None:
         """Record the nodes that joined or left since the previous call."""
-        previous, self._members = self._members, frozenset(members)
-        joined, left = self._members - previous, previous - self._members
+        previous = self._members
+        self._members = frozenset(members)
+        joined = self._members - previous
+        left = previous - self._members
+
         if previous and joined:
             self.add(at, f"{format_names(joined)} joined the cluster")
         if left:
             self.add(at, f"{format_names(left)} left the cluster")
 
     def events(self, studies: Iterable[StudyState]) -> list[EventView]:
-        """Return the recorded events merged with those derived from the studies, oldest first."""
-        events = {*self._events, *(event for study in studies for event in _study_events(study))}
-        return sorted(events, key=lambda event: event.at)[-MAX_EVENTS:]
+        """Return the recorded events and the events that follow from the studies' states, oldest first."""
+        events = set(self._events)
+        for study in studies:
+            events.update(_study_events(study))
+
+        oldest_first = sorted(events, key=lambda event: event.at)
+        return oldest_first[-MAX_EVENTS:]
 
 
 def _study_events(study: StudyState) -> Iterator[EventView]:
     name = study.study.name
-    yield EventView(study.started_at, f"{study.started_by} starts the study {name}")
+    yield EventView(at=study.started_at, text=f"{study.started_by} starts the study {name}")
+
     for model in study.lineage.models:
         if model.rolled_back_to is not None:
-            text = f"{name} rolled back to version {model.rolled_back_to}: {model.because}"
-            repeats = f"{name} repeats a sum: {model.because}"
-            yield EventView(model.committed_at, text if study.study.kind.has_model else repeats)
+            if study.study.kind.has_model:
+                text = f"{name} rolled back to version {model.rolled_back_to}: {model.because}"
+            else:
+                text = f"{name} repeats a sum: {model.because}"
+            yield EventView(at=model.committed_at, text=text)
         elif model.question and model.question.is_final:
-            yield EventView(model.committed_at, f"{name} finished: {study.state_reason}")
+            yield EventView(at=model.committed_at, text=f"{name} finished: {study.state_reason}")
 
 
 MAX_ELECTIONS = 1000
@@ -73,7 +83,7 @@ class RoleChange(Struct, frozen=True, rename={"before": "from", "after": "to"}):
 class ElectionHistory:
     """The last 1,000 role changes seen by this node, oldest first, for ``/v1/elections`` (Behera et al., Table II).
 
-    Its own changes are observed directly. Those of other nodes are inferred from changes of the leader.
+    This node observes its own role directly. It infers the role changes of other nodes from changes of the leader.
     """
 
     def __init__(self, node: NodeName) -> None:
@@ -85,13 +95,14 @@ class ElectionHistory:
     def observe(self, role: str, term: Term, leader: NodeName | None, at: float) -> None:
         """Record this node's role and the known leader at wall-clock time ``at``."""
         if role != self._role:
-            self._changes.append(RoleChange(at, term, self._node, self._role, role))
+            self._changes.append(RoleChange(at=at, term=term, node=self._node, before=self._role, after=role))
             self._role = role
+
         if leader is not None and leader != self._leader:
             if self._leader is not None and self._leader != self._node:
-                self._changes.append(RoleChange(at, term, self._leader, "leader", "unknown"))
+                self._changes.append(RoleChange(at=at, term=term, node=self._leader, before="leader", after="unknown"))
             if leader != self._node:
-                self._changes.append(RoleChange(at, term, leader, "unknown", "leader"))
+                self._changes.append(RoleChange(at=at, term=term, node=leader, before="unknown", after="leader"))
             self._leader = leader
 
     def encode(self) -> bytes:

@@ -38,10 +38,13 @@ def cluster_name_mismatches(status: Status) -> set[NodeName]:
 def host_problems(status: Status) -> Iterator[ProblemView]:
     """Yield the host problems of all nodes."""
     yield from _cluster_name_problems(status)
+
     for node, view in status.nodes.items():
         disk = status.disk if node == status.node else view.disk
         if disk is not None and is_disk_low(disk):
-            yield report(for_host(table.LOW_DISK, status, node), node=node, megabytes=round(disk.free / 1e6))
+            problem = for_host(table.LOW_DISK, status, node)
+            yield report(problem, node=node, megabytes=round(disk.free / 1e6))
+
     yield from _clock_problems(status)
     yield from _certificate_problems(status)
 
@@ -50,13 +53,18 @@ def _cluster_name_problems(status: Status) -> Iterator[ProblemView]:
     mismatched = cluster_name_mismatches(status)
     if not mismatched:
         return
+
     names = {node: view.cluster for node, view in status.nodes.items() if view.cluster is not None}
-    (majority_name, count), *_ = Counter(names.values()).most_common()
-    if 2 * count > len(names):
-        for node in sorted(node for node, name in names.items() if name != majority_name):
-            yield report(table.OTHER_CLUSTER_NAME, node=node, name=names[node], usual_name=majority_name)
-        return
-    yield report(table.CLUSTER_NAMES_DIFFER, names=", ".join(f"{names[node]} on {node}" for node in sorted(names)))
+    name_counts = Counter(names.values())
+    usual_name, count = name_counts.most_common()[0]
+    has_majority = 2 * count > len(names)
+    if has_majority:
+        for node, name in sorted(names.items()):
+            if name != usual_name:
+                yield report(table.OTHER_CLUSTER_NAME, node=node, name=name, usual_name=usual_name)
+    else:
+        listing = ", ".join(f"{name} on {node}" for node, name in sorted(names.items()))
+        yield report(table.CLUSTER_NAMES_DIFFER, names=listing)
 
 
 class ClockSkew(NamedTuple):
@@ -75,20 +83,24 @@ class ClockSkew(NamedTuple):
         """The offset of each skewed clock. If no majority agrees, every node maps to the spread of all clocks."""
         if self.majority_agrees:
             return {node: offset for node, offset in self.offsets_s.items() if abs(offset) > MAX_CLOCK_SKEW_S}
-        return dict.fromkeys(
-            self.offsets_s, max(self.offsets_s.values(), default=0.0) - min(self.offsets_s.values(), default=0.0)
-        )
+
+        offsets = self.offsets_s.values()
+        spread_s = max(offsets, default=0.0) - min(offsets, default=0.0)
+        return dict.fromkeys(self.offsets_s, spread_s)
 
 
 def compute_clock_skew(status: Status) -> ClockSkew:
     """Compare the clocks of the nodes that are up."""
-    up = {status.node, *(peer for peer, state in status.peers.items() if state == "up")}
-    ahead = {
-        node: view.clock_ahead_s for node, view in status.nodes.items() if node in up and view.clock_ahead_s is not None
-    }
-    median = median_low(ahead.values()) if ahead else 0.0
-    offsets = {node: offset - median for node, offset in ahead.items()}
-    return ClockSkew(offsets, 2 * sum(abs(offset) <= MAX_CLOCK_SKEW_S for offset in offsets.values()) > len(offsets))
+    ahead_s = {}
+    for node, view in status.nodes.items():
+        is_up = node == status.node or status.peers.get(node) == "up"
+        if is_up and view.clock_ahead_s is not None:
+            ahead_s[node] = view.clock_ahead_s
+
+    median = median_low(ahead_s.values()) if ahead_s else 0.0
+    offsets = {node: seconds - median for node, seconds in ahead_s.items()}
+    agreeing = sum(1 for offset in offsets.values() if abs(offset) <= MAX_CLOCK_SKEW_S)
+    return ClockSkew(offsets_s=offsets, majority_agrees=2 * agreeing > len(offsets))
 
 
 def _clock_problems(status: Status) -> Iterator[ProblemView]:
@@ -98,19 +110,26 @@ def _clock_problems(status: Status) -> Iterator[ProblemView]:
             direction = "ahead of" if offset > 0 else "behind"
             yield report(table.CLOCK_SKEWED, node=node, offset=format_duration(abs(offset)), ahead_or_behind=direction)
     elif skew.skewed:
-        spread = format_duration(max(skew.skewed.values()))
-        yield report(table.CLOCKS_DIFFER, nodes=format_names(skew.skewed), offset=spread)
+        spread_s = max(skew.skewed.values())
+        yield report(table.CLOCKS_DIFFER, nodes=format_names(skew.skewed), offset=format_duration(spread_s))
 
 
 def _certificate_problems(status: Status) -> Iterator[ProblemView]:
-    # ``expires_in_days`` is rounded to 0 an hour before the expiry.
-    own_days_left = status.certificate.expires_in_days or (status.certificate.expires_at - status.at) / SECONDS_PER_DAY
+    certificate = status.certificate
+    own_days_left = certificate.expires_in_days
+    if own_days_left == 0:  # it is rounded to 0 an hour before the expiry
+        own_days_left = (certificate.expires_at - status.at) / SECONDS_PER_DAY
+
     for node, view in status.nodes.items():
         days_left = own_days_left if node == status.node else view.certificate_expires_in_days
         if days_left is not None and days_left < warning_days(view.certificate_lifetime_days):
             stops = node == status.node and days_left <= 0
             yield report(table.CERTIFICATE_EXPIRES, node=node, stops=stops, expires=format_expiry(days_left))
-    days_left = (status.certificate.authority_expires_at - status.at) / SECONDS_PER_DAY
-    if days_left < warning_days(status.certificate.authority_lifetime_days, CA_WARNING_DAYS):
-        problem = table.OWN_AUTHORITY_EXPIRES if status.certificate.has_own_authority else table.AUTHORITY_EXPIRES
-        yield report(problem, member=status.node, stops=days_left <= 0, expires=format_expiry(days_left))
+
+    ca_days_left = (certificate.authority_expires_at - status.at) / SECONDS_PER_DAY
+    if ca_days_left < warning_days(certificate.authority_lifetime_days, CA_WARNING_DAYS):
+        if certificate.has_own_authority:
+            problem = table.OWN_AUTHORITY_EXPIRES
+        else:
+            problem = table.AUTHORITY_EXPIRES
+        yield report(problem, member=status.node, stops=ca_days_left <= 0, expires=format_expiry(ca_days_left))

@@ -49,18 +49,26 @@ class ProblemLogger:
         for problem in status.problems:
             key = problem.key
             active.add(key)
+            if key in self._logged:
+                continue
             is_persistent = problem.since_s is not None and problem.since_s >= PROBLEM_LOG_DELAY_S
-            if is_persistent and key not in self._logged and not _is_logged_elsewhere(problem, status.node):
+            if is_persistent and not _is_logged_elsewhere(problem, status.node):
                 self._logged[key] = problem.what
-                yield LogLine(logging.WARNING, problem.what, f" {problem.todo}", problem.node)
+                yield LogLine(level=logging.WARNING, text=problem.what, details=f" {problem.todo}", node=problem.node)
+
         for key in self._logged.keys() - active:
-            yield LogLine(logging.INFO, f"Resolved: {self._logged.pop(key)}", "", key[1])
+            _kind, node, _study = key
+            text = self._logged.pop(key)
+            yield LogLine(level=logging.INFO, text=f"Resolved: {text}", details="", node=node)
 
 
 def _is_logged_elsewhere(problem: ProblemView, local_node: NodeName) -> bool:
     """Return whether the code that detects a problem already logs it in full, as it does for local faults."""
+    if problem.kind in _LOGGED_ELSEWHERE:
+        return True
+    is_local_fault = problem.kind.startswith("fault-")
     is_own_absence = problem.node == local_node and problem.kind.startswith("site-")
-    return problem.kind in _LOGGED_ELSEWHERE or problem.kind.startswith("fault-") or is_own_absence
+    return is_local_fault or is_own_absence
 
 
 def log_committed_round(state: StudyState) -> None:
@@ -68,46 +76,64 @@ def log_committed_round(state: StudyState) -> None:
     head = state.lineage.head
     if head is None:
         return
+
     fields = {"round": head.round}
     if not state.study.kind.has_model:
-        log.log(*_describe_sum(state, head), extra=fields)
+        level, text = _describe_sum(state, head)
+        log.log(level, text, extra=fields)
         return
+
     if head.rolled_back_to is not None:
         text = f"study {head.study}: version {head.version} is a rollback to version {head.rolled_back_to}"
         if head.because == OPERATOR_ROLLBACK_REASON:
             log.info("%s: %s", text, head.because, extra=fields)
+            return
+        if head.rolled_back_to == head.version - 1:  # the round's updates are lost
+            remedy = "training continues with the next round"
         else:
             remedy = "check what has changed at the sites: data, learning rate or membership"
-            if head.rolled_back_to == head.version - 1:  # the round's updates are lost
-                remedy = "training continues with the next round"
-            log.warning("%s: %s; %s", text, head.because, remedy, extra=fields)
+        log.warning("%s: %s; %s", text, head.because, remedy, extra=fields)
         return
-    parts = [f"version {head.version} by {head.leader}"]
+
+    details = _describe_model(state, head)
+    _, study_round = next(state.study_rounds())  # the newest round comes first
+    if study_round:
+        name = f"round {study_round}"
+    elif head.version:
+        name = "statistics round"
+    else:
+        name = "initial model"
+    log.info("study %s, %s: %s", head.study, name, details, extra=fields)
+
+
+def _describe_model(state: StudyState, head: GlobalModel) -> str:
+    """Describe the round that produced a model: its leader, participation, times, and the base model's metrics."""
+    text = f"version {head.version} by {head.leader}"
     if head.version:
         participation = format_participation(head.members, head.updates, absences(state, head))
-        parts.append(f"{participation}, {head.duration_s:.1f} s")
-    if head.times:
-        parts[-1] += (
-            f" (training {head.times.training_s:.1f}, transfer {head.times.transfer_s:.1f}, "
-            f"waiting {head.waiting_s:.1f})"
-        )
+        text += f"; {participation}, {head.duration_s:.1f} s"
+    if times := head.times:
+        text += f" (training {times.training_s:.1f}, transfer {times.transfer_s:.1f}, waiting {head.waiting_s:.1f})"
+
     if head.judged is not None:
         metrics, margins = with_margins(state.study, head.judged, head.updates)
-        parts.append(f"version {head.version - 1} has {metrics.format(margins)}")
-    _, study_round = next(state.study_rounds())
-    name = f"round {study_round}" if study_round else "statistics round" if head.version else "initial model"
-    log.info("study %s, %s: %s", head.study, name, "; ".join(parts), extra=fields)
+        text += f"; version {head.version - 1} has {metrics.format(margins)}"
+    return text
 
 
 def _describe_sum(state: StudyState, head: GlobalModel) -> tuple[int, str]:
+    """Return the log level and the message for the latest entry of an analysis."""
     progress = state.progress.analysis
     if head.rolled_back_to is not None:
         return logging.WARNING, f"study {head.study}: sum {progress.sums + 1} is repeated: {head.because}"
     if progress.has_result:
-        return logging.WARNING if progress.has_failed else logging.INFO, f"study {head.study}: {state.state_reason}"
+        level = logging.WARNING if progress.has_failed else logging.INFO
+        return level, f"study {head.study}: {state.state_reason}"
     if not head.version:
         return logging.INFO, f"study {head.study}: the analysis begins"
-    details = f"by {head.leader}; {head.updates} site{'s' * (head.updates != 1)}, {head.duration_s:.1f} s"
+
+    noun = "site" if head.updates == 1 else "sites"
+    details = f"by {head.leader}; {head.updates} {noun}, {head.duration_s:.1f} s"
     return logging.INFO, f"study {head.study}, sum {progress.sums}: {details}"
 
 
@@ -121,6 +147,7 @@ class SlowWaitLogger:
 
     def __init__(self) -> None:
         self._due: dict[tuple[Component, Monotonic], float] = {}
+        """For each wait, by its component and start: the duration in seconds at which it is logged next."""
 
     def lines(
         self, waits: Iterable[tuple[Component, WaitReason]], usual_s: Mapping[Component, float], now: Monotonic
@@ -129,13 +156,20 @@ class SlowWaitLogger:
         lines = []
         due_by_wait = {}
         for component, wait in waits:
-            elapsed = now - wait.since
-            due = self._due.get((component, wait.since), usual_s[component] + SLOW_WAIT_MARGIN_S)
-            if elapsed >= due:
-                remaining = "" if wait.until is None else f", {max(0.0, wait.until - now):.0f} s left"
-                lines.append(f"{component}: {wait.reason} (for {elapsed:.0f} s{remaining})")
-                due = min(2 * elapsed, elapsed + MAX_LOG_INTERVAL_S)
-            due_by_wait[component, wait.since] = due
+            key = component, wait.since
+            first_due_s = usual_s[component] + SLOW_WAIT_MARGIN_S
+            due_s = self._due.get(key, first_due_s)
+
+            elapsed_s = now - wait.since
+            if elapsed_s >= due_s:
+                times = f"for {elapsed_s:.0f} s"
+                if wait.until is not None:
+                    left_s = max(0.0, wait.until - now)
+                    times += f", {left_s:.0f} s left"
+                lines.append(f"{component}: {wait.reason} ({times})")
+                due_s = min(2 * elapsed_s, elapsed_s + MAX_LOG_INTERVAL_S)
+            due_by_wait[key] = due_s
+
         self._due = due_by_wait
         return lines
 
@@ -158,12 +192,16 @@ class LeaderChangeLogger:
 
     def line(self, term: Term, leader: NodeName, now: Monotonic) -> str:
         """Return a line such as "node2's period ended: node3 leads term 6"."""
-        previous, led_s = self._previous_leader, now - self._since
-        self._previous_leader, self._since = leader, now
+        previous = self._previous_leader
+        led_s = now - self._since
+        self._previous_leader = leader
+        self._since = now
+
         text = f"{leader} leads term {term}"
         if previous is None:
             return text
         if previous == leader:
             return f"{text} too"
-        period_ended = led_s >= self._period_s - PERIOD_TOLERANCE_S
-        return f"{previous}'s period ended: {text}" if period_ended else f"{text}, after {previous}"
+        if led_s >= self._period_s - PERIOD_TOLERANCE_S:
+            return f"{previous}'s period ended: {text}"
+        return f"{text}, after {previous}"

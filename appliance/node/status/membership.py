@@ -21,6 +21,7 @@ MAX_RECENT_CHANGES = 5
 _LAST_DATE = 253_402_214_400.0
 """9999-12-31. A leader may claim a later time, which ``datetime`` can't represent."""
 
+_ROUTINE_CHANGES = ("updated", "demoted")
 _CHANGE_TEXTS = {
     "added": "{node} was added at the request of {by}",
     "removed": "{node} was removed at the request of {by}",
@@ -47,34 +48,57 @@ _COMMANDS = {
 def pending_requests(membership: Membership, studies: Studies) -> Iterator[MemberRequestView]:
     """Yield the requested membership changes that have not taken effect."""
     requests = studies.member_requests
-    voters, needed = deciding_members(membership, requests.demoted), requests_needed(membership, requests.demoted)
+    voters = deciding_members(membership, requests.demoted)
+    needed = requests_needed(membership, requests.demoted)
+
     for request, requesters in requests.admission_requesters().items():
-        missing, fingerprint = needed - len(voters & set(requesters)), member_fingerprint(request.node, request.record)
-        yield _request_view("replace" if request.replaces else "add", request.node, requesters, missing, fingerprint)
-    for node, by in sorted(requests.added_by.items()):
-        yield _request_view("add", node, [by], 0)
+        kind: MemberRequestKind = "replace" if request.replaces else "add"
+        missing = needed - len(voters.intersection(requesters))
+        fingerprint = member_fingerprint(request.node, request.record)
+        yield _request_view(kind, request.node, by=requesters, missing=missing, fingerprint=fingerprint)
+
+    for node, requester in sorted(requests.added_by.items()):
+        yield _request_view("add", node, by=[requester], missing=0)
+
     for node, sites in sorted(studies.removals.items()):
         if sites and node in membership.names:
-            missing = 0 if may_remove(node, sites, membership, requests.demoted) else needed - len(voters & set(sites))
-            yield _request_view("remove", node, sites, missing)
-    for key in sorted(set(requests.acceptances.values())):
-        accepted = [name for name, each in requests.acceptances.items() if each == key]
-        yield _request_view("migrate", "", accepted, len(voters - set(accepted)))
+            if may_remove(node, sites, membership, requests.demoted):
+                missing = 0
+            else:
+                missing = needed - len(voters.intersection(sites))
+            yield _request_view("remove", node, by=sites, missing=missing)
+
+    migrations = set(requests.acceptances.values())
+    for migration in sorted(migrations):
+        accepted_by = [member for member, accepted in requests.acceptances.items() if accepted == migration]
+        missing = len(voters.difference(accepted_by))
+        yield _request_view("migrate", node="", by=accepted_by, missing=missing)
 
 
 def _request_view(
     kind: MemberRequestKind, node: str, by: Collection[NodeName], missing: int, fingerprint: str = ""
 ) -> MemberRequestView:
+    """Build the view of a request that the members ``by`` have made, and to which ``missing`` more must agree."""
     missing = max(missing, 0)
-    rest = f"{missing} more must agree" if missing else "it is about to take effect"
-    text = f"{format_names(by)} asked to {_REQUEST_TEXTS[kind].format(node=node)}; {rest}"
-    command = f"p2pfl-node member {_COMMANDS[kind].format(node=node)}" if missing else ""
-    return MemberRequestView(kind, node, sorted(by), missing, fingerprint, text, command)
+    if missing:
+        outlook = f"{missing} more must agree"
+        arguments = _COMMANDS[kind].format(node=node)
+        command = f"p2pfl-node member {arguments}"
+    else:
+        outlook = "it is about to take effect"
+        command = ""
+
+    action = _REQUEST_TEXTS[kind].format(node=node)
+    text = f"{format_names(by)} asked to {action}; {outlook}"
+    return MemberRequestView(
+        kind=kind, node=node, by=sorted(by), missing=missing, fingerprint=fingerprint, text=text, command=command
+    )
 
 
 def past_changes(studies: Studies) -> list[MemberChangeView]:
     """Return the changes that took effect, oldest first."""
-    changes, migrating = [], set[str]()
+    changes = []
+    migrating = set[str]()
     for event in studies.member_requests.events:
         template = _CHANGE_TEXTS[event.kind]
         if event.kind == "migrated":
@@ -86,23 +110,41 @@ def past_changes(studies: Studies) -> list[MemberChangeView]:
         elif event.kind == "removed" and event.node in event.by:
             template = "{node} left at its own request"
         migrating.discard(event.node)
-        text, at = template.format(node=event.node, by=format_names(event.by or ["nobody"])), min(event.at, _LAST_DATE)
-        changes.append(MemberChangeView(event.kind, event.node, list(event.by), at, event.fingerprint, text))
+
+        requesters = format_names(event.by) if event.by else "nobody"
+        text = template.format(node=event.node, by=requesters)
+        at = min(event.at, _LAST_DATE)
+        changes.append(
+            MemberChangeView(
+                kind=event.kind, node=event.node, by=list(event.by), at=at, fingerprint=event.fingerprint, text=text
+            )
+        )
     return changes
 
 
 def add_membership(status: Status, membership: Membership, studies: Studies) -> Status:
-    """Return the status with the pending requests and recent changes. Its verdict mentions them."""
-    requests, events = list(pending_requests(membership, studies)), studies.member_requests.events
-    is_recent = bool(events) and events[-1].at > status.at - RECENT_S
-    recent = [change for change in past_changes(studies) if change.at > status.at - RECENT_S] if is_recent else []
+    """Return the status with the pending requests and recent changes, and with a verdict that mentions them."""
+    requests = list(pending_requests(membership, studies))
+
+    events = studies.member_requests.events
+    cutoff = status.at - RECENT_S
+    recent = []
+    if events and events[-1].at > cutoff:
+        recent = [change for change in past_changes(studies) if change.at > cutoff]
+
     # A member can change its own record often, which must not hide a removal or a recovery.
-    shown = sorted(recent, key=lambda change: change.kind not in ("updated", "demoted"))[-MAX_RECENT_CHANGES:]
+    routine = [change for change in recent if change.kind in _ROUTINE_CHANGES]
+    important = [change for change in recent if change.kind not in _ROUTINE_CHANGES]
+    shown = (routine + important)[-MAX_RECENT_CHANGES:]
+
     verdict = status.verdict
-    if requests:
-        verdict += " A membership change is pending." if len(requests) == 1 else " Membership changes are pending."
+    if len(requests) == 1:
+        verdict += " A membership change is pending."
+    elif requests:
+        verdict += " Membership changes are pending."
     elif recent:
         verdict += " The membership changed recently."
+
     return msgspec.structs.replace(
         status,
         verdict=verdict,
@@ -113,24 +155,29 @@ def add_membership(status: Status, membership: Membership, studies: Studies) -> 
 
 
 def with_admission_remedy(status: Status) -> Status:
-    """Return the status of a node with its own trust anchor, which is not added by its name and address."""
-    problems = [
-        report(NOT_ADMITTED, stops=True, since_s=each.since_s, local=status.node)
-        if each.kind == NOT_ADMITTED.kind
-        else each
-        for each in status.problems
-    ]
+    """Return the status with the remedy for a node that has its own trust anchor and is not admitted yet.
+
+    The usual remedy, to add the node by its name and address, does not apply to that node.
+    """
+    problems = []
+    for problem in status.problems:
+        if problem.kind == NOT_ADMITTED.kind:
+            problems.append(report(NOT_ADMITTED, stops=True, since_s=problem.since_s, local=status.node))
+        else:
+            problems.append(problem)
     return msgspec.structs.replace(status, problems=problems)
 
 
 def trust_notice(membership: Membership) -> str:
-    """Return who can take over a cluster with a shared CA, or an empty string."""
+    """Return a warning about what the holder of the shared CA's key can do; "" if there is no such risk."""
     if len(membership.names) > 1 and not membership.is_anchored:
         return (
             "This cluster has a shared CA. Whoever holds its key can impersonate any member, and so take the cluster "
             "over. Between organisations, give each its own CA: docs/operations/consortium.md"
         )
-    if names := [name for name, record in membership.anchored_records.items() if record.accepts_shared_ca]:
+
+    names = [name for name, record in membership.anchored_records.items() if record.accepts_shared_ca]
+    if names:
         return (
             f"The migration is not complete: the holder of the shared CA's key can still act as {format_names(names)}"
         )

@@ -16,49 +16,89 @@ from appliance.node.status.privacy_views import (
 )
 from appliance.node.status.site_participation import absences
 from appliance.node.status.site_results import site_results
+from appliance.protocol.metric_noise import Margins
 from appliance.protocol.metrics import ACCURACY
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.sdk.views.models import EvaluationView, LineageEntry, LocalEvaluationView, ModelView
 
 
 def model_view(head: GlobalModel, state: StudyState, wall_now: datetime) -> ModelView:
-    if (metrics := state.lineage.tracker.get_metrics(head.digest)) is not None:
-        metrics, _ = pooled_metrics(state, head, metrics)
-    accuracy, loss = (None, None) if metrics is None else (ACCURACY.get_value(metrics), metrics.loss)
+    accuracy = None
+    loss = None
+    metrics = state.lineage.tracker.get_metrics(head.digest)
+    if metrics is not None:
+        displayed, _ = pooled_metrics(state, head, metrics)
+        accuracy = ACCURACY.get_value(displayed)
+        loss = displayed.loss
+
     age_s = max(0.0, wall_now.timestamp() - head.committed_at)
-    return ModelView(head.version, head.digest, accuracy, loss, age_s, head.rolled_back_to, head.because)
+    return ModelView(
+        version=head.version,
+        digest=head.digest,
+        accuracy=accuracy,
+        loss=loss,
+        committed_s=age_s,
+        rolled_back_to=head.rolled_back_to,
+        because=head.because,
+    )
 
 
 def evaluation_view(state: StudyState | None, evaluated: tuple[GlobalModel, Metrics] | None) -> EvaluationView | None:
-    return None if evaluated is None else EvaluationView(evaluated[0].version, *pooled_metrics(state, *evaluated))
+    if evaluated is None:
+        return None
+    model, metrics = evaluated
+    displayed, margins = pooled_metrics(state, model, metrics)
+    return EvaluationView(version=model.version, metrics=displayed, margins=margins)
 
 
 def local_evaluation_view(state: StudyState | None, evaluation: LocalEvaluation | None) -> LocalEvaluationView | None:
     if state is None or evaluation is None:
         return None
+
     versions = {model.digest: model.version for model in state.lineage.models}
-    if evaluation.gain is not None and evaluation.gain.model in versions:
-        return LocalEvaluationView(versions[evaluation.gain.model], evaluation.gain.together, evaluation.gain)
+    gain = evaluation.gain
+    if gain is not None and gain.model in versions:
+        return LocalEvaluationView(version=versions[gain.model], metrics=gain.together, gain=gain)
+
     version = versions.get(evaluation.model)
     if version is None:
         return None  # the evaluation is from a deleted study of the same name
     metrics, margins = local_metrics(state, evaluation.metrics)
-    return LocalEvaluationView(version, metrics, margins=margins)
+    return LocalEvaluationView(version=version, metrics=metrics, margins=margins)
 
 
 def lineage_view(
     state: StudyState, origin: Origin, stored: Collection[Digest], limit: int, evaluation: LocalEvaluation | None
 ) -> list[LineageEntry]:
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
-    answers = {} if evaluation is None else evaluation.answers
-    models, has_model = state.lineage.models[-limit:], state.study.kind.has_model
-    study_rounds = dict(islice(state.study_rounds(), len(models))) if has_model else {}
+    local_metrics_by_model = {} if evaluation is None else evaluation.answers
+    models = state.lineage.models[-limit:]
+    has_model = state.study.kind.has_model
+    study_rounds = {}
+    if has_model:
+        newest_rounds = islice(state.study_rounds(), len(models))
+        study_rounds = dict(newest_rounds)
 
     def entry(model: GlobalModel) -> LineageEntry:
-        metrics, answer = state.lineage.get_metrics(model.version), answers.get(model.digest)
-        metrics, margins = (None, {}) if metrics is None else pooled_metrics(state, model, metrics)
-        answer, answer_margins = (None, {}) if answer is None else local_metrics(state, answer)
+        metrics = state.lineage.get_metrics(model.version)
+        margins: Margins = {}
+        if metrics is not None:
+            metrics, margins = pooled_metrics(state, model, metrics)
+
+        site_metrics = local_metrics_by_model.get(model.digest)
+        site_margins: Margins = {}
+        if site_metrics is not None:
+            site_metrics, site_margins = local_metrics(state, site_metrics)
+
         guarantee = guarantee_view(state, origin, model)
+        epsilon = None
+        if guarantee is not None and guarantee.epsilon:
+            epsilon = guarantee.epsilon
+
+        absent = {}
+        if has_model:
+            absent = {site: SITE_ABSENCE_TEXTS[reason] for site, reason in absences(state, model).items()}
+
         return LineageEntry(
             study=model.study,
             version=model.version,
@@ -72,19 +112,19 @@ def lineage_view(
             samples=model.samples,
             metrics=metrics,
             margins=margins,
-            absent={site: SITE_ABSENCE_TEXTS[why] for site, why in absences(state, model).items()} if has_model else {},
+            absent=absent,
             committed_at=model.committed_at,
             duration_s=model.duration_s,
             rolled_back_to=model.rolled_back_to,
             because=model.because,
             task=model.task,
             here=model.digest in stored,
-            epsilon=None if guarantee is None else guarantee.epsilon or None,
+            epsilon=epsilon,
             guarantee=guarantee,
             epsilon_spent=model.epsilon or None,
             epsilon_note=epsilon_note(state, origin) if guarantee else "",
-            answer=answer,
-            answer_margins=answer_margins,
+            answer=site_metrics,
+            answer_margins=site_margins,
             sites=site_results(state, model.version),
             training_s=model.times.training_s if model.times else None,
             transfer_s=model.times.transfer_s if model.times else None,

@@ -16,31 +16,45 @@ class PastMembers:
         self._memberships: list[Membership] = []
         self._change_terms: list[int] = []
         if history is not None:
-            self._memberships = [history.first, *(decode_membership(change.entry) for change in history.changes)]
-            self._change_terms = [change.entry.term for change in history.changes]
+            self._memberships.append(history.first)
+            for change in history.changes:
+                self._memberships.append(decode_membership(change.entry))
+                self._change_terms.append(change.entry.term)
 
     def positions_in_term(self, term: int) -> range:
         """Return the positions of the memberships that the log had during a consensus term."""
-        return range(bisect_left(self._change_terms, term), bisect_right(self._change_terms, term) + 1)
+        first = bisect_left(self._change_terms, term)
+        last = bisect_right(self._change_terms, term)
+        return range(first, last + 1)
 
     def was_member(self, site: NodeName, state: StudyState, model: GlobalModel) -> bool | None:
-        """Return whether a site of the study was a member in a round; None if the history does not show it."""
-        answers = {}
+        """Return whether a site of the study was a member in a model's round; None if the history is ambiguous."""
+        is_voter_at: dict[int, bool] = {}  # by the position of each membership that the round may have had
         # A study that records its members lists a site only after that site's first admission.
         may_be_listed = bool(state.study.privacy.sites) or not state.progress.members
         for position, membership in enumerate(self._memberships):
-            may_be_listed = may_be_listed or site in membership.voters
+            is_voter = site in membership.voters
+            if is_voter:
+                may_be_listed = True
             if may_be_listed and _fits(membership, state, model):
-                answers[position] = site in membership.voters
+                is_voter_at[position] = is_voter
 
-        # A round can outlast the term in which its members were counted.
-        in_term = {answers[position] for position in self.positions_in_term(model.term) if position in answers}
-        possible = in_term or set(answers.values())
-        return possible.pop() if len(possible) == 1 else None
+        in_term = self.positions_in_term(model.term)
+        possible_answers = {is_voter_at[position] for position in in_term if position in is_voter_at}
+        if not possible_answers:  # a round can outlast the term in which its members were counted
+            possible_answers = set(is_voter_at.values())
+
+        if len(possible_answers) != 1:
+            return None
+        return possible_answers.pop()
 
 
 def _fits(membership: Membership, state: StudyState, model: GlobalModel) -> bool:
-    voters = set(filter(state.study.includes, membership.voters))
+    """Return whether a membership agrees with the number of members and the absent sites in a model's entry."""
+    voters = {node for node in membership.voters if state.study.includes(node)}
     # An entry also counts the learners that are demoted members.
-    everyone = voters.union(filter(state.study.includes, membership.learners))
-    return len(voters) <= model.members <= len(everyone) and model.absent.keys() <= everyone
+    learners = {node for node in membership.learners if state.study.includes(node)}
+    everyone = voters | learners
+
+    count_fits = len(voters) <= model.members <= len(everyone)
+    return count_fits and everyone.issuperset(model.absent)

@@ -22,12 +22,14 @@ class PeerLiveness:
         self.live &= self._since.keys()
 
     def observe(self, live: frozenset[NodeName], now: Monotonic) -> tuple[frozenset[NodeName], frozenset[NodeName]]:
-        """Record the live peers; return those that came up and those that went down.
+        """Record the live peers; return the peers that came up and the peers that went down.
 
         Untracked peers are ignored: consensus still hears briefly from a node that is being removed.
         """
         live &= self._since.keys()
-        came_up, went_down = live - self.live, self.live - live
+        came_up = live - self.live
+        went_down = self.live - live
+
         for peer in came_up | went_down:
             self._since[peer] = now
         self.live = live

@@ -31,6 +31,7 @@ from appliance.sdk.views.status import DiskView, NodeView
 from appliance.site.client import INSTALLED
 
 REPORT_INTERVAL_S = 60.0
+_SYSTEMD_VARIABLES = frozenset({"NOTIFY_SOCKET", "INVOCATION_ID"})
 
 
 def is_service(state: Path) -> bool:
@@ -39,7 +40,7 @@ def is_service(state: Path) -> bool:
     Both the state directory and systemd's two environment variables must match: a container uses the same directory,
     and a shell may have inherited one of the variables.
     """
-    return state == INSTALLED and {"NOTIFY_SOCKET", "INVOCATION_ID"} <= os.environ.keys()
+    return state == INSTALLED and _SYSTEMD_VARIABLES.issubset(os.environ)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,21 +52,25 @@ class _ReceivedReport:
 
 
 class PeerReports:
-    """Stores the latest report of each peer, and schedules this node's own."""
+    """Stores the latest report of each peer, and schedules this node's own reports."""
 
     def __init__(self) -> None:
         self._received: dict[NodeName, _ReceivedReport] = {}
         self._upgraded: set[NodeName] = set()
         self._next_broadcast = Monotonic(float("-inf"))
-        self._last_condition: object = None
+        self._announced_ability: object = None
 
     def on_report(self, peer: NodeName, report: NodeReport, now: datetime) -> None:
         """Record a peer's report."""
         previous = self._received.get(peer)
         if previous is None or previous.report.version != report.version:
             self._upgraded.add(peer)
-        ahead = report.at - now.timestamp()
-        self._received[peer] = _ReceivedReport(report, (*(previous.ahead_s[-1:] if previous else ()), ahead))
+
+        latest_ahead_s = report.at - now.timestamp()
+        ahead_s: tuple[float, ...] = (latest_ahead_s,)
+        if previous is not None:
+            ahead_s = (previous.ahead_s[-1], latest_ahead_s)
+        self._received[peer] = _ReceivedReport(report=report, ahead_s=ahead_s)
 
     @property
     def latest(self) -> Mapping[NodeName, NodeReport]:
@@ -77,37 +82,49 @@ class PeerReports:
     ) -> Collection[NodeName]:
         """Return the peers to which this node should send its report now.
 
-        All peers get it periodically, and when this site's ability to train changes. In between, it goes only to
-        peers that have lost it in a restart: those that came up, or were upgraded too quickly to be seen as down.
+        All peers get the report periodically, and when this site's ability to train changes. In between, it goes only
+        to peers that have lost it in a restart: peers that came up, or were upgraded too quickly to be seen as down.
         """
         self._received = {peer: received for peer, received in self._received.items() if peer in peers}
-        upgraded, self._upgraded = self._upgraded.intersection(peers), set()
-        condition = own_report.lacks, own_report.problems
-        if now < self._next_broadcast and condition == self._last_condition:
+        upgraded = self._upgraded.intersection(peers)
+        self._upgraded = set()
+
+        ability = own_report.lacks, own_report.problems
+        if now < self._next_broadcast and ability == self._announced_ability:
             return upgraded.union(came_up)
-        self._next_broadcast, self._last_condition = Monotonic(now + REPORT_INTERVAL_S), condition
+
+        self._next_broadcast = Monotonic(now + REPORT_INTERVAL_S)
+        self._announced_ability = ability
         return peers
 
     def views(self, local_node: NodeName, own_report: NodeReport, membership: MembersView) -> dict[NodeName, NodeView]:
         """Return a view of each node, with its address and its latest report."""
         members: Mapping[NodeName, Member] = {**membership.voters, **membership.learners}
         views = {node: NodeView(address=_address(member)) for node, member in members.items()}
-        # A report can queue behind a model transfer, which makes the sender's clock appear slow. Of the last two
-        # measurements, use the less delayed one.
-        for node, received in {**self._received, local_node: _ReceivedReport(own_report, (0.0,))}.items():
-            views[node] = _with_report(
-                views.get(node, NodeView()), received.report, max(received.ahead_s), own_report.at
-            )
+
+        reports = dict(self._received)
+        reports[local_node] = _ReceivedReport(report=own_report, ahead_s=(0.0,))
+        for node, received in reports.items():
+            # A report can queue behind a model transfer, which makes the sender's clock appear slow. Of the last two
+            # measurements, use the less delayed one.
+            ahead_s = max(received.ahead_s)
+            view = views.get(node, NodeView())
+            views[node] = _with_report(view, received.report, ahead_s, now=own_report.at)
         return dict(sorted(views.items()))
 
 
 def _with_report(view: NodeView, report: NodeReport, ahead_s: float, now: float) -> NodeView:
+    disk = None
+    if report.disk_total:
+        disk = DiskView(free=report.disk_free, total=report.disk_total)
+    days_left = (report.certificate_ends - now) / SECONDS_PER_DAY
+
     return replace(
         view,
         cluster=report.cluster,
         version=report.version,
-        disk=DiskView(report.disk_free, report.disk_total) if report.disk_total else None,
-        certificate_expires_in_days=round((report.certificate_ends - now) / SECONDS_PER_DAY, 1),
+        disk=disk,
+        certificate_expires_in_days=round(days_left, 1),
         certificate_lifetime_days=report.certificate_days or None,
         clock_ahead_s=round(ahead_s, 1),
         lacks=report.lacks,
@@ -126,8 +143,10 @@ def check_duplicate_identities(mesh: Mesh, executor: Executor) -> None:
     if not duplicates:
         executor.clear_fault("copy")
         return
+
+    names = " and ".join(duplicates)
     are = "is" if len(duplicates) == 1 else "are"
-    executor.faults.report(Fault(RUNNING_TWICE, nodes=" and ".join(duplicates), are=are))
+    executor.faults.report(Fault(RUNNING_TWICE, nodes=names, are=are))
 
 
 class PeerVersions:
@@ -141,12 +160,18 @@ class PeerVersions:
     def check(self, request: Study | Request | Change) -> None:
         """Raise OperatorError if the cluster's protocol version is too old for a study or a request."""
         is_finalize = isinstance(request, Finalize)
-        required = {f"protocol {PROTOCOL_VERSION}": PROTOCOL_VERSION} if is_finalize else required_features(request)
+        required: Mapping[str, int]
+        if is_finalize:
+            required = {f"protocol {PROTOCOL_VERSION}": PROTOCOL_VERSION}
+        else:
+            required = required_features(request)
+
         for feature, min_protocol in required.items():
             if min_protocol <= self._core.studies.protocol:
                 continue
             protocols = self._mesh.streams.protocols
-            if outdated := {peer for peer in self._mesh.peers if protocols.get(peer, 1) < min_protocol}:
+            outdated = {peer for peer in self._mesh.peers if protocols.get(peer, 1) < min_protocol}
+            if outdated:
                 raise OperatorError(self._describe_outdated(feature, outdated))
             if not is_finalize:
                 raise OperatorError(f"{feature} needs protocol {min_protocol}: p2pfl-node member finalize")
@@ -158,6 +183,7 @@ class PeerVersions:
                 f"{feature} is a new feature, and the version of {format_names(unknown)} is not known yet: start "
                 "p2pfl-node there, or retry in a minute"
             )
+
         if len(outdated) > 1:
             return f"{format_names(outdated)} run versions that don't support {feature}: upgrade them first"
         [(peer, version)] = versions.items()

@@ -10,36 +10,46 @@ from appliance.protocol.model_metadata import GlobalModel, Metrics
 def guarantee_view(state: StudyState, origin: Origin, entry: GlobalModel | None) -> Guarantee | None:
     """Return the guarantee up to an entry; None if the study has no privacy budget and the model no epsilon."""
     guarantee = qualified_guarantee(state, origin, entry)
-    return guarantee if state.study.privacy.epsilon or guarantee.epsilon else None
+    if state.study.privacy.epsilon or guarantee.epsilon:
+        return guarantee
+    return None
 
 
 def spent_epsilon(state: StudyState) -> float | None:
-    """Return what a study has spent of its own budget; None if it has none."""
+    """Return the epsilon that a study has spent of its own budget; None if the study has no budget."""
     if state.study.privacy.epsilon is None:
         return None
-    return 0.0 if state.lineage.last_entry is None else state.lineage.last_entry.epsilon
+    last_entry = state.lineage.last_entry
+    return 0.0 if last_entry is None else last_entry.epsilon
 
 
 def describe_privacy(state: StudyState, guarantee: Guarantee, note: str) -> str:
-    """Describe the guarantee of a study's models, and the study's own budget if that is something else."""
-    study, spent = state.study, spent_epsilon(state)
+    """Describe the guarantee of a study's models, and the study's own budget if the two can differ."""
+    study = state.study
+    spent = spent_epsilon(state)
     if spent is None:
         return f"the model has {guarantee}, but these metrics are exact"
+
     budget = f"{format_epsilon(spent)} of {study.privacy.epsilon:g}"
-    if guarantee.epsilon is not None and study.initial is None:
-        return with_note(f"epsilon {budget}", note)
     if guarantee.epsilon is None:
-        own = with_note(f"{budget} spent", note)
-        return f"{guarantee} (this study's budget: {own})"
+        own_budget = with_note(f"{budget} spent", note)
+        return f"{guarantee} (this study's budget: {own_budget})"
+    if study.initial is None:
+        return with_note(f"epsilon {budget}", note)
     return f"{guarantee}, including earlier studies (this study's budget: {budget} spent)"
 
 
 def pooled_metrics(state: StudyState | None, model: GlobalModel, metrics: Metrics) -> tuple[Metrics, Margins]:
-    """Return a model's pooled metrics for display."""
-    return (metrics, {}) if state is None else with_margins(state.study, metrics, state.lineage.evaluating_sites(model))
+    """Return a model's pooled metrics for display, and the margins of any DP noise in them."""
+    if state is None:
+        return metrics, {}
+    return with_margins(state.study, metrics, state.lineage.evaluating_sites(model))
 
 
 def local_metrics(state: StudyState, metrics: Metrics) -> tuple[Metrics, Margins]:
-    """Return this site's metrics for display. Only exact ones have more than an accuracy and a loss."""
+    """Return this site's metrics for display, and the margins of any DP noise in them."""
+    # Only exact metrics have more than an accuracy and a loss.
     is_exact = metrics.usual is not None or bool(metrics.own)
-    return (metrics, {}) if is_exact else with_margins(state.study, metrics)
+    if is_exact:
+        return metrics, {}
+    return with_margins(state.study, metrics)

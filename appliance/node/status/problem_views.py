@@ -19,17 +19,33 @@ def report(
     waits_for: Iterable[NodeName] = (),
     **facts: object,
 ) -> ProblemView:
-    """Return a problem's view. The named arguments are the fields of ``ProblemView``."""
-    templates = problem.kind, problem.message, problem.remedy, problem.command, problem.on
-    kind, what, todo, command, on = (each.format(node=node, study=study, **facts) for each in templates)
-    return ProblemView(kind, as_sentence(what), todo, command, node, study, stops, since_s, on, list(waits_for))
+    """Return a problem's view. The named arguments are fields of ``ProblemView``; ``facts`` fill in its templates."""
+    values = {"node": node, "study": study, **facts}
+    return ProblemView(
+        kind=problem.kind.format(**values),
+        what=as_sentence(problem.message.format(**values)),
+        todo=problem.remedy.format(**values),
+        command=problem.command.format(**values),
+        node=node,
+        study=study,
+        stops=stops,
+        since_s=since_s,
+        on=problem.on.format(**values),
+        waits_for=list(waits_for),
+    )
 
 
 def for_host(problem: Problem, status: Status, node: NodeName) -> Problem:
-    """Return the problem with the command that suits a node, depending on whether it runs as a systemd service.
+    """Return the problem with the command that suits a node, depending on whether it runs as a systemd service."""
+    if problem.service_command and _runs_as_service(status, node):
+        return problem._replace(command=problem.service_command)
+    return problem
 
-    If the node has not reported that, assume that it runs in the same way as this node.
-    """
-    reported = [status.nodes[name].is_service for name in (node, status.node) if name in status.nodes]
-    is_service = next((flag for flag in reported if flag is not None), False)
-    return problem._replace(command=problem.service_command) if is_service and problem.service_command else problem
+
+def _runs_as_service(status: Status, node: NodeName) -> bool:
+    """Return whether a node is a systemd service. Without its report, assume that it runs like the local node."""
+    for name in (node, status.node):
+        view = status.nodes.get(name)
+        if view is not None and view.is_service is not None:
+            return view.is_service
+    return False

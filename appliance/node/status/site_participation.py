@@ -18,7 +18,7 @@ from appliance.sdk.views.studies import ParticipationView
 RECENT_ROUNDS = 5
 """An outage or a lost update is a problem if it recurs within this many rounds."""
 _OUTAGES = (*OFFLINE_REASONS, "trainer", "disk")
-"""Status sees when these end. A rolling restart waits for that, and the next round may be hours away."""
+"""The absences whose end status sees at once. A rolling restart waits for that, and a round may be hours away."""
 _DECISIONS = (*PLANNED_ABSENCES, "approval")
 
 _Outcome = Literal["present", "unknown", SiteAbsence]
@@ -26,33 +26,58 @@ _cache: WeakKeyDictionary[Lineage, tuple[object, dict[NodeName, ParticipationVie
 
 
 def absences(state: StudyState, model: GlobalModel) -> dict[NodeName, SiteAbsence]:
-    """Return an entry's absences for display. The log has one reason for undecided sites and for those that refused."""
-    return {
-        site: "refused" if reason == "approval" and state.approvals.get(site) is False else reason
-        for site, reason in model.absent.items()
-    }
+    """Return an entry's absences for display. Unlike the log, they tell undecided sites from sites that refused."""
+    reasons: dict[NodeName, SiteAbsence] = {}
+    for site, reason in model.absent.items():
+        has_refused = reason == "approval" and state.approvals.get(site) is False
+        reasons[site] = "refused" if has_refused else reason
+    return reasons
 
 
 def site_participation(
     state: StudyState, members: Collection[NodeName], history: VoterHistory | None = None
 ) -> dict[NodeName, ParticipationView]:
-    """Return the participation of each site of a training round, also if it has left. It is counted once per commit."""
+    """Return each site's participation in the training rounds, also if the site has left.
+
+    The result is cached until the lineage, the members, the approvals or the voter history change.
+    """
     key = state.lineage.next_version, frozenset(members), dict(state.approvals), history
-    if state.lineage not in _cache or _cache[state.lineage][0] != key:
-        _cache[state.lineage] = key, _count(state, frozenset(members), PastMembers(history))
-    return _cache[state.lineage][1]
+    if state.lineage in _cache:
+        cached_key, cached_views = _cache[state.lineage]
+        if cached_key == key:
+            return cached_views
+
+    views = _participation_views(state, frozenset(members), PastMembers(history))
+    _cache[state.lineage] = key, views
+    return views
 
 
 def missing_updates(state: StudyState) -> int:
-    """Return the number of updates that the latest round lacked without naming their sites, if that has recurred."""
-    missing = [max(0, model.members - model.updates - len(model.absent)) for model in _recent_rounds(state)]
-    return missing[0] if any(missing[1:]) else 0
+    """Return the number of updates that the latest round lacked from sites that it does not list as absent.
+
+    The result is 0 unless another recent round lacked updates in the same way.
+    """
+    missing = []
+    for model in _recent_rounds(state):
+        expected = model.members - len(model.absent)
+        missing.append(max(0, expected - model.updates))
+    if not missing:
+        return 0
+
+    latest, *earlier = missing
+    return latest if any(earlier) else 0
 
 
 def _left_out(state: StudyState, site: NodeName, recent: list[GlobalModel]) -> SiteAbsence | None:
     """Return the reason why the latest round lacked a site, unless the site decided so or it was a single outage."""
-    latest, *earlier = (None if model.absent.get(site) in _DECISIONS else model.absent.get(site) for model in recent)
-    return latest if state.approvals.get(site) and (latest not in _OUTAGES or any(earlier)) else None
+    latest_reason, *earlier_reasons = [model.absent.get(site) for model in recent]
+    if latest_reason in _DECISIONS or not state.approvals.get(site):
+        return None
+
+    has_recurred = any(reason is not None and reason not in _DECISIONS for reason in earlier_reasons)
+    if latest_reason in _OUTAGES and not has_recurred:
+        return None
+    return latest_reason
 
 
 def _recent_rounds(state: StudyState) -> list[GlobalModel]:
@@ -62,26 +87,38 @@ def _recent_rounds(state: StudyState) -> list[GlobalModel]:
 def _training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
     """Yield the entry and number of each training round, newest first, back to the last gap in the lineage."""
     rounds = zip(reversed(state.lineage.models), state.study_rounds(), strict=True)
-    for age, (model, (_, number)) in enumerate(rounds, 1):
-        if model.version != state.lineage.next_version - age:
+    expected_version = state.lineage.next_version
+    for model, (_, number) in rounds:
+        expected_version -= 1
+        if model.version != expected_version:
             return
         if number is not None and model.updates:
             yield model, number
 
 
-def _count(state: StudyState, members: frozenset[NodeName], past: PastMembers) -> dict[NodeName, ParticipationView]:
-    counts: defaultdict[NodeName, Counter[_Outcome]] = defaultdict(Counter)
-    groups: dict[object, list[GlobalModel]] = {}  # a long study has few distinct rounds, and each is evaluated once
+def _participation_views(
+    state: StudyState, members: frozenset[NodeName], past: PastMembers
+) -> dict[NodeName, ParticipationView]:
+    # Group the rounds that must have the same outcomes. A long study has few groups, and each is evaluated once.
+    groups: dict[object, list[GlobalModel]] = {}
     first_round = 1
     for model, number in _training_rounds(state):
-        joined = sum(since <= model.round for since in state.progress.joined.values())
-        key = model.members, model.updates, joined, state.cohorts.get(model.base or ""), *model.absent.items()
-        groups.setdefault((key, past.positions_in_term(model.term)), []).append(model)
-        first_round = number
+        joined = sum(1 for since in state.progress.joined.values() if since <= model.round)
+        cohort = state.cohorts.get(model.base or "")
+        absent = tuple(model.absent.items())
+        memberships = past.positions_in_term(model.term)
+        key = model.members, model.updates, joined, cohort, absent, memberships
+        groups.setdefault(key, []).append(model)
+        first_round = number  # the oldest round comes last
+
+    counts: defaultdict[NodeName, Counter[_Outcome]] = defaultdict(Counter)
     for models in groups.values():
-        for site, outcome in round_outcomes(state, models[0], past).items():
+        outcomes = round_outcomes(state, models[0], past)
+        for site, outcome in outcomes.items():
             counts[site][outcome] += len(models)
-    is_complete, recent = len(state.lineage.models) == state.lineage.next_version, _recent_rounds(state)
+
+    is_complete = len(state.lineage.models) == state.lineage.next_version
+    recent = _recent_rounds(state)
 
     def view(site: NodeName) -> ParticipationView:
         missed = {
@@ -104,22 +141,32 @@ def _count(state: StudyState, members: frozenset[NodeName], past: PastMembers) -
 
 def round_outcomes(state: StudyState, model: GlobalModel, past: PastMembers) -> dict[NodeName, _Outcome]:
     """Return the outcome of one round for its sites. An entry names the absent sites, but only counts the others."""
-    joined = (site for site, since in state.progress.joined.items() if since <= model.round)
-    sites = {*state.initial_sites, *joined} if state.initial_sites else {*state.approvals, *model.absent}
-    others, cohort = sites - model.absent.keys(), set(state.cohorts.get(model.base or "", ())) - model.absent.keys()
-    outcomes: dict[NodeName, _Outcome] = {site: why for site, why in absences(state, model).items() if site in sites}
-    if len(cohort) == model.updates:
-        outcomes.update(dict.fromkeys(cohort, "present"))
+    if state.initial_sites:
+        joined = [site for site, since in state.progress.joined.items() if since <= model.round]
+        sites = {*state.initial_sites, *joined}
+    else:
+        sites = {*state.approvals, *model.absent}
+    absent = absences(state, model)
+    outcomes: dict[NodeName, _Outcome] = {site: reason for site, reason in absent.items() if site in sites}
+
+    cohort = state.cohorts.get(model.base or "", ())
+    present_cohort = set(cohort) - model.absent.keys()
+    if len(present_cohort) == model.updates:
+        outcomes.update(dict.fromkeys(present_cohort, "present"))
         return outcomes
 
-    unnamed = model.members - len(model.absent)
-    has_all_updates = model.updates >= unnamed
-    # A removal leaves a surplus. Before protocol 3 a later admission does too.
-    has_surplus = len(others) > unnamed
+    others = sites - model.absent.keys()
+    expected_updates = model.members - len(model.absent)
+    has_all_updates = model.updates >= expected_updates
+    # A removal leaves more sites than the entry counts. Before protocol 3 a later admission does too.
+    has_surplus = len(others) > expected_updates
     for site in others:
-        was_member = past.was_member(site, state, model) if has_surplus else True
-        if was_member and has_all_updates:
-            outcomes[site] = "present"
-        elif was_member is not False:
+        was_member: bool | None = True
+        if has_surplus:
+            was_member = past.was_member(site, state, model)
+
+        if was_member is None:
             outcomes[site] = "unknown"
+        elif was_member:
+            outcomes[site] = "present" if has_all_updates else "unknown"
     return outcomes

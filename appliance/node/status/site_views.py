@@ -9,29 +9,39 @@ from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.host_diagnostics import is_disk_low
 from appliance.node.status.peer_liveness import PeerLiveness
-from appliance.protocol.messages import NodeReport, SiteProblem
+from appliance.protocol.messages import NodeReport, RoundAnnouncement, SiteProblem
 from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.studies import SiteView
 
 
 def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
-    """Return the study whose round is open, an analysis between two sums, or else the one that trained last."""
-    if (announcement := core.participant.round_announcement) is not None:
+    """Return the study whose round is open, an analysis between two sums, or else the study that trained last."""
+    announcement = core.participant.round_announcement
+    if announcement is not None:
         return core.studies.by_name.get(announcement.study)
+
     latest = core.studies.current
-    can_continue = latest and latest.state == "open" and {core.node, *peers.live}.issuperset(latest.fixed_sites)
-    return latest if can_continue else core.studies.latest_training
+    if latest is not None and latest.state == "open":
+        up = {core.node, *peers.live}
+        if up.issuperset(latest.fixed_sites):
+            return latest
+    return core.studies.latest_training
 
 
 def current_data_problems(core: NodeCore, node: NodeName, report: NodeReport) -> dict[StudyName, SiteProblem]:
-    """Return a site's reported problems, except with studies that were deleted, or that it has refused since."""
-    return {
-        each.study: each
-        for each in report.problems or ()
-        if (state := core.studies.by_name.get(each.study))
-        and state.started_at == each.started_at
-        and state.approvals.get(node) is not False
-    }
+    """Return a site's reported problems, except with studies that were deleted, or that the site has refused since."""
+    if not report.problems:
+        return {}
+
+    problems = {}
+    for problem in report.problems:
+        state = core.studies.by_name.get(problem.study)
+        if state is None or state.started_at != problem.started_at:
+            continue  # the study was deleted, and a new study may have its name
+        has_refused = state.approvals.get(node) is False
+        if not has_refused:
+            problems[problem.study] = problem
+    return problems
 
 
 def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, SiteView]:
@@ -39,33 +49,76 @@ def site_views(core: NodeCore, peers: PeerLiveness, nodes: Mapping[NodeName, Nod
 
     Between rounds, use the absences of the last round, updated with the members' later reports.
     """
-    announcement, current = core.participant.round_announcement, current_state(core, peers)
+    announcement = core.participant.round_announcement
+    current = current_state(core, peers)
     if current is not None and current.state == "finished":
         announcement = None  # no message ends the round of a study that was stopped
-    states = peers.states()
-    absent: Mapping[NodeName, Absence] = {}
-    if announcement is not None:
-        absent = {**announcement.absent, **unable_to_train(peers.live, nodes)}
-    elif current is not None and current.state == "open" and current.lineage.head is not None:
-        last_absent = {} if current.study.kind.needs_all_sites else current.lineage.head.absent
-        absent = _current_absences(last_absent, {core.node, *peers.live}, nodes)
-    if current is not None and current.state == "open":  # the leader counts a site that retries as training
-        failing = [node for node, view in nodes.items() if is_failure(view.data_problems.get(current.study.name))]
-        absent = {**dict.fromkeys(failing, "task"), **absent}
-    training = announcement.training if announcement else ()
-    views = dict.fromkeys((core.node, *states), SiteView("waiting" if announcement is None else "finished"))
-    views |= {member: SiteView("training") for member in training if member in views}
+
+    # Each of the following steps overrides the earlier steps.
+    peer_states = peers.states()
+    views = _announced_views((core.node, *peer_states), announcement)
+
+    absent = _round_absences(core, peers, nodes, current, announcement)
     for member in absent.keys() & views.keys():
         has_refused = current is not None and current.approvals.get(member) is False
-        views[member] = SiteView.missing("refused" if has_refused else absent[member])
-    if current is not None and (current.study.kind.needs_all_sites or current.study.privacy.sites):
-        sites = current.sites(core.aggregator.membership.sites)
-        views |= dict.fromkeys(views.keys() - sites, SiteView("waiting"))
-    views |= dict.fromkeys(views.keys() & core.studies.member_requests.demoted, SiteView.missing("restoring"))
-    for member, state in states.items():
+        if has_refused:
+            views[member] = SiteView.missing("refused")
+        else:
+            views[member] = SiteView.missing(absent[member])
+
+    if current is not None:
+        has_own_sites = current.study.kind.needs_all_sites or current.study.privacy.sites
+        if has_own_sites:
+            outside_study = views.keys() - current.sites(core.aggregator.membership.sites)
+            for member in outside_study:
+                views[member] = SiteView("waiting")
+
+    for member in views.keys() & core.studies.member_requests.demoted:
+        views[member] = SiteView.missing("restoring")
+
+    for member, state in peer_states.items():
         if state == "down":
-            views[member] = SiteView.missing(core.aggregator.membership.shutdown_reasons.get(member, "down"))
+            reason = core.aggregator.membership.shutdown_reasons.get(member, "down")
+            views[member] = SiteView.missing(reason)
     return dict(sorted(views.items()))
+
+
+def _announced_views(members: Collection[NodeName], announcement: RoundAnnouncement | None) -> dict[NodeName, SiteView]:
+    """Return each member's state as if no member were absent."""
+    if announcement is None:
+        return dict.fromkeys(members, SiteView("waiting"))
+
+    views = dict.fromkeys(members, SiteView("finished"))
+    for member in announcement.training:
+        if member in views:
+            views[member] = SiteView("training")
+    return views
+
+
+def _round_absences(
+    core: NodeCore,
+    peers: PeerLiveness,
+    nodes: Mapping[NodeName, NodeView],
+    current: StudyState | None,
+    announcement: RoundAnnouncement | None,
+) -> dict[NodeName, Absence]:
+    """Return the sites that are absent from the open round or, between rounds, would be absent from the next round."""
+    absent: dict[NodeName, Absence] = {}
+    if announcement is not None:
+        absent.update(announcement.absent)
+        absent.update(unable_to_train(peers.live, nodes))
+    if current is None or current.state != "open":
+        return absent
+
+    if announcement is None and current.lineage.head is not None:
+        last_absent = {} if current.study.kind.needs_all_sites else current.lineage.head.absent
+        absent = _current_absences(last_absent, up={core.node, *peers.live}, nodes=nodes)
+
+    for node, view in nodes.items():
+        problem = view.data_problems.get(current.study.name)
+        if is_failure(problem):  # the leader counts a site that retries as training
+            absent.setdefault(node, "task")
+    return absent
 
 
 def _current_absences(
@@ -74,14 +127,21 @@ def _current_absences(
     """Return the last round's absences that still apply, and any new ones. The next round may be hours away."""
 
     def is_resolved(node: NodeName, reason: Absence) -> bool:
-        node_view = nodes.get(node, NodeView())
-        if node not in up or node_view.version is None:
-            return node in up and reason in OFFLINE_REASONS
-        return reason in (*OFFLINE_REASONS, "trainer") or (reason == "disk" and not is_disk_low(node_view.disk))
+        if node not in up:
+            return False
+        if reason in OFFLINE_REASONS:
+            return True
 
-    return {node: reason for node, reason in absent.items() if not is_resolved(node, reason)} | unable_to_train(
-        up, nodes
-    )
+        view = nodes.get(node, NodeView())
+        has_reported = view.version is not None
+        if not has_reported:
+            return False
+        if reason == "disk":
+            return not is_disk_low(view.disk)
+        return reason == "trainer"  # if the trainer is still missing, ``unable_to_train`` says so
+
+    remaining = {node: reason for node, reason in absent.items() if not is_resolved(node, reason)}
+    return remaining | unable_to_train(up, nodes)
 
 
 def unable_to_train(up: Collection[NodeName], nodes: Mapping[NodeName, NodeView]) -> dict[NodeName, Absence]:

@@ -26,7 +26,8 @@ class HangDetector:
     def is_progressing(self, count: int, now: Monotonic) -> bool:
         """Record the counter's current value; return False if it has not changed within the timeout."""
         if count != self._count:
-            self._progressed_at, self._count = now, count
+            self._progressed_at = now
+            self._count = count
         return now - self._progressed_at < self._timeout_s
 
 
@@ -39,18 +40,27 @@ class StallTimer:
     def __init__(self, now: Monotonic) -> None:
         self._observed_at = now
         self._latest_model: object = None
-        self._trainable_s = self._transfer_s = 0.0
+        self._trainable_s = 0.0
+        self._transfer_s = 0.0
 
     def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
         """Update the timer, and return the seconds by which it exceeds ``rounds.interval_s + rounds.deadline_s``."""
-        latest_model = status.study, status.model and status.model.version, sum(each.sums for each in status.studies)
-        elapsed_s, self._observed_at = now - self._observed_at, now
-        if latest_model != self._latest_model or explain_idle(status) is not None:
-            self._latest_model, self._trainable_s, self._transfer_s = latest_model, 0.0, 0.0
+        elapsed_s = now - self._observed_at
+        self._observed_at = now
+
+        version = None if status.model is None else status.model.version
+        sums = sum(study.sums for study in status.studies)
+        latest_model = status.study, version, sums
+        has_advanced = latest_model != self._latest_model
+        if has_advanced or explain_idle(status) is not None:
+            self._latest_model = latest_model
+            self._trainable_s = 0.0
+            self._transfer_s = 0.0
         elif is_transferring(status) and self._transfer_s < max_transfer_s(status, rounds):
             self._transfer_s += elapsed_s
         elif status.leader is not None and _enough_sites_can_train(status):
             self._trainable_s += elapsed_s
+
         return max(0.0, self._trainable_s - rounds.interval_s - rounds.deadline_s)
 
 
@@ -73,12 +83,19 @@ def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:
         overdue_s: the result of ``StallTimer.observe`` for this status.
     """
     is_follower = status.leader is not None and status.aggregator == "inactive"
-    had_time = status.leader_since_s > rounds.interval_s + 2 * rounds.deadline_s
-    return is_follower and had_time and overdue_s > rounds.deadline_s and spare_sites(status) >= 0
+    if not is_follower:
+        return False
+
+    leader_had_time = status.leader_since_s > rounds.interval_s + 2 * rounds.deadline_s
+    is_long_overdue = overdue_s > rounds.deadline_s
+    if leader_had_time and is_long_overdue:
+        return spare_sites(status) >= 0
+    return False
 
 
 def _enough_sites_can_train(status: Status) -> bool:
     active = [node for node in status.voters if status.nodes[node].state != "resting"]
     queue = [study for study in status.studies if study.state in ("training", "waiting")]
-    # A cluster without studies is about to start its first one.
-    return any(len(study.training_sites(active)) >= study.needs for study in queue) if queue else bool(active)
+    if not queue:  # a cluster without studies is about to start its first one
+        return bool(active)
+    return any(len(study.training_sites(active)) >= study.needs for study in queue)

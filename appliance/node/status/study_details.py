@@ -1,7 +1,5 @@
 """Builds the response of ``GET /v1/studies``."""
 
-from itertools import chain
-
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import render_study
 from appliance.config.task_types.registry import task_type
@@ -15,12 +13,12 @@ from appliance.sdk.views.studies import ResidualsView, StudyDetails, StudyView
 def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) -> StudyDetails:
     """Return a study's state and settings."""
     return StudyDetails(
-        view,
-        state.study,
-        state.digest,
-        state.started_by,
-        state.started_at,
-        state.initial.columns,
+        view=view,
+        study=state.study,
+        digest=state.digest,
+        by=state.started_by,
+        at=state.started_at,
+        columns=state.initial.columns,
         file=render_study(state.study),
         classes=_class_names(state.study),
         residuals=_residuals_view(state.lineage, residuals) if residuals else None,
@@ -31,9 +29,16 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) ->
 
 
 def _residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView | None:
-    best = () if lineage.best is None else (lineage.best[0],)
-    model = next((each for each in chain(best, reversed(lineage.models)) if each.digest in residuals), None)
-    return None if model is None else ResidualsView(model.version, list(residuals[model.digest]))
+    """Return the residuals of the best model, or else of the newest model that has residuals; None if none has."""
+    if lineage.best is not None:
+        best, _ = lineage.best
+        if best.digest in residuals:
+            return ResidualsView(version=best.version, bins=list(residuals[best.digest]))
+
+    for model in reversed(lineage.models):
+        if model.digest in residuals:
+            return ResidualsView(version=model.version, bins=list(residuals[model.digest]))
+    return None
 
 
 def _class_names(study: Study) -> list[str]:

@@ -30,7 +30,7 @@ class StudyContext(NamedTuple):
 
     Attributes:
         current: the study whose turn it is.
-        sites: each member's state in its round.
+        sites: each member's state in the round of the current study.
         queue: the approved open studies that wait for their turn to train, in the scheduler's order.
     """
 
@@ -56,24 +56,46 @@ def base_view(
     ahead: Sequence[StudyState],
     privacy: str = "",
 ) -> StudyView:
-    """Return a view with the fields that every kind has. ``members``: the sites that may approve the study."""
-    core, name, is_open = context.core, state.study.name, state.state == "open"
+    """Return a view with the fields that every kind of study has.
+
+    Args:
+        members: the sites that may approve the study.
+        ahead: the studies that run before this study.
+    """
+    core = context.core
+    name = state.study.name
+    is_open = state.state == "open"
     lacks = core.scheduler.missing_approvals(state) if is_open else 0
-    needs, present = core.scheduler.sites_needed(state), core.aggregator.membership.sites
-    willing = [site for site in members if site in present and state.approvals.get(site, True)]
-    awaits_approval = lacks > 0 and needs <= len(state.study.training_sites(willing))
+    needs = core.scheduler.sites_needed(state)
+
+    present = core.aggregator.membership.sites
+    awaits_approval = False
+    if lacks > 0:
+        # A site that has not decided yet may still approve.
+        willing = [site for site in members if site in present and state.approvals.get(site, True)]
+        awaits_approval = len(state.study.training_sites(willing)) >= needs
     undecided = state.undecided_sites(present) if awaits_approval else ()
-    named = undecided if state.study.kind.has_model else ()  # in the phrase
+
     if core.node in sites and core.is_approval_inherited(state):
         sites = {**sites, core.node: SiteView.missing("approval")}
-    decided = {site: view for site, view in sites.items() if site not in named}
-    command = pause_command([other.study.name for other in ahead])
-    if state.state == "paused" or lacks:
-        command = f"p2pfl-node study {'approve' if awaits_approval else 'stop' if lacks else 'resume'} {name}"
+    named_in_phrase = undecided if state.study.kind.has_model else ()
+    other_sites = {site: view for site, view in sites.items() if site not in named_in_phrase}
+
+    names_ahead = [other.study.name for other in ahead]
+    if awaits_approval:
+        command = f"p2pfl-node study approve {name}"
+    elif lacks:
+        command = f"p2pfl-node study stop {name}"
+    elif state.state == "paused":
+        command = f"p2pfl-node study resume {name}"
+    else:
+        command = pause_command(names_ahead)
+
+    text = f"is {phrase}" if is_open else phrase
     return StudyView(
         name=name,
         state=phase,
-        text=with_privacy(f"is {phrase}" if is_open else phrase, privacy),
+        text=with_privacy(text, privacy),
         phrase=phrase,
         privacy=privacy,
         round=None if state.lineage.head is None else state.lineage.head.round,
@@ -81,14 +103,14 @@ def base_view(
         metrics=None,
         best=None,
         sites=sites,
-        approvals="" if phase == "finished" else describe_approvals(decided),
+        approvals="" if phase == "finished" else describe_approvals(other_sites),
         needs=needs,
         lacks=lacks,
         awaits_approval=awaits_approval,
         age_s=max(0.0, context.wall_now.timestamp() - state.started_at),
         stall=context.stalls.get(name),
         rejection=core.rejections.repeated_reason(state),
-        behind=[other.study.name for other in ahead],
+        behind=names_ahead,
         command=command,
         named_sites=sorted(state.study.privacy.sites or ()),
         initial_sites=list(state.initial_sites),
@@ -99,12 +121,17 @@ def base_view(
 def study_sites(
     sites: Collection[NodeName], round_sites: Mapping[NodeName, SiteView], *, is_current: bool
 ) -> dict[NodeName, SiteView]:
-    """Return the states of an open study's sites, from those in the cluster's current round."""
-    views = {site: round_sites.get(site, SiteView("waiting")) for site in sites}
-    return {
-        site: view if is_current or view.absence in SITE_WIDE_REASONS else SiteView("waiting")
-        for site, view in views.items()
-    }
+    """Return the states of an open study's sites, given the members' states in the cluster's current round.
+
+    If the round belongs to another study, a site is waiting unless its absence applies to every study.
+    """
+    waiting = SiteView("waiting")
+    views = {}
+    for site in sites:
+        view = round_sites.get(site, waiting)
+        applies_to_study = is_current or view.absence in SITE_WIDE_REASONS
+        views[site] = view if applies_to_study else waiting
+    return views
 
 
 def describe_missing(sites: Mapping[NodeName, SiteView]) -> str:
@@ -116,31 +143,53 @@ def describe_missing(sites: Mapping[NodeName, SiteView]) -> str:
 def lacks_sites(core: NodeCore, state: StudyState, round_sites: Mapping[NodeName, SiteView]) -> bool:
     """Return whether a study can't advance, because of sites that can't train for any study."""
     unable = [site for site, view in round_sites.items() if view.absence in SITE_WIDE_REASONS]
-    return bool(unable) and not core.scheduler.can_advance(core.studies, state, unable)
+    if not unable:
+        return False
+    return not core.scheduler.can_advance(core.studies, state, unable)
 
 
 def describe_queue(ahead: Sequence[StudyState]) -> str:
-    """Return the ``phrase`` of a queued study. It has no times, because clients report every change of it."""
+    """Return the ``phrase`` of a queued study. It has no times, because clients report every change of the phrase."""
     if not ahead:
         return "next"
-    names = [f"{state.study.name}{' (which never ends)' if state.study.is_endless else ''}" for state in ahead]
+
+    names = []
+    for state in ahead:
+        name = state.study.name
+        if state.study.is_endless:
+            name += " (which never ends)"
+        names.append(name)
+
     if len(names) > MAX_NAMED_STUDIES:
-        names[MAX_NAMED_STUDIES - 1 :] = [f"{len(names) - MAX_NAMED_STUDIES + 1} more"]
-    return f"queued behind {' and '.join(filter(None, (', '.join(names[:-1]), names[-1])))}"
+        shown = names[: MAX_NAMED_STUDIES - 1]
+        omitted = len(names) - len(shown)
+        names = [*shown, f"{omitted} more"]
+
+    *others, last = names
+    if not others:
+        return f"queued behind {last}"
+    return f"queued behind {', '.join(others)} and {last}"
 
 
 def unapproved_sites(state: StudyState, members: Collection[NodeName]) -> dict[NodeName, SiteView]:
-    return {
-        name: SiteView.missing("refused" if name in state.approvals else "approval")
-        for name in members
-        if not state.approvals.get(name)
-    }
+    """Return a view of each member that has not decided on a study, or has refused the study."""
+    views = {}
+    for member in members:
+        if member not in state.approvals:
+            views[member] = SiteView.missing("approval")
+        elif not state.approvals[member]:
+            views[member] = SiteView.missing("refused")
+    return views
 
 
 def describe_approvals(sites: Mapping[NodeName, SiteView]) -> str:
     """Return a text such as "not approved by node1 and node2; refused by node4"."""
-    decisions = {"not approved by": "approval", "refused by": "refused"}
-    nodes_by_decision = {
-        text: [node for node, site in sites.items() if site.absence == reason] for text, reason in decisions.items()
-    }
-    return "; ".join(f"{text} {format_names(nodes)}" for text, nodes in nodes_by_decision.items() if nodes)
+    undecided = [node for node, site in sites.items() if site.absence == "approval"]
+    refusing = [node for node, site in sites.items() if site.absence == "refused"]
+
+    parts = []
+    if undecided:
+        parts.append(f"not approved by {format_names(undecided)}")
+    if refusing:
+        parts.append(f"refused by {format_names(refusing)}")
+    return "; ".join(parts)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.federation.rounds.participation import STALL_TIMEOUT_S
+from appliance.node.status.formatting import active_or_first_study
 from appliance.node.status.stall_detection import is_transferring, max_transfer_s
 from appliance.protocol.settings import Rounds
 from appliance.sdk.views.status import Status
@@ -27,14 +28,16 @@ class _Wait:
     """One study's wait for its next commit.
 
     Attributes:
-        model: identifies its latest model.
-        elapsed_s: the time in which it could have trained.
-        transfer_s: the part of that in which sites were receiving data.
+        commit: identifies the study's latest model or sum.
+        elapsed_s: the time in which the study could have trained.
+        transfer_s: the part of ``elapsed_s`` in which sites were receiving data.
+        is_passed_over: whether it is another study's turn.
         training, finished: the sites that were seen in these states.
         training_s: for each site, the time for which it has been training since it last finished.
+        waits_for: the sites that hold up the study.
     """
 
-    model: object
+    commit: object
     elapsed_s: float = 0.0
     transfer_s: float = 0.0
     is_passed_over: bool = False
@@ -45,7 +48,7 @@ class _Wait:
 
 
 class StudyStallDetector:
-    """Times the study whose turn it is, and those that lost their turn without a commit. A queued study is not timed.
+    """Times the study whose turn it is, and studies that lost their turn without a commit, but no queued study.
 
     Attributes:
         stalls: the studies that were stalled at the last observation.
@@ -57,65 +60,106 @@ class StudyStallDetector:
         self.stalls: dict[StudyName, StallView] = {}
 
     def observe(self, status: Status, settings: Mapping[StudyName, Rounds], now: Monotonic) -> None:
-        """Update ``stalls``."""
-        elapsed_s, self._observed_at = now - self._observed_at, now
+        """Advance the timers by the time since the last observation, and update ``stalls``."""
+        elapsed_s = now - self._observed_at
+        self._observed_at = now
+        previous_waits = self._waits
+        self._waits = {}
+        self.stalls = {}
+
         runnable = [study for study in status.studies if study.state in ("training", "waiting") and not study.lacks]
-        due = next((study for study in runnable if study.state == "training"), runnable[0] if runnable else None)
-        previous, self._waits, self.stalls = self._waits, {}, {}
+        due = active_or_first_study(runnable)
         for study in runnable:
             rounds = settings[study.name]
-            model = study.sums, study.model and (study.model.version, study.model.digest)
-            wait = previous.get(study.name)
-            if wait is None or wait.model != model:
-                wait = _Wait(model)
-            elif status.leader is not None and _is_within_hours(status, study) and not _yields(study, due):
+            commit = _commit_key(study)
+            wait = previous_waits.get(study.name)
+            if wait is None or wait.commit != commit:
+                wait = _Wait(commit)
+            elif _could_advance(status, study, due):
                 wait.elapsed_s += elapsed_s
-                wait.transfer_s += elapsed_s if study is due and is_transferring(status) else 0.0
+                if study is due and is_transferring(status):
+                    wait.transfer_s += elapsed_s
+
             wait.is_passed_over = study is not due
             # The leader gives up on a study only after this time. A shorter turn was a transition between studies.
-            if wait.is_passed_over and wait.elapsed_s < min(STALL_TIMEOUT_S, rounds.deadline_s) / 2:
+            min_turn_s = min(STALL_TIMEOUT_S, rounds.deadline_s) / 2
+            if wait.is_passed_over and wait.elapsed_s < min_turn_s:
                 continue
+
+            limit_s = stall_limit_s(rounds)
             if study.state == "training":
-                _record_sites(wait, status, study, elapsed_s, stall_limit_s(rounds))
+                _record_sites(wait, status, study, elapsed_s, limit_s)
             self._waits[study.name] = wait
-            if wait.elapsed_s > stall_limit_s(rounds) + min(wait.transfer_s, max_transfer_s(status, rounds)):
-                self.stalls[study.name] = StallView(wait.elapsed_s, wait.waits_for, wait.is_passed_over)
+
+            transfer_allowance_s = min(wait.transfer_s, max_transfer_s(status, rounds))
+            if wait.elapsed_s > limit_s + transfer_allowance_s:
+                self.stalls[study.name] = StallView(
+                    since_s=wait.elapsed_s, waits_for=wait.waits_for, is_passed_over=wait.is_passed_over
+                )
 
 
-def _yields(study: StudyView, due: StudyView | None) -> bool:
-    """Return whether a training waits for an analysis, which comes first however long it takes."""
-    return due is not None and due.kind.runs_between_rounds and not study.kind.runs_between_rounds
+def _commit_key(study: StudyView) -> object:
+    """Return a value that changes whenever the study commits a model or a sum."""
+    if study.model is None:
+        return study.sums
+    return study.sums, study.model.version, study.model.digest
+
+
+def _could_advance(status: Status, study: StudyView, due: StudyView | None) -> bool:
+    """Return whether the time that passes counts towards a study's stall. ``due`` is the study whose turn it is."""
+    if status.leader is None:
+        return False
+    is_analysis_due = due is not None and due.kind.runs_between_rounds
+    if is_analysis_due and not study.kind.runs_between_rounds:
+        return False  # an analysis comes before training, however long it takes
+    return _is_within_hours(status, study)
 
 
 def _eligible_sites(status: Status, study: StudyView) -> set[NodeName]:
     if study.cohort is not None:
         return set(study.cohort)
-    return study.training_sites(status.site_names).difference(study.absent_sites("refused"))
+    trainers = study.training_sites(status.site_names)
+    return trainers.difference(study.absent_sites("refused"))
 
 
 def _sites_needed(study: StudyView) -> int:
-    return study.needs if study.cohort is None else max(study.needs, len(study.cohort))
+    if study.cohort is None:
+        return study.needs
+    return max(study.needs, len(study.cohort))
 
 
 def _is_within_hours(status: Status, study: StudyView) -> bool:
     """Return False if the study must wait for the training hours of some sites."""
     eligible = _eligible_sites(status, study)
     resting = {node for node, site in status.sites.items() if site.absence == "hours"} & eligible
+    if not resting:
+        return True
+
     undecided = set(study.absent_sites("approval"))
-    return not resting or len(eligible - resting - undecided) >= _sites_needed(study)
+    available = eligible - resting - undecided
+    return len(available) >= _sites_needed(study)
 
 
 def _record_sites(wait: _Wait, status: Status, study: StudyView, elapsed_s: float, limit_s: float) -> None:
-    """Update the sites that the study waits for: none if enough have finished, since the cause is then another."""
-    states = {node: study.sites[node].state for node in _eligible_sites(status, study) & study.sites.keys()}
-    missing = {node for node, state in states.items() if state == "missing"}
-    wait.training |= {node for node, state in states.items() if state == "training"}
-    wait.finished |= {node for node, state in states.items() if state == "finished"}
-    for node, state in states.items():
-        earlier_s = 0.0 if state == "finished" else wait.training_s.get(node, 0.0)
-        wait.training_s[node] = earlier_s + (elapsed_s if state == "training" else 0.0)
+    """Update the sites that the study waits for. If enough other sites are available, no site is blamed."""
+    sites = _eligible_sites(status, study) & study.sites.keys()
+    missing = set()
+    for site in sites:
+        state = study.sites[site].state
+        if state == "missing":
+            missing.add(site)
+        elif state == "training":
+            wait.training.add(site)
+            wait.training_s[site] = wait.training_s.get(site, 0.0) + elapsed_s
+        elif state == "finished":
+            wait.finished.add(site)
+            wait.training_s[site] = 0.0
+
     # A site that finished an earlier attempt at the round may be unable to finish the later ones.
-    wait.finished -= missing | {node for node, seconds in wait.training_s.items() if seconds > limit_s}
-    unfinished = (wait.training - wait.finished) & states.keys()
-    is_short = len(states) - len(missing | unfinished) < _sites_needed(study)
-    wait.waits_for = sorted(missing | unfinished) if is_short else []
+    overdue = {site for site, seconds in wait.training_s.items() if seconds > limit_s}
+    wait.finished -= missing | overdue
+
+    unfinished = (wait.training - wait.finished) & sites
+    awaited = missing | unfinished
+    has_too_few_others = len(sites) - len(awaited) < _sites_needed(study)
+    wait.waits_for = sorted(awaited) if has_too_few_others else []
