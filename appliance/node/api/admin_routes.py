@@ -40,103 +40,132 @@ from appliance.system.socket_auth import peer_user
 
 MAX_DOCUMENT_BYTES = 128 * 1024
 """Maximum body size in bytes for a study or a request. Other bodies, except models and CRLs, are small."""
+_MAX_LOGGED_NAME_LENGTH = 100
 
 log = logging.getLogger(__name__)
 
 
 def admin_routes(backend: BackendSlot, state: Path = Path()) -> list[web.RouteDef]:
     """Return the privileged routes. Serving them requires ``state``, the node's state directory."""
-
-    async def get_served_model(request: web.Request) -> web.Response:
-        with on_operator_error(web.HTTPNotFound):
-            latest = await backend.node.model(request.query.get("study"))
-        if latest is None:
-            return web.Response(status=404, text="no global model is committed, or this node has not received it yet\n")
-        if request.headers.get("If-None-Match") == f'"{latest[0]}"':
-            return web.Response(status=304, headers={"ETag": f'"{latest[0]}"'})
-        return await _model_response(request, *latest)
-
-    async def get_model(request: web.Request) -> web.Response:
-        which, study, headers = request.match_info["which"], request.query.get("study"), {}
-        with on_operator_error(web.HTTPNotFound):
-            if which in VERSION_ALIASES:
-                study, version = _resolve_alias(backend.node, which, study)
-                which, headers = str(version), {"Content-Location": f"/v1/models/{version}?study={study}"}
-            response = await _model_response(request, *await backend.node.find_model(which, study))
-        response.headers.update(headers)
-        return response
-
-    async def evidence(request: web.Request) -> web.Response:
-        study = request.query.get("study", "")
-        totals = _parse_query_value(request.query.get("totals", "false"), Literal["true", "false"]) == "true"
-        async with _audited(request, f"reads the evidence{' and the totals' * totals} of the study {study[:100]}"):
-            remaining = backend.node.evidence_chunks(study, totals=totals)
-            first = await asyncio.to_thread(next, remaining, b"")  # so that an early error becomes the response
-
-        async def chunks(chunk: bytes) -> AsyncIterator[bytes]:
-            while chunk:
-                yield chunk
-                chunk = await asyncio.to_thread(next, remaining, b"")
-
-        return web.Response(body=chunks(first), content_type="application/json")
-
-    async def upload_model(request: web.Request) -> web.Response:
-        chunks, size = request.content.iter_chunked(CHUNK_BYTES), request.content_length or 0
-        async with _audited(request, "uploads the initial model or the code for a new study"):
-            return web.Response(text=await backend.node.store_initial_model(chunks, size))
-
-    async def start_study(request: web.Request) -> web.Response:
-        study = _parse_body(await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read(), Study, "a study")
-        initial = _parse_query_value(request.query.get("initial"), Digest | None)
-        bundle = _parse_query_value(request.query.get("bundle"), Digest | None)
-        async with _audited(request, f"starts the study {study.name} ({study.digest})"):
-            await backend.node.start_study(study, initial, bundle)
-        return web.Response(status=204)
-
-    async def submit_request(request: web.Request) -> web.Response:
-        operator_request = _parse_request(await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read(), backend.node)
-        async with _audited(request, describe_request(operator_request)):
-            await backend.node.submit_request(operator_request)
-        return web.Response(status=204)
-
-    async def resign(request: web.Request) -> web.Response:
-        async with _audited(request, "asks the leader to resign"):
-            problem = backend.node.resign()
-            if problem is not None:
-                raise OperatorError(problem)
-        return web.Response(status=202)
-
-    async def reload(request: web.Request) -> web.Response:
-        async with _audited(request, "reloads the configuration"):
-            return json_response(msgspec.json.encode(backend.node.reload()))
-
-    async def revoke(request: web.Request) -> web.Response:
-        content = await request.clone(client_max_size=2 * MAX_CRL_BYTES).read()  # PEM is larger than DER
-        async with _audited(request, "uploads a CRL"):
-            backend.node.revoke(content)
-        return web.Response(status=202)
-
     return [
-        web.get("/v1/model", get_served_model),
-        web.get("/v1/models/{which}", get_model),
-        web.get("/v1/evidence", evidence),
+        web.get("/v1/model", functools.partial(_get_served_model, backend)),
+        web.get("/v1/models/{which}", functools.partial(_get_model, backend)),
+        web.get("/v1/evidence", functools.partial(_get_evidence, backend)),
         web.get("/v1/bundles/{digest}", functools.partial(_get_bundle, backend)),
-        web.post("/v1/models", upload_model),
-        web.post("/v1/studies", start_study),
-        web.post("/v1/requests", submit_request),
+        web.post("/v1/models", functools.partial(_upload_model, backend)),
+        web.post("/v1/studies", functools.partial(_start_study, backend)),
+        web.post("/v1/requests", functools.partial(_submit_request, backend)),
         web.get("/v1/reviews", functools.partial(_get_reviews, state)),
         web.post("/v1/reviews", functools.partial(_record_review, state, asyncio.Lock())),
         web.delete("/v1/archive/{study}", functools.partial(_remove_archived, backend)),
-        web.post("/v1/resign", resign),
-        web.post("/v1/reload", reload),
-        web.post("/v1/revocations", revoke),
+        web.post("/v1/resign", functools.partial(_resign, backend)),
+        web.post("/v1/reload", functools.partial(_reload, backend)),
+        web.post("/v1/revocations", functools.partial(_revoke, backend)),
     ]
 
 
-async def _get_bundle(backend: BackendSlot, request: web.Request) -> web.Response:
-    digest = _parse_query_value(request.match_info["digest"], Digest)
+async def _get_served_model(backend: BackendSlot, request: web.Request) -> web.Response:
     with on_operator_error(web.HTTPNotFound):
-        return web.Response(body=backend.node.bundle(digest).encode(), content_type="application/octet-stream")
+        model = await backend.node.model(request.query.get("study"))
+    if model is None:
+        return web.Response(status=404, text="no global model is committed, or this node has not received it yet\n")
+
+    digest, content = model
+    etag = f'"{digest}"'
+    if request.headers.get("If-None-Match") == etag:
+        return web.Response(status=304, headers={"ETag": etag})
+    return await _model_response(request, digest, content)
+
+
+async def _get_model(backend: BackendSlot, request: web.Request) -> web.Response:
+    which = request.match_info["which"]
+    study = request.query.get("study")
+
+    headers = {}
+    with on_operator_error(web.HTTPNotFound):
+        if which in VERSION_ALIASES:
+            study, version = _resolve_alias(backend.node, which, study)
+            which = str(version)
+            headers["Content-Location"] = f"/v1/models/{version}?study={study}"
+        digest, content = await backend.node.find_model(which, study)
+        response = await _model_response(request, digest, content)
+
+    response.headers.update(headers)
+    return response
+
+
+async def _get_evidence(backend: BackendSlot, request: web.Request) -> web.Response:
+    study = request.query.get("study", "")
+    totals_flag = _parse_query_value(request.query.get("totals", "false"), Literal["true", "false"])
+    with_totals = totals_flag == "true"
+
+    subject = "the evidence and the totals" if with_totals else "the evidence"
+    logged_name = study[:_MAX_LOGGED_NAME_LENGTH]
+    async with _audited(request, f"reads {subject} of the study {logged_name}"):
+        remaining = backend.node.evidence_chunks(study, totals=with_totals)
+        first = await asyncio.to_thread(next, remaining, b"")  # so that an early error becomes the response
+
+    async def chunks(chunk: bytes) -> AsyncIterator[bytes]:
+        while chunk:
+            yield chunk
+            chunk = await asyncio.to_thread(next, remaining, b"")
+
+    return web.Response(body=chunks(first), content_type="application/json")
+
+
+async def _upload_model(backend: BackendSlot, request: web.Request) -> web.Response:
+    chunks = request.content.iter_chunked(CHUNK_BYTES)
+    size = request.content_length or 0
+    async with _audited(request, "uploads the initial model or the code for a new study"):
+        digest = await backend.node.store_initial_model(chunks, size)
+        return web.Response(text=digest)
+
+
+async def _start_study(backend: BackendSlot, request: web.Request) -> web.Response:
+    content = await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read()
+    study: Study = _parse_body(content, Study, "a study")
+    initial: Digest | None = _parse_query_value(request.query.get("initial"), Digest | None)
+    bundle: Digest | None = _parse_query_value(request.query.get("bundle"), Digest | None)
+
+    async with _audited(request, f"starts the study {study.name} ({study.digest})"):
+        await backend.node.start_study(study, initial, bundle)
+    return web.Response(status=204)
+
+
+async def _submit_request(backend: BackendSlot, request: web.Request) -> web.Response:
+    content = await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read()
+    operator_request = _parse_request(content, backend.node)
+    async with _audited(request, describe_request(operator_request)):
+        await backend.node.submit_request(operator_request)
+    return web.Response(status=204)
+
+
+async def _resign(backend: BackendSlot, request: web.Request) -> web.Response:
+    async with _audited(request, "asks the leader to resign"):
+        problem = backend.node.resign()
+        if problem is not None:
+            raise OperatorError(problem)
+    return web.Response(status=202)
+
+
+async def _reload(backend: BackendSlot, request: web.Request) -> web.Response:
+    async with _audited(request, "reloads the configuration"):
+        reloaded = backend.node.reload()
+        return json_response(msgspec.json.encode(reloaded))
+
+
+async def _revoke(backend: BackendSlot, request: web.Request) -> web.Response:
+    content = await request.clone(client_max_size=2 * MAX_CRL_BYTES).read()  # PEM is larger than DER
+    async with _audited(request, "uploads a CRL"):
+        backend.node.revoke(content)
+    return web.Response(status=202)
+
+
+async def _get_bundle(backend: BackendSlot, request: web.Request) -> web.Response:
+    digest: Digest = _parse_query_value(request.match_info["digest"], Digest)
+    with on_operator_error(web.HTTPNotFound):
+        bundle = backend.node.bundle(digest)
+        return web.Response(body=bundle.encode(), content_type="application/octet-stream")
 
 
 async def _get_reviews(state: Path, _: web.Request) -> web.Response:
@@ -146,9 +175,9 @@ async def _get_reviews(state: Path, _: web.Request) -> web.Response:
 
 
 async def _record_review(state: Path, lock: asyncio.Lock, request: web.Request) -> web.Response:
-    study = _parse_query_value(request.query.get("study"), StudyName)
-    digest = _parse_query_value(request.query.get("digest"), Digest)
-    initial_model = None
+    study: StudyName = _parse_query_value(request.query.get("study"), StudyName)
+    digest: Digest = _parse_query_value(request.query.get("digest"), Digest)
+    initial_model: Digest | None = None
     if "initial_model" in request.query:
         initial_model = _parse_query_value(request.query["initial_model"], Digest)
 
@@ -159,7 +188,8 @@ async def _record_review(state: Path, lock: asyncio.Lock, request: web.Request) 
 
 async def _remove_archived(backend: BackendSlot, request: web.Request) -> web.Response:
     study = request.match_info["study"]
-    async with _audited(request, f"removes the archived study {escape_unprintable(study[:100])}"):
+    logged_name = escape_unprintable(study[:_MAX_LOGGED_NAME_LENGTH])
+    async with _audited(request, f"removes the archived study {logged_name}"):
         await backend.node.remove_archived(study)
     return web.Response(status=204)
 
@@ -176,14 +206,19 @@ def _parse_request(content: bytes, node: NodeBackend) -> Request:
     except (msgspec.MsgspecError, UnicodeDecodeError):
         request: Request = _parse_body(content, Request, "a request")
         return request
+
     with on_operator_error(web.HTTPConflict):
-        return RollBack(_resolve_alias(node, alias, None)[1])
+        _, version = _resolve_alias(node, alias, study=None)
+        return RollBack(version)
 
 
 def _resolve_alias(node: NodeBackend, alias: str, study: StudyName | None) -> tuple[StudyName, Version]:
-    lineage = node.lineage(1, study)  # rejects an unknown study
+    """Return the study's name and the version that an alias stands for. A ``study`` of None means the default study."""
+    lineage = node.lineage(newest=1, study=study)  # rejects an unknown study
     name = default_study(lineage) if study is None else study
-    views = {details.view.name: details.view for details in (*node.studies(), *node.archived_studies())}
+
+    studies = [*node.studies(), *node.archived_studies()]
+    views = {details.view.name: details.view for details in studies}
     return name, resolve_alias(alias, views[name])
 
 
@@ -204,7 +239,8 @@ def describe_request(request: Request) -> str:
         case StartStudy(study=study):
             description = f"starts the study {study.name}"
         case SetApproval(study=name, digest=digest, approves=approves):
-            description = f"{'approves' if approves else 'refuses'} the study {name} ({digest})"
+            verb = "approves" if approves else "refuses"
+            description = f"{verb} the study {name} ({digest})"
         case SetStudyState(study=name, to=to):
             description = f"asks to {to} the study {name}"
         case RollBack(version):
@@ -214,10 +250,13 @@ def describe_request(request: Request) -> str:
         case RemoveMember(node, wanted):
             description = f"removes {node}" if wanted else f"withdraws the request to remove {node}"
         case AdmitMember(node, record, replaces, wanted):
-            action = f"{'replace the anchor of' if replaces else 'add'} {node} ({member_fingerprint(node, record)})"
-            description = f"{'asks' if wanted else 'withdraws the request'} to {action}"
+            verb = "asks" if wanted else "withdraws the request"
+            action = "replace the anchor of" if replaces else "add"
+            fingerprint = member_fingerprint(node, record)
+            description = f"{verb} to {action} {node} ({fingerprint})"
         case UpdateMember(record):
-            description = f"updates this member's record ({record.address.partition(' ')[0]!r})"
+            address, _, _ = record.address.partition(" ")
+            description = f"updates this member's record ({address!r})"
         case EnableBft():
             description = "enables Byzantine fault tolerance"
         case Finalize():
@@ -228,6 +267,7 @@ def describe_request(request: Request) -> str:
 
 
 def _parse_query_value(text: str | None, expected_type: Any) -> Any:
+    """Convert a value from the URL, or respond with 400. The type may be a union, which ``type[T]`` can't express."""
     try:
         return msgspec.convert(text, expected_type)
     except msgspec.ValidationError as error:
@@ -235,6 +275,7 @@ def _parse_query_value(text: str | None, expected_type: Any) -> Any:
 
 
 def _parse_body(content: bytes, expected_type: Any, expected: str) -> Any:
+    """Decode a JSON body, or respond with 400. ``expected`` names the type in the error message, e.g. "a study"."""
     try:
         return msgspec.json.decode(content, type=expected_type)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -250,6 +291,7 @@ async def _audited(request: web.Request, action: str) -> AsyncIterator[None]:
         user = await asyncio.to_thread(peer_user, connection)
     except (AttributeError, OSError):
         raise web.HTTPBadRequest(text="the client has disconnected\n") from None
+
     log.info("%s %s", user, action, extra={"is_news": True})
     try:
         yield

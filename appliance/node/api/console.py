@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -22,8 +23,10 @@ KEEPALIVE_INTERVAL_S = 2.0
 WRITE_TIMEOUT_S = 10.0
 """A client that blocks a write for this long is disconnected."""
 MAX_CLIENTS = 32
-MAX_MODELS, MAX_EVENTS = 100, 50
-"""Number of recent models and events sent. Older ones are available at ``/v1/lineage`` and ``/v1/history``."""
+MAX_MODELS = 100
+"""Number of recent models sent. Older models are available at ``/v1/lineage``."""
+MAX_EVENTS = 50
+"""Number of recent events sent. Older events are available at ``/v1/history``."""
 
 _CONTENT_SECURITY_POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; "
@@ -37,19 +40,29 @@ _HEADERS = {
 }
 
 
+class _EncodedEntry(NamedTuple):
+    """A lineage entry as JSON, with the sequence number at which the entry last changed."""
+
+    changed_at: int
+    content: bytes
+
+
 class EventFeed:
     """The console's events, computed once for all clients. A client tracks only its last sequence number."""
 
     def __init__(self, backend: BackendSlot) -> None:
         self._backend = backend
-        self._polled_at = self._published_at = float("-inf")
+        self._polled_at = float("-inf")
+        self._published_at = float("-inf")
         self._last_change_key: object = None
         self._last_lineage_key: object = None
+
         self._status = b""
         self._status_sequence = 0
-        self._history, self._history_sequence = b"", 0
-        self._models: dict[int, tuple[int, bytes]] = {}
-        """For each model version: the sequence number at which its lineage entry last changed, and its JSON."""
+        self._history = b""
+        self._history_sequence = 0
+        self._models: dict[int, _EncodedEntry] = {}
+        """The recent lineage entries, by model version."""
         self.sequence = 0
         """Sequence number of the latest event."""
 
@@ -58,18 +71,27 @@ class EventFeed:
         if now < self._polled_at + POLL_INTERVAL_S:
             return
         self._polled_at = now
+
         status = self._backend.node.status()
         change_key = _change_key(status)
         if change_key == self._last_change_key and now < self._published_at + KEEPALIVE_INTERVAL_S:
             return
+
         self.sequence += 1
-        self._last_change_key, self._published_at = change_key, now
-        self._status, self._status_sequence = msgspec.json.encode(status), self.sequence
-        history = msgspec.json.encode(self._backend.node.history()[-MAX_EVENTS:])
+        self._last_change_key = change_key
+        self._published_at = now
+        self._status = msgspec.json.encode(status)
+        self._status_sequence = self.sequence
+
+        recent_events = self._backend.node.history()[-MAX_EVENTS:]
+        history = msgspec.json.encode(recent_events)
         if history != self._history:
-            self._history, self._history_sequence = history, self.sequence
-        if _lineage_key(status) != self._last_lineage_key:
-            self._last_lineage_key = _lineage_key(status)
+            self._history = history
+            self._history_sequence = self.sequence
+
+        lineage_key = _lineage_key(status)
+        if lineage_key != self._last_lineage_key:
+            self._last_lineage_key = lineage_key
             self._read_lineage()
 
     def _read_lineage(self) -> None:
@@ -77,16 +99,27 @@ class EventFeed:
         for model in self._backend.node.lineage(newest=MAX_MODELS):
             content = msgspec.json.encode(model)
             cached = self._models.get(model.version)
-            models[model.version] = cached if cached is not None and cached[1] == content else (self.sequence, content)
+            if cached is not None and cached.content == content:
+                models[model.version] = cached
+            else:
+                models[model.version] = _EncodedEntry(changed_at=self.sequence, content=content)
         self._models = models
 
     def events_after(self, sequence: int, *, with_lineage: bool = True) -> bytes:
         """Return the encoded events after the given sequence number; 0 returns all."""
-        models = [content for changed_at, content in self._models.values() if changed_at > sequence]
-        has_lineage = with_lineage and (models or not sequence)
-        lineage = _encode_event("lineage", b"[" + b",".join(models) + b"]") if has_lineage else b""
-        history = _encode_event("history", self._history) if self._history_sequence > sequence else b""
-        return lineage + history + (_encode_event("status", self._status) if self._status_sequence > sequence else b"")
+        events = b""
+        if with_lineage:
+            changed = [entry.content for entry in self._models.values() if entry.changed_at > sequence]
+            is_new_client = sequence == 0
+            if changed or is_new_client:
+                json_array = b"[" + b",".join(changed) + b"]"
+                events += _encode_event("lineage", json_array)
+
+        if self._history_sequence > sequence:
+            events += _encode_event("history", self._history)
+        if self._status_sequence > sequence:
+            events += _encode_event("status", self._status)
+        return events
 
 
 def _encode_event(name: str, data: bytes) -> bytes:
@@ -95,19 +128,21 @@ def _encode_event(name: str, data: bytes) -> bytes:
 
 def _lineage_key(status: Status) -> object:
     """Return a value that changes whenever the lineage does."""
-    return status.study, status.model and status.model.digest, status.model and status.model.version, status.judged
+    if status.model is None:
+        return status.study, status.judged
+    return status.study, status.judged, status.model.digest, status.model.version
 
 
 def _change_key(status: Status) -> object:
     """Return the status fields whose changes are sent immediately. Others, such as durations, wait for a keepalive."""
-    return (
-        *(status.role, status.term, status.leader, status.round, _lineage_key(status), status.best),
-        *(status.peers, status.sites, status.faults, status.verdict, status.underway, status.outlook),
-        *((problem.what, problem.stops) for problem in status.problems),
-        *((study.name, study.text, study.approvals, study.metrics, study.notes) for study in status.studies),
-        *(status.member_requests, status.member_changes, status.trust_notice),
-        None if status.progress is None else round(status.progress, 1),
-    )
+    consensus = status.role, status.term, status.leader
+    training = status.round, _lineage_key(status), status.best
+    health = status.peers, status.sites, status.faults, status.verdict, status.underway, status.outlook
+    problems = [(problem.what, problem.stops) for problem in status.problems]
+    studies = [(study.name, study.text, study.approvals, study.metrics, study.notes) for study in status.studies]
+    membership = status.member_requests, status.member_changes, status.trust_notice
+    progress = None if status.progress is None else round(status.progress, 1)
+    return consensus, training, health, problems, studies, membership, progress
 
 
 class EventStreamHandler:
@@ -121,6 +156,7 @@ class EventStreamHandler:
         """Stream events until the client disconnects or the node stops."""
         if self._client_count >= MAX_CLIENTS:
             return web.Response(status=503, text=f"{MAX_CLIENTS} consoles are already connected; close one of them\n")
+
         self._client_count += 1
         try:
             return await self._stream(request)
@@ -128,14 +164,16 @@ class EventStreamHandler:
             self._client_count -= 1
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
-        now = asyncio.get_running_loop().time
-        self._feed.poll(now())  # raises HTTP 503 before the stream starts if no node is running
+        loop = asyncio.get_running_loop()
+        self._feed.poll(loop.time())  # raises HTTP 503 before the stream starts if no node is running
         response = web.StreamResponse(headers={**_HEADERS, "Content-Type": "text/event-stream"})
         await response.prepare(request)
-        last_sent, with_lineage = 0, request.query.get("lineage") != "false"
+
+        last_sent = 0
+        with_lineage = request.query.get("lineage") != "false"
         try:
             while True:
-                self._feed.poll(now())
+                self._feed.poll(loop.time())
                 if self._feed.sequence > last_sent:
                     events = self._feed.events_after(last_sent, with_lineage=with_lineage)
                     last_sent = self._feed.sequence
@@ -161,15 +199,19 @@ def page_routes(*, is_demo: bool = False) -> list[web.RouteDef]:
     Args:
         is_demo: add a button that kills the leader.
     """
-    contents = {
-        file.name.removesuffix("index.html"): (file.read_bytes(), _CONTENT_TYPES[file.suffix])
-        for file in PAGE_DIR.iterdir()
-        if file.suffix in _CONTENT_TYPES and not file.name.startswith(".")
-    }
-    if is_demo:
-        index, content_type = contents[""]
-        contents[""] = index.replace(b"</title>", b"</title>" + DEMO_META_TAG, 1), content_type
-    return [web.get(f"/{path}", _static_handler(*content)) for path, content in contents.items()]
+    routes = []
+    for file in PAGE_DIR.iterdir():
+        if file.suffix not in _CONTENT_TYPES or file.name.startswith("."):
+            continue
+
+        content = file.read_bytes()
+        if is_demo and file.name == "index.html":
+            content = content.replace(b"</title>", b"</title>" + DEMO_META_TAG, 1)
+
+        path = "/" + file.name.removesuffix("index.html")
+        handler = _static_handler(content, _CONTENT_TYPES[file.suffix])
+        routes.append(web.get(path, handler))
+    return routes
 
 
 def _static_handler(content: bytes, content_type: str) -> Handler:

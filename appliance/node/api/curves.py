@@ -10,7 +10,6 @@ from appliance.sdk.views.models import LineageEntry
 
 VERSIONS_WITH_ABSENCES = 100
 """Only this many recent versions name the absent sites, because that list grows with the cluster."""
-_SCALARS = ("loss", "f1", "auroc", "average_precision", "calibration_error", "sensitivity", "specificity")
 
 
 class CurvePoint(Struct, frozen=True, omit_defaults=True):
@@ -38,17 +37,22 @@ class CurvePoint(Struct, frozen=True, omit_defaults=True):
 
 def lineage_since(node: NodeBackend, study: StudyName | None, since: Version) -> list[LineageEntry]:
     """Return a study's lineage from a version on. Raises OperatorError for an unknown study."""
-    head = node.lineage(newest=1, study=study)
-    if not head or head[0].version < since:
+    newest = node.lineage(newest=1, study=study)
+    if not newest:
         return []
-    entries = node.lineage(newest=head[0].version - since + 1, study=study)
+    latest_version = newest[0].version
+    if latest_version < since:
+        return []
+
+    entries = node.lineage(newest=latest_version - since + 1, study=study)
     return [entry for entry in entries if entry.version >= since]  # a long lineage has gaps
 
 
 def encode_curves(entries: list[LineageEntry]) -> bytes:
     """Return the entries as a JSON array of ``CurvePoint``."""
     first_recent = len(entries) - VERSIONS_WITH_ABSENCES
-    return msgspec.json.encode([_point(entry, is_recent=index >= first_recent) for index, entry in enumerate(entries)])
+    points = [_point(entry, is_recent=index >= first_recent) for index, entry in enumerate(entries)]
+    return msgspec.json.encode(points)
 
 
 def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
@@ -62,7 +66,7 @@ def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
         duration_s=round(entry.duration_s, 3),
         study_round=entry.study_round,
         metrics=None if entry.metrics is None else _scalar_metrics(entry.metrics),
-        times=tuple(round(part, 3) for part in times if part is not None),
+        times=tuple(round(seconds, 3) for seconds in times if seconds is not None),
         absent=entry.absent if is_recent else {},
         rolled_back_to=entry.rolled_back_to,
         because=entry.because,
@@ -71,10 +75,24 @@ def _point(entry: LineageEntry, *, is_recent: bool) -> CurvePoint:
 
 
 def _scalar_metrics(metrics: Metrics) -> dict[str, float | dict[MetricName, float]]:
-    names = ("accuracy", *_SCALARS) if metrics.has_accuracy else _SCALARS
-    scalars = {name: _rounded(value) for name in names if isinstance(value := getattr(metrics, name), int | float)}
-    custom = {name: _rounded(value) for name, value in metrics.own.items()}
-    return {**scalars, "own": custom} if custom else {**scalars}
+    built_in = {
+        "accuracy": metrics.accuracy if metrics.has_accuracy else None,
+        "loss": metrics.loss,
+        "f1": metrics.f1,
+        "auroc": metrics.auroc,
+        "average_precision": metrics.average_precision,
+        "calibration_error": metrics.calibration_error,
+        "sensitivity": metrics.sensitivity,
+        "specificity": metrics.specificity,
+    }
+
+    scalars: dict[str, float | dict[MetricName, float]] = {}
+    for name, value in built_in.items():
+        if isinstance(value, int | float):  # an undefined metric is None or UNSET
+            scalars[name] = _rounded(value)
+    if metrics.own:
+        scalars["own"] = {name: _rounded(value) for name, value in metrics.own.items()}
+    return scalars
 
 
 def _rounded(value: float) -> float:

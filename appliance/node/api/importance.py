@@ -7,28 +7,54 @@ import msgspec
 
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.common.ids import StudyName
+from appliance.common.ids import Digest, StudyName, Version
+from appliance.common.zero_copy import Buffer
 from appliance.config.task_types.registry import task_type
 from appliance.node.api.node_interface import NodeBackend
 
 
 async def encode_importance(node: NodeBackend, name: StudyName) -> bytes:
     """Return the best stored model's features with their shares of the gain, largest first. Raises OperatorError."""
-    details = next(
-        (each for each in node.studies() if each.study.name == name and each.study.kind.sums_histograms), None
-    )
-    if details is None or (schema := task_type(details.study.task).schema()) is None:
-        raise OperatorError("name a study with trees")
-    if (found := await node.model(name)) is None:
+    columns = _feature_columns(node, name)
+    model = await node.model(name)
+    if model is None:
         raise OperatorError(f"this node has no model of the study {name}")
-    digest, content = found
+
+    digest, content = model
     try:
-        shares = await asyncio.to_thread(lambda: parse_forest(bytes(content[:])).importance())
+        shares = await asyncio.to_thread(_gain_shares, content)
     except RemoteError as error:
         raise OperatorError(error.reason) from None
-    by_name = defaultdict[str, float](float)  # a column of unknown type is two features
-    for column, share in zip([*schema.numbers, *schema.categories], shares, strict=False):
-        by_name[column] += share
-    features = sorted(by_name.items(), key=lambda each: -each[1])
-    version = next((each.version for each in node.lineage(study=name) if each.digest == digest), None)
+
+    by_column: defaultdict[str, float] = defaultdict(float)  # a column of unknown type is two features
+    for column, share in zip(columns, shares, strict=False):
+        by_column[column] += share
+    largest_first = sorted(by_column, key=lambda column: -by_column[column])
+    features = [(column, by_column[column]) for column in largest_first]
+
+    version = _find_version(node, name, digest)
     return msgspec.json.encode({"version": version, "features": features})
+
+
+def _feature_columns(node: NodeBackend, name: StudyName) -> list[str]:
+    """Return the column name of each feature of a study's trees. Raises OperatorError if the study has no trees."""
+    for details in node.studies():
+        study = details.study
+        if study.name == name and study.kind.sums_histograms:
+            schema = task_type(study.task).schema()
+            if schema is not None:
+                return [*schema.numbers, *schema.categories]
+    raise OperatorError("name a study with trees")
+
+
+def _gain_shares(content: Buffer) -> list[float]:
+    """Return each feature's fraction of the gain in an encoded forest. Raises RemoteError."""
+    forest = parse_forest(bytes(content[:]))
+    return forest.importance()
+
+
+def _find_version(node: NodeBackend, name: StudyName, digest: Digest) -> Version | None:
+    for entry in node.lineage(study=name):
+        if entry.digest == digest:
+            return entry.version
+    return None

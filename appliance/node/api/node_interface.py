@@ -46,7 +46,8 @@ class NodeBackend(Protocol):
     async def start_study(self, study: Study, initial: Digest | None, bundle: Digest | None = None) -> None:
         """Start a study on the cluster. ``initial`` is the digest of its initial model, if the study names a file.
 
-        ``bundle`` is that of its code's archive, which is stored in the same way. Raises OperatorError.
+        ``bundle`` is the digest of the archive with the study's code. ``store_initial_model`` stores both files.
+        Raises OperatorError.
         """
 
     def bundle(self, digest: Digest) -> Bundle:
@@ -62,10 +63,16 @@ class NodeBackend(Protocol):
         """Return the role changes that this node has observed, as a JSON array."""
 
     async def model(self, study: StudyName | None = None) -> tuple[Digest, Buffer] | None:
-        """Return the best evaluated model, or else the latest one stored on this node; None if there is none."""
+        """Return the digest and the content of the best evaluated model, or else of the latest stored model.
+
+        Returns None if this node stores no model of the study.
+        """
 
     async def find_model(self, which: str, study: StudyName | None = None) -> tuple[Digest, Buffer]:
-        """Return a committed model by version or digest. Raises OperatorError if this node does not store it."""
+        """Return the digest and the content of a committed model. ``which`` is the model's version or digest.
+
+        Raises OperatorError if this node does not store the model.
+        """
 
     async def result(self, study: StudyName) -> ResultView:
         """Return the result of an analysis. Raises OperatorError if there is none, or this node does not store it."""
@@ -110,7 +117,8 @@ class BackendSlot:
         try:
             yield
         finally:
-            self._node, self._reason = None, "the node is stopping"
+            self._node = None
+            self._reason = "the node is stopping"
 
     def set_unavailable_reason(self, reason: str) -> None:
         """Set the error message that all requests receive while no node is running."""

@@ -37,17 +37,20 @@ class Caller:
     connection: asyncio.BaseTransport | None = field(default=None, compare=False)
 
     def __str__(self) -> str:
-        return f"{f'process {self.pid}' if self.pid else 'a process'} of {self.user}"
+        if self.pid:
+            return f"process {self.pid} of {self.user}"
+        return f"a process of {self.user}"
 
 
 @dataclass(slots=True, eq=False)
 class Program:
-    """A caller that polls for the work of one study or, if ``study`` is None, of all.
+    """A caller that polls for the work of one study or, if ``study`` is None, of all studies.
 
     Attributes:
-        assignment: the latest work that it was given.
-        connections: those on which it has polled. They close when it dies.
-        device: the device that it has named.
+        contact_at: when the node last heard from the program.
+        assignment: the latest work that the program was given.
+        connections: the connections on which the program has polled. They close when the program dies.
+        device: the device that the program has named; empty if it has named none.
     """
 
     caller: Caller
@@ -60,11 +63,11 @@ class Program:
 
     @property
     def open_connections(self) -> list[asyncio.BaseTransport]:
-        return [each for each in self.connections if not each.is_closing()]
+        return [connection for connection in self.connections if not connection.is_closing()]
 
 
 class JobDeclaration(Struct, frozen=True, forbid_unknown_fields=True):
-    """A batch job that will do the work of ``study``, or of any if that is None, and starts within ``timeout_s``."""
+    """A batch job that starts within ``timeout_s`` to do the work of ``study``. None stands for any study."""
 
     timeout_s: Annotated[float, Meta(ge=0, le=MAX_QUEUE_TIME_S)]
     name: Annotated[str, Meta(max_length=100, pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z")] = ""
@@ -77,21 +80,24 @@ class QueuedJob(Struct, frozen=True):
 
 
 class QueuedJobs:
-    """The latest declaration for each study. With a ``path``, they outlast a restart of the node."""
+    """The latest job declaration for each study. With a ``path``, the declarations outlast a restart of the node."""
 
     def __init__(self, clock: Clock, path: Path | None = None) -> None:
         self._clock = clock
         self._path = path
         self._save_lock = threading.Lock()
         self._jobs: list[QueuedJob] = []
+
         if path is not None:
-            stored = read_or_default(self._jobs, path, _MAGIC, msgspec.json.Decoder(list[QueuedJob]).decode)
-            # The monotonic clock starts again at a reboot.
-            self._jobs = [QueuedJob(job.declaration, min(job.declared_at, clock())) for job in stored]
+            decoder = msgspec.json.Decoder(list[QueuedJob])
+            stored: list[QueuedJob] = read_or_default([], path, _MAGIC, decoder.decode)
+            for job in stored:
+                declared_at = min(job.declared_at, clock())  # the monotonic clock starts again at a reboot
+                self._jobs.append(QueuedJob(declaration=job.declaration, declared_at=declared_at))
 
     async def declare(self, declaration: JobDeclaration) -> None:
         others = [job for job in self._jobs if job.declaration.study != declaration.study]
-        self._jobs = [*others, QueuedJob(declaration, self._clock())]
+        self._jobs = [*others, QueuedJob(declaration=declaration, declared_at=self._clock())]
         await asyncio.to_thread(self._save)
 
     def active(self) -> list[QueuedJob]:
@@ -103,7 +109,11 @@ class QueuedJobs:
         return jobs
 
     def find(self, study: StudyName) -> QueuedJob | None:
-        return next((job for job in self.active() if job.declaration.study in (None, study)), None)
+        """Return an active job that will do the work of a study; None if no job will."""
+        for job in self.active():
+            if job.declaration.study in (None, study):
+                return job
+        return None
 
     def _save(self) -> None:
         try:

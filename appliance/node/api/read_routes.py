@@ -31,7 +31,8 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
 
     async def lineage(request: web.Request) -> web.Response:
         with on_operator_error(web.HTTPNotFound):
-            return json_response(msgspec.json.encode(backend.node.lineage(study=request.query.get("study"))))
+            entries = backend.node.lineage(study=request.query.get("study"))
+            return json_response(msgspec.json.encode(entries))
 
     async def curves(request: web.Request) -> web.Response:
         since = request.query.get("since", "0")
@@ -39,6 +40,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
             return web.Response(status=400, text="since must be a version number\n")
         with on_operator_error(web.HTTPNotFound):
             entries = lineage_since(backend.node, request.query.get("study"), int(since))
+
         body = await asyncio.to_thread(encode_curves, entries)  # a long lineage must not delay heartbeats
         response = web.Response(
             body=body, content_type="application/json", zlib_executor_size=_COMPRESS_IN_THREAD_BYTES
@@ -47,9 +49,14 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         return response
 
     async def studies(request: web.Request) -> web.Response:
+        archived = []
+        if request.query.get("archived") == "true":
+            archived = backend.node.archived_studies()
+        selected = [*backend.node.studies(), *archived]
+
         name = request.query.get("study")
-        archived = backend.node.archived_studies() if request.query.get("archived") == "true" else []
-        selected = [details for details in (*backend.node.studies(), *archived) if name in (None, details.view.name)]
+        if name is not None:
+            selected = [details for details in selected if details.view.name == name]
         return json_response(msgspec.json.encode(selected))
 
     async def result(request: web.Request) -> web.Response:
@@ -60,7 +67,8 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
 
     async def importance(request: web.Request) -> web.Response:
         with on_operator_error(web.HTTPNotFound):
-            return json_response(await encode_importance(backend.node, request.query.get("study", "")))
+            body = await encode_importance(backend.node, request.query.get("study", ""))
+            return json_response(body)
 
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
@@ -94,17 +102,21 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
 
 async def _result_response(node: NodeBackend, study: str, encode: Callable[[ResultView], bytes]) -> web.Response:
     with on_operator_error(web.HTTPNotFound):
-        node.lineage(newest=1, study=study)
+        node.lineage(newest=1, study=study)  # rejects an unknown study
+
     with on_operator_error(web.HTTPConflict):
-        return json_response(await asyncio.to_thread(encode, await node.result(study)))
+        result = await node.result(study)
+        body = await asyncio.to_thread(encode, result)
+        return json_response(body)
 
 
 def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     """Return the health check and metrics routes."""
 
     async def healthz(_: web.Request) -> web.Response:
-        state = backend.node.status()
-        return web.Response(status=200 if state.ready else 503, text=state.summary + "\n")
+        status = backend.node.status()
+        http_status = 200 if status.ready else 503
+        return web.Response(status=http_status, text=status.summary + "\n")
 
     async def metrics(_: web.Request) -> web.Response:
         return web.Response(body=render_metrics(backend.node, state), headers={"Content-Type": CONTENT_TYPE_LATEST})

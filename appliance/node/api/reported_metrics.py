@@ -23,11 +23,14 @@ MAX_CUSTOM_METRICS = MAX_METRICS - 1
 """One of a study's metrics is ``EXACT_ACCURACY`` or ``NO_ACCURACY``."""
 
 _PRIMARY = ("loss", "accuracy")
-_ALIASES = {
-    name: rf"(?:(?:eval|val|valid|validation|test)[ /-])?{pattern}(?: epoch)?"
-    for name, pattern in {"loss": "loss", "accuracy": "acc(?:uracy)?", "f1": "f1", "auroc": "auroc"}.items()
-}
+_BUILTIN_PATTERNS = {"loss": "loss", "accuracy": "acc(?:uracy)?", "f1": "f1", "auroc": "auroc"}
+_SPLIT_PREFIX = r"(?:(?:eval|val|valid|validation|test)[ /-])?"
+_EPOCH_SUFFIX = r"(?: epoch)?"
+_ALIASES = {name: _SPLIT_PREFIX + pattern + _EPOCH_SUFFIX for name, pattern in _BUILTIN_PATTERNS.items()}
+"""For each built-in metric, the pattern of its other names, such as "val acc" or "eval/loss epoch"."""
 _FLOAT32_TOLERANCE = 1e-6
+_MIN_ROUNDED_SAMPLES = 12
+"""The smallest number of samples that ``round_down_count`` leaves at or above ``MIN_SHARED_SAMPLES``."""
 
 
 class MetricsReport(Struct, frozen=True, forbid_unknown_fields=True):
@@ -47,7 +50,8 @@ class ConvertedReport:
     """Encoded evaluation statistics.
 
     Attributes:
-        counts, kept: those that the site shares, and those that stay at the site.
+        counts: the statistics that the site shares.
+        kept: the statistics that stay at the site.
         warnings: what was left out, and why.
     """
 
@@ -57,7 +61,7 @@ class ConvertedReport:
 
 
 def declared_metrics(report: MetricsReport, order: WorkOrder) -> tuple[MetricName, ...]:
-    """Return the metrics of a study, given those of its initial model. Raises RemoteError."""
+    """Return the names of a study's metrics, given the report for its initial model. Raises RemoteError."""
     values = _normalize(report.metrics, order)
     custom = [name for name in values if name not in _PRIMARY]
     if len(custom) > MAX_CUSTOM_METRICS:
@@ -65,18 +69,26 @@ def declared_metrics(report: MetricsReport, order: WorkOrder) -> tuple[MetricNam
             f"metrics has {len(custom)} names besides loss and accuracy, and a study can have {MAX_CUSTOM_METRICS}: "
             f"leave out some of {', '.join(custom)}"
         )
-    return *custom, EXACT_ACCURACY if "accuracy" in values else NO_ACCURACY
+
+    accuracy_marker = EXACT_ACCURACY if "accuracy" in values else NO_ACCURACY
+    return (*custom, accuracy_marker)
 
 
 def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     """Return the statistics for a work order. Raises RemoteError if the report is invalid for any study."""
-    values, warnings = _normalize(report.metrics, order), []
-    if values.keys().isdisjoint(_PRIMARY):
-        name, is_negated = _watched_name(order), order.study.rounds.monitored_metric.better == "higher"
-        if (value := values[name]) is None:
+    values = _normalize(report.metrics, order)
+    warnings = []
+    has_loss_or_accuracy = "loss" in values or "accuracy" in values
+    if not has_loss_or_accuracy:
+        name = _watched_name(order)
+        value = values[name]
+        if value is None:
             return ConvertedReport(warnings=(f"no metrics are reported: {name} is not a number, and there is no loss",))
+        is_negated = order.study.rounds.monitored_metric.better == "higher"
         values["loss"] = -value if is_negated else value
-        warnings.append(f"metrics has no loss, so this site reports {'minus ' * is_negated}{name} as the loss")
+        substitute = f"minus {name}" if is_negated else name
+        warnings.append(f"metrics has no loss, so this site reports {substitute} as the loss")
+
     accuracy = values.pop("accuracy", None)
     if "loss" not in values:
         values["loss"] = None if accuracy is None else 1 - accuracy
@@ -84,56 +96,88 @@ def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     loss = values.pop("loss")
     if accuracy is None and loss is None:
         accuracy = 0.0  # a diverged model, which the other sites must hear about
+
     if order.classes:
         return ConvertedReport(warnings=("no metrics are reported: the study has classes, so it needs counts=",))
     if accuracy is None and EXACT_ACCURACY in order.metrics:
         return ConvertedReport(warnings=("no metrics are reported: the study has an accuracy, and metrics has none",))
 
-    privacy = order.study.privacy
-    allowed = () if privacy.epsilon is not None else without_internal_metrics(order.metrics)
+    allowed = _allowed_custom_metrics(order)
     ignored = [name for name in values if name not in allowed]
     if NO_ACCURACY in order.metrics:
-        ignored += ["accuracy"] if accuracy else []
+        if accuracy:
+            ignored.append("accuracy")
         accuracy = None
     if ignored:
+        warnings.append(_describe_ignored(ignored, order))
+
+    custom: dict[MetricName, float | None] = dict.fromkeys(order.metrics, None)
+    custom.update({name: values.get(name) for name in allowed})
+    if EXACT_ACCURACY in custom:
+        custom[EXACT_ACCURACY] = accuracy
+
+    hides_row_counts = order.study.privacy.hides_row_counts
+    total = min(report.samples, MAX_EVALUATED_SAMPLES)
+    shared = round_down_count(total) if hides_row_counts else total
+    if shared < MIN_SHARED_SAMPLES:
+        shared = 0
+        needed = _MIN_ROUNDED_SAMPLES if hides_row_counts else MIN_SHARED_SAMPLES
+        warnings.append(f"the metrics stay at this site: sharing needs {needed} validation samples, and it has {total}")
+
+    counts = _to_counts(shared, loss, accuracy, custom).encode()
+    kept = _to_counts(total - shared, loss, accuracy, custom).encode()
+    return ConvertedReport(counts=counts, kept=kept, warnings=tuple(warnings))
+
+
+def _allowed_custom_metrics(order: WorkOrder) -> tuple[MetricName, ...]:
+    """Return the names of the custom metrics that a site may share. With differential privacy, there are none."""
+    if order.study.privacy.epsilon is not None:
+        return ()
+    return without_internal_metrics(order.metrics)
+
+
+def _describe_ignored(ignored: list[MetricName], order: WorkOrder) -> str:
+    if order.study.privacy.epsilon is None:
         reason = (
             "a study has only the metrics submitted for its initial model; pass first=, and report them for all work"
-            if privacy.epsilon is None
-            else "with privacy.epsilon, sites share only loss and accuracy"
         )
-        warnings.append(f"ignoring {', '.join(ignored)}: {reason}")
-    own = dict.fromkeys(order.metrics) | {name: values.get(name) for name in allowed}
-    if EXACT_ACCURACY in own:
-        own[EXACT_ACCURACY] = accuracy
-
-    total = min(report.samples, MAX_EVALUATED_SAMPLES)
-    shared = round_down_count(total) if privacy.hides_row_counts else total
-    if shared < MIN_SHARED_SAMPLES:
-        shared, needed = 0, 12 if privacy.hides_row_counts else MIN_SHARED_SAMPLES
-        warnings.append(f"the metrics stay at this site: sharing needs {needed} validation samples, and it has {total}")
-    counts, kept = (_to_counts(cases, loss, accuracy, own).encode() for cases in (shared, total - shared))
-    return ConvertedReport(counts, kept, tuple(warnings))
+    else:
+        reason = "with privacy.epsilon, sites share only loss and accuracy"
+    return f"ignoring {', '.join(ignored)}: {reason}"
 
 
 def complete_counts(content: bytes, order: WorkOrder) -> bytes:
     """Add the study's internal metric, which programs don't see, to encoded statistics. Raises RemoteError."""
     visible = without_internal_metrics(order.metrics)
-    counts = Counts.none(order.classes, visible, multi_label=order.is_multi_label).parsed(content)
+    template = Counts.none(order.classes, visible, multi_label=order.is_multi_label)
+    counts = template.parsed(content)
     if visible == order.metrics:
         return content
+
+    accuracy = counts.right / max(counts.cases, 1)
+    with_accuracy = counts.with_own({EXACT_ACCURACY: accuracy})
+    sums = with_accuracy.own | counts.own
+    sample_counts = with_accuracy.defined | counts.defined
+
     has_accuracy = EXACT_ACCURACY in order.metrics
-    exact = counts.with_own({EXACT_ACCURACY: counts.right / max(counts.cases, 1)})
-    own, defined = (
-        {name: {**accuracy, **custom}.get(name, 0) for name in order.metrics}
-        for accuracy, custom in ((exact.own, counts.own), (exact.defined, counts.defined))
+    completed = replace(
+        counts,
+        right=counts.right if has_accuracy else 0,
+        own={name: sums.get(name, 0) for name in order.metrics},
+        defined={name: sample_counts.get(name, 0) for name in order.metrics},
     )
-    return replace(counts, right=counts.right if has_accuracy else 0, own=own, defined=defined).encode()
+    return completed.encode()
 
 
-def _to_counts(cases: int, loss: float | None, accuracy: float | None, own: Mapping[str, float | None]) -> Counts:
-    counts = Counts.of(cases, round((accuracy or 0.0) * cases), math.nan if loss is None else loss)
-    defined = {name: 0 if value is None else cases for name, value in own.items()}
-    return counts.with_own({name: value or 0.0 for name, value in own.items()}, defined)
+def _to_counts(samples: int, loss: float | None, accuracy: float | None, custom: Mapping[str, float | None]) -> Counts:
+    """Return the statistics of this many samples with the given mean metrics. None stands for an undefined metric."""
+    correct = 0 if accuracy is None else round(accuracy * samples)
+    mean_loss = math.nan if loss is None else loss
+    counts = Counts.of(samples, correct, mean_loss)
+
+    means = {name: value or 0.0 for name, value in custom.items()}
+    defined = {name: 0 if value is None else samples for name, value in custom.items()}
+    return counts.with_own(means, defined)
 
 
 def _watched_name(order: WorkOrder) -> MetricName:
@@ -150,28 +194,34 @@ def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[Me
         aliases = [given for given, name in names.items() if re.fullmatch(pattern, name, re.IGNORECASE)]
         if builtin not in names.values() and len(aliases) == 1:
             names[aliases[0]] = builtin
+
     values: dict[MetricName, float | None] = {}
     for given, name in names.items():
         if name in values:
             raise RemoteError(f"metrics has two names for {name}: rename {given}")
         value = metrics[given]
-        if value is not None and name in {"accuracy", *REPORTED_PROPORTIONS}:
+        is_proportion = name == "accuracy" or name in REPORTED_PROPORTIONS
+        if is_proportion and value is not None:
             if not 0 <= value <= 1 + _FLOAT32_TOLERANCE:
                 raise RemoteError(f"metrics: {given} is {value:g}: give a fraction from 0 to 1, not a percentage")
             value = min(value, 1.0)
         values[name] = value
+
     if values.keys().isdisjoint({*_PRIMARY, _watched_name(order)}):
+        choices = ", ".join(values) if values else "your metrics"
         raise RemoteError(
             f"metrics has no loss, no accuracy, and not the metric of rounds.watch ({order.study.rounds.watch}): add "
-            f"one, or set rounds.watch and rounds.better to choose among {', '.join(values) or 'your metrics'}"
+            f"one, or set rounds.watch and rounds.better to choose among {choices}"
         )
     return values
 
 
 def _metric_name(given: str) -> MetricName:
+    """Return a program's name for a metric in the form that a study stores. Raises RemoteError if it is invalid."""
     name = given.replace("_", " ").strip()  # nodes of release 0.2 reject an underscore
     if name.lower() in {*_PRIMARY, *REPORTED_PROPORTIONS}:
         return name.lower()
+
     try:
         msgspec.convert(name, MetricName)
     except msgspec.ValidationError:
@@ -179,6 +229,8 @@ def _metric_name(given: str) -> MetricName:
             f"metrics: rename {given!r}: a name has at most 40 ASCII letters, digits, spaces and _%./()-, and begins "
             "with a letter or a digit"
         ) from None
-    if not without_internal_metrics([name]):
+
+    is_internal = not without_internal_metrics([name])
+    if is_internal:
         raise RemoteError(f"metrics: rename {given!r}: the name is reserved")
     return name

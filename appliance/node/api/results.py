@@ -22,17 +22,24 @@ def require_result(study: StudyView) -> None:
         raise OperatorError(f"the study {name} is not an analysis; see p2pfl-node model list --study {name}")
     if study.has_result:
         return
+
     if study.state == "finished":
         failure = "it has failed: " if study.has_failed else ""
         raise OperatorError(f"the analysis {name} has no result: {failure}{study.cause}")
-    remedy = study.command if study.state == "paused" and study.command else f"p2pfl-node study wait {name}"
+
+    if study.state == "paused" and study.command:
+        remedy = study.command
+    else:
+        remedy = f"p2pfl-node study wait {name}"
     raise OperatorError(f"the analysis {name} has no result yet ({study.phrase}); run {remedy}")
 
 
 def build_result(study: StudyName, sites: Iterable[NodeName], sums: int, content: bytes, error: str) -> ResultView:
     """Return the view of a committed result (``Transcript.result``). Raises OperatorError if it can't be read."""
     tables = {name: add_inference(table) for name, table in decode_tables(content).items()}
-    return ResultView(study, sorted(sites), sums, compute_digest(content), error, tables)
+    return ResultView(
+        study=study, sites=sorted(sites), sums=sums, digest=compute_digest(content), error=error, tables=tables
+    )
 
 
 def encode_result(result: ResultView) -> bytes:

@@ -1,7 +1,7 @@
 """The digests that each study had when somebody at this site last viewed it.
 
 The reviewer often can't write next to the approvals, and is not the user who approves. The node therefore writes this
-record, in its state directory. It can only prevent an approval, and never grants one.
+record, in its state directory. The record can only prevent an approval, and never grants one.
 """
 
 from pathlib import Path
@@ -18,11 +18,12 @@ _decoder = msgspec.json.Decoder(dict[StudyName, Review])
 
 
 def read_reviews(state: Path) -> dict[StudyName, Review]:
-    """Return the reviews by name, including those of deleted studies. Raises OperatorError."""
+    """Return the reviews by study name, including the reviews of deleted studies. Raises OperatorError."""
     path = state / REVIEWS_FILE
     content = read_if_exists(path)
     if content is None:
         return {}
+
     try:
         return _decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError):
