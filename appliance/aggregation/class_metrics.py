@@ -1,11 +1,18 @@
 """Classification metrics from pooled counts: F1, AUROC, average precision, and the results for each class."""
 
+from typing import NamedTuple
+
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.aggregation.score_histograms import curve_areas, roc_curve
 from appliance.protocol.model_metadata import MAX_REPORTED_CLASSES, ClassResults, Metrics
+
+
+class _Areas(NamedTuple):
+    auroc: float
+    average_precision: float
 
 
 def with_class_metrics(
@@ -19,22 +26,45 @@ def with_class_metrics(
     correct, predicted, actual = answers
     is_defined = (actual > 0) & (actual < metrics.samples)
     is_binary = len(actual) == 2 and not multi_label
-    areas = [curve_areas(*pair) if pair.any(1).all() else None for pair in histograms]
-    if is_defined.any() if multi_label else is_defined.all():
-        f1 = 2 * correct[is_defined] / (predicted + actual)[is_defined]
-        metrics = replace(metrics, f1=float(f1[1] if is_binary else f1.mean()))
+    areas = [_areas_if_defined(positives, negatives) for positives, negatives in histograms]
+
+    can_average = is_defined.any() if multi_label else is_defined.all()
+    if can_average:
+        f1_by_class = 2 * correct[is_defined] / (predicted + actual)[is_defined]
+        f1 = f1_by_class[1] if is_binary else f1_by_class.mean()
+        metrics = replace(metrics, f1=float(f1))
         if areas:
-            auroc, average_precision = np.mean([pair for pair in areas if pair is not None], axis=0).tolist()
+            defined_areas = [area for area in areas if area is not None]
+            auroc, average_precision = np.mean(defined_areas, axis=0).tolist()
             metrics = replace(metrics, auroc=auroc, average_precision=average_precision)
+
     if not by_class or len(actual) > MAX_REPORTED_CLASSES:
         return metrics
-    # Both classes of a binary task have the same AUROC.
-    aurocs = [None if pair is None else pair[0] for pair in areas] * (2 if is_binary else 1)
-    results = ClassResults(tuple(actual.tolist()), tuple(predicted.tolist()), tuple(correct.tolist()), tuple(aurocs))
+
+    aurocs = [None if area is None else area.auroc for area in areas]
+    if is_binary:  # only class 1 has histograms, and both classes have the same AUROC
+        aurocs = aurocs * 2
+    results = ClassResults(
+        samples=tuple(actual.tolist()),
+        predicted=tuple(predicted.tolist()),
+        correct=tuple(correct.tolist()),
+        auroc=tuple(aurocs),
+    )
     metrics = replace(metrics, by_class=results)
+
     if metrics.auroc is not None:
-        metrics = replace(metrics, roc=roc_curve(histograms[[pair is not None for pair in areas]]))
+        has_curve = [area is not None for area in areas]
+        metrics = replace(metrics, roc=roc_curve(histograms[has_curve]))
     if is_binary and is_defined.all():
-        specificity, sensitivity = (correct / actual).tolist()
+        recalls = correct / actual
+        specificity, sensitivity = recalls.tolist()
         metrics = replace(metrics, sensitivity=sensitivity, specificity=specificity)
     return metrics
+
+
+def _areas_if_defined(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> _Areas | None:
+    """Return the areas under one class's curves, or None if the class lacks positive or negative samples."""
+    if not positives.any() or not negatives.any():
+        return None
+    auroc, average_precision = curve_areas(positives, negatives)
+    return _Areas(auroc=auroc, average_precision=average_precision)

@@ -1,4 +1,7 @@
-"""Compares a column at one site with the other sites', whose statistics are the total minus its own."""
+"""Compares a column at one site with the same column at the other sites.
+
+The other sites' statistics are the pooled total minus this site's part.
+"""
 
 import math
 from collections.abc import Sequence
@@ -10,10 +13,14 @@ from appliance.aggregation.serialization import Array
 MAX_Z_SCORE = 3.0
 _WIDE_SPREAD_RATIO = 10.0
 _SCALE_RATIO = 100.0
-_MAJORITY_Z_SCORE, _HEAVY_TAIL_Z_SCORE = 2.0, 1.2
-"""By Cantelli's inequality, at least 80 % or 59 % of the other sites' values then exceed this site's mean."""
-_VARIATION_TOLERANCE, _MAX_VARIATION = 1.15, 1.2
-"""A unit does not change the coefficient of variation. A larger one than this is too noisy to compare."""
+_MAJORITY_Z_SCORE = 2.0
+"""At this z-score, at least 80 % of the other sites' values exceed this site's mean, by Cantelli's inequality."""
+_HEAVY_TAIL_Z_SCORE = 1.2
+"""At this z-score, at least 59 % of the other sites' values exceed this site's mean."""
+_VARIATION_TOLERANCE = 1.15
+"""Coefficients of variation count as similar up to this ratio. A change of unit does not affect the coefficient."""
+_MAX_VARIATION = 1.2
+"""A larger coefficient of variation is too noisy to compare."""
 _FLOAT32_EPSILON = 2.0**-23
 
 
@@ -38,11 +45,14 @@ class ColumnComparison:
     def is_shifted(self) -> bool:
         """Whether the means are more than three standard deviations apart.
 
-        The larger of the two deviations counts, unless this site's is so wide that it is itself the symptom. That is
-        normal for an indicator, and for an event that occurs only here.
+        The larger of the two deviations counts, unless this site's deviation is so wide that it is itself the symptom.
+        A wide deviation is normal for an indicator, and for an event that occurs only at this site.
         """
-        is_wide = not self.is_binary and self.other_mean != 0 and self.std > _WIDE_SPREAD_RATIO * self.other_std
-        return self.distance > MAX_Z_SCORE * (self.other_std if is_wide else max(self.std, self.other_std))
+        is_wide = self.std > _WIDE_SPREAD_RATIO * self.other_std
+        may_be_wide = self.is_binary or self.other_mean == 0
+        if is_wide and not may_be_wide:
+            return self.distance > MAX_Z_SCORE * self.other_std
+        return self.distance > MAX_Z_SCORE * max(self.std, self.other_std)
 
 
 def compare_columns(own: ColumnSums, pooled: Array, *, is_included: bool) -> list[ColumnComparison | None]:
@@ -50,48 +60,84 @@ def compare_columns(own: ColumnSums, pooled: Array, *, is_included: bool) -> lis
 
     Args:
         pooled: the model's ``ColumnSums.pooled_statistics``.
-        is_included: whether ``own`` is part of them.
+        is_included: whether ``own`` is part of the pooled statistics.
     """
-    return [
-        compare_column(statistics, total, is_included=is_included, is_binary=sums[2] == sums[3])
-        for sums, statistics, total in zip(own.columns, own.statistics(), pooled.T.tolist(), strict=True)
-    ]
+    comparisons = []
+    for sums, own_statistics, pooled_statistics in zip(own.columns, own.statistics(), pooled.T.tolist(), strict=True):
+        _, _, total, squares = sums
+        is_binary = total == squares  # 0 and 1 equal their squares
+        comparison = compare_column(own_statistics, pooled_statistics, is_included=is_included, is_binary=is_binary)
+        comparisons.append(comparison)
+    return comparisons
 
 
 def compare_column(
     own: Sequence[float], pooled: Sequence[float], *, is_included: bool, is_binary: bool
 ) -> ColumnComparison | None:
-    """Like ``compare_columns``, for one column's ``ColumnSums.statistics``."""
-    (count, _, mean, std), (total, _, pooled_mean, pooled_std) = own, pooled
-    removed = count if is_included else 0
-    others = total - removed
-    if count < MIN_ROWS or others < MIN_ROWS or not all(map(math.isfinite, pooled)):
+    """Compare one column with the other sites' values; return None if either side has too few values.
+
+    ``own`` and ``pooled`` each hold the column's value count, missing count, mean and standard deviation.
+    """
+    count, _, mean, std = own
+    pooled_count, _, pooled_mean, pooled_std = pooled
+    removed_count = count if is_included else 0
+    other_count = pooled_count - removed_count
+    if count < MIN_ROWS or other_count < MIN_ROWS:
         return None
-    leverage, offset = total / others, mean - pooled_mean
+    if not all(map(math.isfinite, pooled)):
+        return None
+
+    # The pooled statistics are float32, and removing this site's part magnifies their rounding error.
+    leverage = pooled_count / other_count
+    offset = mean - pooled_mean
     relative_error = _FLOAT32_EPSILON * leverage
     mean_error = relative_error * (abs(pooled_mean) + leverage * abs(offset))
-    within, between = leverage * pooled_std**2, removed / others * leverage * offset**2
-    variance = within - removed / others * std**2 - between
-    variance_error = 2 * relative_error * (within + between) + 2 * leverage * abs(offset) * mean_error
+
+    # The law of total variance, solved for the other sites' variance.
+    removed_ratio = removed_count / other_count
+    pooled_term = leverage * pooled_std**2
+    between_term = removed_ratio * leverage * offset**2
+    variance = pooled_term - removed_ratio * std**2 - between_term
+    error_from_terms = 2 * relative_error * (pooled_term + between_term)
+    error_from_mean = 2 * leverage * abs(offset) * mean_error
+    variance_error = error_from_terms + error_from_mean
     if variance < -variance_error:  # the total can't contain these sums
         return compare_column(own, pooled, is_included=False, is_binary=is_binary)
-    other_mean = pooled_mean - removed / others * offset
-    distance = max(abs(mean - other_mean) - mean_error, 0.0)
-    other_mean = other_mean if abs(other_mean) > mean_error else 0.0
-    return ColumnComparison(mean, std, other_mean, math.sqrt(variance + variance_error), distance, is_binary)
+
+    estimated_mean = pooled_mean - removed_ratio * offset
+    distance = max(abs(mean - estimated_mean) - mean_error, 0.0)
+    differs_from_zero = abs(estimated_mean) > mean_error
+    other_mean = estimated_mean if differs_from_zero else 0.0
+    return ColumnComparison(
+        mean=mean,
+        std=std,
+        other_mean=other_mean,
+        other_std=math.sqrt(variance + variance_error),
+        distance=distance,
+        is_binary=is_binary,
+    )
 
 
 def is_outlying(values: ColumnComparison, logarithms: ColumnComparison | None = None) -> bool:
     """Return whether a column stands apart at this site, given its values and, if known, their logarithms."""
-    views = [values] if logarithms is None or (values.is_binary and values.std) else [values, logarithms]
+    views = [values]
+    is_indicator = values.is_binary and values.std != 0
+    if logarithms is not None and not is_indicator:
+        views.append(logarithms)
     if any(view.is_shifted for view in views):
         return True
+
+    if values.is_binary or values.mean == 0:
+        return False
+
     # A skewed column in too large a unit is near 0, which is within three standard deviations of the others' mean.
     magnitude = math.hypot(values.mean, values.std)
-    if values.is_binary or not values.mean or abs(values.other_mean) < _SCALE_RATIO * magnitude:
+    if abs(values.other_mean) < _SCALE_RATIO * magnitude:
         return False
+
     # One other site with too small a unit also inflates that mean, but it inflates their deviation even more.
-    variation, other_variation = values.std / abs(values.mean), values.other_std / abs(values.other_mean)
+    variation = values.std / abs(values.mean)
+    other_variation = values.other_std / abs(values.other_mean)
     is_similar = other_variation < _VARIATION_TOLERANCE * min(variation, _MAX_VARIATION)
     z_score = _HEAVY_TAIL_Z_SCORE if variation > _MAX_VARIATION else _MAJORITY_Z_SCORE
     return is_similar or any(view.distance > z_score * view.other_std for view in views)

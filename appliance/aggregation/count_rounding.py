@@ -13,12 +13,15 @@ from appliance.protocol.study import Study
 def round_down_count(rows: int) -> int:
     """Round ``rows`` down to one of 0, 1, 2, 3, 4, 6, 8, 12, 16, 24, 32, ..."""
     dropped_bits = max(rows.bit_length() - 2, 0)
-    return rows >> dropped_bits << dropped_bits
+    leading_bits = rows >> dropped_bits
+    return leading_bits << dropped_bits
 
 
 def update_weight(study: Study, samples: int) -> int:
     """Return the weight of an update in the mean."""
-    return min(round_down_count(samples) if study.privacy.hides_row_counts else samples, study.aggregation.most_samples)
+    if study.privacy.hides_row_counts:
+        samples = round_down_count(samples)
+    return min(samples, study.aggregation.most_samples)
 
 
 def subset_indices(rows: int) -> NDArray[np.int64]:
@@ -26,5 +29,5 @@ def subset_indices(rows: int) -> NDArray[np.int64]:
 
     The subset is always the same. With a fresh sample each time, the mean over many rounds would reveal the row count.
     """
-    indices: NDArray[np.int64] = np.random.default_rng(0).permutation(rows)[: round_down_count(rows)]
-    return np.sort(indices)
+    shuffled: NDArray[np.int64] = np.random.default_rng(seed=0).permutation(rows)
+    return np.sort(shuffled[: round_down_count(rows)])

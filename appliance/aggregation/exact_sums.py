@@ -16,44 +16,62 @@ from appliance.common.ids import compute_digest
 from appliance.protocol.transcript import FLOAT_BYTES, INTEGER_BYTES, Contribution, Question, Totals, Transcript
 
 _FRACTION_BITS = 250
-MAX_INTEGER, MAX_FLOAT = 2**53, 2**250
-"""The limits of a site's magnitudes. The sum of 1,000 sites does not overflow."""
+# The limits on the magnitudes of a site's numbers. The sum of 1,000 sites does not overflow.
+MAX_INTEGER = 2**53
+MAX_FLOAT = 2**250
+
 RESULT_BYTES_PER_INTEGER = 4
 
 
 def word_widths(question: Question) -> NDArray[np.int64]:
     """Return the number of 32-bit words of each number."""
-    return np.repeat([INTEGER_BYTES // WORD_BYTES, FLOAT_BYTES // WORD_BYTES], [question.integers, question.floats])
+    widths = [INTEGER_BYTES // WORD_BYTES, FLOAT_BYTES // WORD_BYTES]
+    return np.repeat(widths, repeats=[question.integers, question.floats])
 
 
 def encode_numbers(integers: NDArray[np.int64], floats: NDArray[np.float64]) -> bytes:
-    """Encode flat arrays, whose magnitudes must be below the limits."""
+    """Encode flat arrays, whose magnitudes must be below ``MAX_INTEGER`` and ``MAX_FLOAT``."""
+    encoded_integers = integers.astype("<i8").tobytes()
     scaled = (round(math.ldexp(value, _FRACTION_BITS)) for value in floats.tolist())
-    return integers.astype("<i8").tobytes() + b"".join(x.to_bytes(FLOAT_BYTES, "little", signed=True) for x in scaled)
+    encoded_floats = b"".join(value.to_bytes(FLOAT_BYTES, "little", signed=True) for value in scaled)
+    return encoded_integers + encoded_floats
 
 
 def encode_result(result: bytes, error: str = "") -> Contribution:
-    """Encode a JSON result as integers. Their sum is a multiple of it, so nodes without a contribution learn it too."""
-    padded = result + b" " * (-len(result) % RESULT_BYTES_PER_INTEGER)
+    """Encode a JSON result as integers.
+
+    All sites contribute the same integers, so a node without a contribution learns the result by dividing their sum.
+    """
+    padding = -len(result) % RESULT_BYTES_PER_INTEGER
+    padded = result + b" " * padding
     integers = np.frombuffer(padded, "<u4").astype("<i8")
-    return Contribution(Question(compute_digest(padded), len(integers), is_final=True, error=error), integers.tobytes())
+    question = Question(digest=compute_digest(padded), integers=len(integers), is_final=True, error=error)
+    return Contribution(question=question, numbers=integers.tobytes())
 
 
 def extend_transcript(transcript: Transcript, question: Question, total: bytes, sites: int) -> Transcript:
     """Append the sum of the contributions of ``sites`` sites. Raises RemoteError if no contributions give that sum."""
-    integers = np.frombuffer(total, "<i8", question.integers)
+    integers = np.frombuffer(total, "<i8", count=question.integers)
     if question.is_final:
         words, remainders = np.divmod(integers, sites)
         result = words.astype("<u4").tobytes()
         if remainders.any() or compute_digest(result) != question.digest:
             raise RemoteError("it is not the result on which the sites agreed")
         return replace(transcript, result=result)
+
     if problem := transcript.find_limit_error(question.integers, question.floats):
         raise RemoteError(problem)
+
     offsets = range(INTEGER_BYTES * question.integers, len(total), FLOAT_BYTES)
     scaled = [int.from_bytes(total[offset : offset + FLOAT_BYTES], "little", signed=True) for offset in offsets]
-    floats = np.array([value / (1 << _FRACTION_BITS) for value in scaled], "<f8")
-    is_too_large = (integers > sites * MAX_INTEGER) | (integers < -sites * MAX_INTEGER)
-    if is_too_large.any() or (np.abs(floats) > float(sites * MAX_FLOAT)).any():
+    scale = 1 << _FRACTION_BITS
+    floats = np.array([value / scale for value in scaled], "<f8")
+
+    max_integer = sites * MAX_INTEGER
+    is_integer_too_large = (integers > max_integer) | (integers < -max_integer)
+    is_float_too_large = np.abs(floats) > float(sites * MAX_FLOAT)
+    if is_integer_too_large.any() or is_float_too_large.any():
         raise RemoteError("a total is out of range")
-    return replace(transcript, sums=(*transcript.sums, Totals(question.digest, integers.tobytes(), floats.tobytes())))
+
+    totals = Totals(question=question.digest, integers=integers.tobytes(), floats=floats.tobytes())
+    return replace(transcript, sums=(*transcript.sums, totals))

@@ -20,6 +20,7 @@ def initial_model_chunks(study: Study, base: Buffer | None, submitted: Buffer) -
 
 
 def describe_initial_model(model: Buffer, digest: Digest, fingerprint: str, outputs: TaskOutputs) -> InitialModel:
+    """Return the record of an initial model. A flag that is false stays unset, so it is not encoded."""
     description = read_description(model)
     has_roles = description is not None and description.has_roles
     return InitialModel(

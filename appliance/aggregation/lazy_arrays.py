@@ -37,7 +37,7 @@ class CombinedArray:
     """An array that is computed on access from a base array and an update.
 
     Attributes:
-        combine: computes a chunk from the corresponding chunks of both.
+        combine: computes a chunk from the corresponding chunks of ``base`` and ``update``.
     """
 
     base: LazyFloatArray
@@ -68,14 +68,20 @@ class StoredArray:
         return self.count
 
     def __getitem__(self, chunk: slice, /) -> NDArray[Any]:
-        begin, end = (self.start + index * self.dtype.itemsize for index in (chunk.start, chunk.stop))
-        return np.frombuffer(self.read(slice(begin, end)), self.dtype)
+        begin = self.start + chunk.start * self.dtype.itemsize
+        end = self.start + chunk.stop * self.dtype.itemsize
+        content = self.read(slice(begin, end))
+        return np.frombuffer(content, self.dtype)
 
 
 def read_weights(content: Buffer, *layouts: ModelLayout) -> Weights:
     """Return the tensors of a serialized float32 model. Reads only its header; raises like ``serialization.parse``."""
-    buffers = tensor_buffers(content, *layouts)
-    return {name: StoredArray(each.__getitem__, 0, len(each) // 4, np.dtype("<f4")) for name, each in buffers.items()}
+    dtype = np.dtype("<f4")
+    weights = {}
+    for name, buffer in tensor_buffers(content, *layouts).items():
+        count = len(buffer) // dtype.itemsize
+        weights[name] = StoredArray(read=buffer.__getitem__, start=0, count=count, dtype=dtype)
+    return weights
 
 
 def flatten_arrays(arrays: Mapping[str, Array]) -> dict[str, Array]:

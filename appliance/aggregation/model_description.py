@@ -27,7 +27,7 @@ _FORMAT = "p2pfl-node 1"
 
 
 class TensorDescription(Struct, frozen=True, array_like=True):
-    """One tensor. ``dtype`` is the one in the network, by its name in NumPy or PyTorch; models store float32."""
+    """One tensor. ``dtype`` is its NumPy or PyTorch dtype in the network; a stored model always has float32."""
 
     name: str
     dtype: Annotated[str, Meta(pattern=r"^[a-z0-9_]{1,32}\Z")]
@@ -35,15 +35,16 @@ class TensorDescription(Struct, frozen=True, array_like=True):
 
 
 class Description(Struct, frozen=True, omit_defaults=True):
-    """
+    """How the tensors of a stored model relate to the network that was trained.
+
     Attributes:
-        tensors: in the network's order, without any server optimizer state.
+        tensors: the model's tensors in the network's order, without any server optimizer state.
         frozen: the digest of the network's frozen parameters that the model lacks. Empty if there are none, and None
             if the program did not say.
-        has_roles: false if nothing told the statistics from the parameters.
-        tied: the further names of tied tensors in the network's state dict, each with its name in ``tensors``.
+        has_roles: false if it is unknown which tensors are statistics and which are parameters.
+        tied: maps each further name of a tied tensor in the network's state dict to its name in ``tensors``.
         omitted: the number of other entries that the state dict needs: frozen, constant or local tensors.
-        unfrozen: the tensors that the model of the study's ``initial`` lacked.
+        unfrozen: the names of the tensors that are missing from the model that ``study.initial`` names.
     """
 
     tensors: tuple[TensorDescription, ...]
@@ -54,7 +55,8 @@ class Description(Struct, frozen=True, omit_defaults=True):
     unfrozen: tuple[str, ...] = ()
 
     def to_metadata(self) -> Metadata:
-        return {DESCRIPTION_KEY: msgspec.json.encode({"format": _FORMAT, **msgspec.to_builtins(self)}).decode()}
+        fields = {"format": _FORMAT, **msgspec.to_builtins(self)}
+        return {DESCRIPTION_KEY: msgspec.json.encode(fields).decode()}
 
 
 def read_description(model: Buffer) -> Description | None:
@@ -62,12 +64,18 @@ def read_description(model: Buffer) -> Description | None:
     text = read_metadata(model).get(DESCRIPTION_KEY, "")
     if _FORMAT not in text:  # other programs may use the same key
         return None
+
     try:
         description = msgspec.json.decode(text, type=Description)
     except (msgspec.MsgspecError, RecursionError):
         raise RemoteError("the description of the model's tensors can't be read") from None
-    names, tied = [each.name for each in read_network_layout(model)], description.tied
-    if sorted(each.name for each in description.tensors) != names or not {*tied.values()} <= {*names} - tied.keys():
+
+    stored_names = [tensor.name for tensor in read_network_layout(model)]
+    described_names = sorted(tensor.name for tensor in description.tensors)
+    # An alias must point to a stored tensor that is not an alias itself.
+    allowed_targets = set(stored_names) - description.tied.keys()
+    are_ties_valid = allowed_targets.issuperset(description.tied.values())
+    if described_names != stored_names or not are_ties_valid:
         raise RemoteError("the model's metadata describes other tensors than it has")
     return description
 
@@ -75,24 +83,39 @@ def read_description(model: Buffer) -> Description | None:
 def read_layout_with_roles(model: Buffer) -> ModelLayout:
     """Like ``read_network_layout``, with the roles that the model describes. Raises RemoteError."""
     description = read_description(model)
-    roles = {each.name: each.role for each in description.tensors} if description else {}
-    return tuple(msgspec.structs.replace(each, role=roles.get(each.name)) for each in read_network_layout(model))
+    roles: dict[str, TensorRole] = {}
+    if description is not None:
+        roles = {tensor.name: tensor.role for tensor in description.tensors}
+
+    layout = read_network_layout(model)
+    return tuple(msgspec.structs.replace(tensor, role=roles.get(tensor.name)) for tensor in layout)
 
 
 def with_weights_of(base: Buffer, model: Buffer) -> Iterator[bytes | memoryview]:
-    """Yield a model in chunks, with the values of each tensor that ``base`` has too. Raises RemoteError.
+    """Yield ``model`` in chunks, taking each tensor's values from ``base`` if it has the tensor. Raises RemoteError.
 
-    A model without a description must have the tensors of ``base``, and gets its description.
+    A model without a description must have the tensors of ``base``, and gets the description of ``base``.
     """
-    layout, base_layout, metadata = read_layout(model), read_layout(base), read_metadata(model)
-    if read_description(model) is None and (description := read_description(base)):
-        metadata |= description.to_metadata()
-    own, given, shared = tensor_buffers(model, layout), tensor_buffers(base, base_layout), {*base_layout}
-    if reshaped := [each.name for each in layout if each.name in given and each not in shared]:
-        raise RemoteError(f"the tensor {reshaped[0]} has another shape in the model that initial names")
+    layout = read_layout(model)
+    base_layout = read_layout(base)
+
+    metadata = read_metadata(model)
+    if read_description(model) is None:
+        base_description = read_description(base)
+        if base_description is not None:
+            metadata |= base_description.to_metadata()
+
+    model_buffers = tensor_buffers(model, layout)
+    base_buffers = tensor_buffers(base, base_layout)
+    base_shapes = {tensor.name: tensor.shape for tensor in base_layout}
+    for tensor in layout:
+        if tensor.name in base_shapes and tensor.shape != base_shapes[tensor.name]:
+            raise RemoteError(f"the tensor {tensor.name} has another shape in the model that initial names")
+
     yield encode_header(layout, metadata)
     for tensor in layout:
-        yield from read_chunks(given.get(tensor.name, own[tensor.name]))
+        buffer = base_buffers.get(tensor.name, model_buffers[tensor.name])
+        yield from read_chunks(buffer)
 
 
 def role_of(tensor: TensorLayout) -> TensorRole:
@@ -103,7 +126,9 @@ def role_by_name(name: str) -> TensorRole:
     """Return the role of a tensor with this name in PyTorch's BatchNorm."""
     if name.endswith("num_batches_tracked"):
         return "counter"
-    return "statistic" if name.endswith(("running_mean", "running_var")) else "parameter"
+    if name.endswith(("running_mean", "running_var")):
+        return "statistic"
+    return "parameter"
 
 
 def unknown_roles_warning(strategy: str) -> str:

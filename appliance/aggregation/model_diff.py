@@ -43,26 +43,46 @@ def compare_models(a: _Weights, b: _Weights) -> ModelComparison:
     Raises:
         ValueError: their tensor names or shapes differ.
     """
-    if {name: array.shape for name, array in a.items()} != {name: array.shape for name, array in b.items()}:
+    a_shapes = {name: array.shape for name, array in a.items()}
+    b_shapes = {name: array.shape for name, array in b.items()}
+    if a_shapes != b_shapes:
         raise ValueError("the two models do not have the same tensors")
+
     tensors: dict[str, Distance] = {}
-    delta_squares, a_squares, b_squares, dot, max_abs = 0.0, 0.0, 0.0, 0.0, 0.0
+    delta_squares = 0.0
+    a_squares = 0.0
+    b_squares = 0.0
+    dot = 0.0
+    max_abs = 0.0
     for name in sorted(a):
-        x, y = (array.astype(np.float64).ravel() for array in (a[name], b[name]))
-        delta = y - x
-        squares = float(delta @ delta)
-        tensors[name] = _distance(squares, float(x @ x), float(np.abs(delta).max(initial=0.0)))
-        delta_squares, a_squares, b_squares = (
-            delta_squares + squares,
-            a_squares + float(x @ x),
-            b_squares + float(y @ y),
-        )
-        dot, max_abs = dot + float(x @ y), max(max_abs, tensors[name].max_abs)
-    scale = math.sqrt(a_squares) * math.sqrt(b_squares)
-    return ModelComparison(tensors, _distance(delta_squares, a_squares, max_abs), dot / scale if scale else math.nan)
+        a_values = a[name].astype(np.float64).ravel()
+        b_values = b[name].astype(np.float64).ravel()
+        delta = b_values - a_values
+        tensor_delta_squares = float(delta @ delta)
+        tensor_a_squares = float(a_values @ a_values)
+        tensor_max_abs = float(np.abs(delta).max(initial=0.0))
+        tensors[name] = _distance(tensor_delta_squares, tensor_a_squares, tensor_max_abs)
+
+        delta_squares += tensor_delta_squares
+        a_squares += tensor_a_squares
+        b_squares += float(b_values @ b_values)
+        dot += float(a_values @ b_values)
+        max_abs = max(max_abs, tensor_max_abs)
+
+    overall = _distance(delta_squares, a_squares, max_abs)
+    norm_product = math.sqrt(a_squares) * math.sqrt(b_squares)
+    cosine = dot / norm_product if norm_product else math.nan
+    return ModelComparison(tensors=tensors, overall=overall, cosine=cosine)
 
 
 def _distance(delta_squares: float, a_squares: float, max_abs: float) -> Distance:
-    norm, a_norm = math.sqrt(delta_squares), math.sqrt(a_squares)
-    relative = norm / a_norm if a_norm else (math.inf if norm else 0.0)
-    return Distance(norm, relative, max_abs)
+    """Return the distance from a to b, given the sums of squares of b - a and of a."""
+    norm = math.sqrt(delta_squares)
+    a_norm = math.sqrt(a_squares)
+    if a_norm:
+        relative = norm / a_norm
+    elif norm:
+        relative = math.inf
+    else:
+        relative = 0.0
+    return Distance(norm=norm, relative=relative, max_abs=max_abs)

@@ -16,6 +16,7 @@ from appliance.common.zero_copy import Buffer
 SCHEMA_KEY = "schema"
 _FORMAT = "p2pfl-node 1"
 _MAX_LISTED = 8
+_MAX_NAME_CHARACTERS = 60
 
 
 class Schema(Struct, frozen=True, omit_defaults=True):
@@ -38,11 +39,13 @@ class Schema(Struct, frozen=True, omit_defaults=True):
         """Return the safetensors metadata, which is empty for an empty schema. Raises OperatorError."""
         if self == Schema():
             return {}
-        text = msgspec.json.encode({"format": _FORMAT, **msgspec.to_builtins(self)}).decode()
-        if len(msgspec.json.encode(text)) > MAX_METADATA_BYTES:
-            raise OperatorError(
-                f"the names of the task's classes and features exceed {MAX_METADATA_BYTES // 1024} KiB; shorten them"
-            )
+
+        fields = {"format": _FORMAT, **msgspec.to_builtins(self)}
+        text = msgspec.json.encode(fields).decode()
+        size_in_header = len(msgspec.json.encode(text))  # the header holds the text as a JSON string
+        if size_in_header > MAX_METADATA_BYTES:
+            max_kib = MAX_METADATA_BYTES // 1024
+            raise OperatorError(f"the names of the task's classes and features exceed {max_kib} KiB; shorten them")
         return {SCHEMA_KEY: text}
 
 
@@ -59,51 +62,72 @@ def read_schema(model: Buffer) -> Schema | None:
 
 def find_schema_difference(model: Schema, study: Schema) -> str:
     """Return the first difference between a model's schema and a study's, with a remedy; empty if they agree."""
-    return escape_unprintable(next(_differences(model, study), ""))
+    difference = next(_differences(model, study), "")
+    return escape_unprintable(difference)
 
 
 def _differences(model: Schema, study: Schema) -> Iterator[str]:
+    """Yield a message for each difference. Tabular schemas ignore the case of names, and spaces around them."""
     are_tabular = bool(model.label and study.label)
-    key: Callable[[str], str] = (lambda name: name.strip().casefold()) if are_tabular else str
+    key: Callable[[str], str] = _fold_name if are_tabular else str
     if are_tabular and key(model.label) != key(study.label):
         yield f"the model predicts {model.label}, but the study's label is {study.label}"
-    for subject, ours, theirs in (
+
+    numbers_subject = "numbers" if are_tabular else "features"
+    for subject, model_names, study_names in (
         ("classes", model.classes, study.classes),
-        ("numbers" if are_tabular else "features", model.numbers, study.numbers),
-        ("categories", [*model.categories], [*study.categories]),
+        (numbers_subject, model.numbers, study.numbers),
+        ("categories", list(model.categories), list(study.categories)),
     ):
-        if are_tabular or (ours and theirs):
-            yield from _name_differences(subject, ours, theirs, key)
-    for (column, expected), found in zip(model.categories.items(), study.categories.values(), strict=False):
-        if isinstance(expected, tuple) and isinstance(found, tuple):
-            yield from _name_differences(f"values of {column}", expected, found, key)
-        elif expected != found:
-            yield f"the model encodes {column} by {_encoding(expected)}, but the study by {_encoding(found)}"
-    if are_tabular and (buckets := model.unlisted_buckets) != study.unlisted_buckets:
-        remedy = "remove task.options.unlisted_buckets" if buckets == 1 else f"set unlisted_buckets = {buckets}"
+        are_both_known = bool(model_names and study_names)
+        if are_tabular or are_both_known:
+            yield from _name_differences(subject, model_names, study_names, key)
+
+    for column, study_values in zip(model.categories, study.categories.values(), strict=False):
+        model_values = model.categories[column]
+        if isinstance(model_values, tuple) and isinstance(study_values, tuple):
+            yield from _name_differences(f"values of {column}", model_values, study_values, key)
+        elif model_values != study_values:
+            yield f"the model encodes {column} by {_encoding(model_values)}, but the study by {_encoding(study_values)}"
+
+    if are_tabular and model.unlisted_buckets != study.unlisted_buckets:
+        if model.unlisted_buckets == 1:
+            remedy = "remove task.options.unlisted_buckets"
+        else:
+            remedy = f"set unlisted_buckets = {model.unlisted_buckets}"
         yield f"the model and the study encode unlisted category values differently; {remedy}"
+
+
+def _fold_name(name: str) -> str:
+    return name.strip().casefold()
 
 
 def _name_differences(
     subject: str, model: Sequence[str], study: Sequence[str], key: Callable[[str], str]
 ) -> Iterator[str]:
-    model_keys, study_keys = [*map(key, model)], [*map(key, study)]
+    """Yield one message if two lists differ in their names or their order. Names with the same ``key`` are equal."""
+    model_keys = [key(name) for name in model]
+    study_keys = [key(name) for name in study]
     if model_keys == study_keys:
         return
-    only_model, only_study = (
-        [name for name in names if key(name) not in others]
-        for names, others in ((model, {*study_keys}), (study, {*model_keys}))
-    )
-    if only_model or only_study or len(model) != len(study):
-        parts = [
-            f"only the {side} has {_format(names)}"
-            for side, names in (("model", only_model), ("study", only_study))
-            if names
-        ]
-        yield f"the {subject} differ: {'; '.join(parts) or 'a name is repeated'}"
+
+    shared_keys = set(model_keys) & set(study_keys)
+    problems = []
+    if only_model := [name for name in model if key(name) not in shared_keys]:
+        problems.append(f"only the model has {_format(only_model)}")
+    if only_study := [name for name in study if key(name) not in shared_keys]:
+        problems.append(f"only the study has {_format(only_study)}")
+    if not problems and len(model) != len(study):
+        problems.append("a name is repeated")
+    if problems:
+        details = "; ".join(problems)
+        yield f"the {subject} differ: {details}"
         return
-    first = next(index for index, pair in enumerate(zip(model_keys, study_keys, strict=True)) if pair[0] != pair[1])
-    start = first if len(model) > _MAX_LISTED else 0
+
+    start = 0
+    if len(model) > _MAX_LISTED:  # a long list is shown from its first difference
+        while model_keys[start] == study_keys[start]:
+            start += 1
     position = f"from position {start + 1}, " if start else ""
     yield (
         f"the {subject} are in another order: {position}the model has {_format(model[start:])}, but the study has "
@@ -112,9 +136,14 @@ def _name_differences(
 
 
 def _encoding(vocabulary: tuple[str, ...] | int) -> str:
-    return f"{vocabulary} hash buckets" if isinstance(vocabulary, int) else f"the values {_format(vocabulary)}"
+    if isinstance(vocabulary, int):
+        return f"{vocabulary} hash buckets"
+    return f"the values {_format(vocabulary)}"
 
 
 def _format(names: Sequence[str]) -> str:
-    more = ["..."] if len(names) > _MAX_LISTED else []
-    return f"[{', '.join([*(name[:60] for name in names[:_MAX_LISTED]), *more])}]"
+    shown = [name[:_MAX_NAME_CHARACTERS] for name in names[:_MAX_LISTED]]
+    if len(names) > _MAX_LISTED:
+        shown.append("...")
+    listing = ", ".join(shown)
+    return f"[{listing}]"

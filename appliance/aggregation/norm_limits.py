@@ -17,7 +17,7 @@ from appliance.protocol.settings import Aggregation
 PARAMETER_SLACK = 2.0
 """The limit on the parameters' norm, as a multiple of the largest norm that is certainly honest."""
 BATCH_NORM_SLACK = 8.0
-"""The same for BatchNorm statistics, which differ far more between honest sites: they follow each site's inputs."""
+"""The multiple for BatchNorm statistics, which differ far more between honest sites: they follow each site's inputs."""
 RETAINED_SLACK = 2.0
 """A site retains its previous limit up to this multiple of its previous norm."""
 SUM_TOLERANCE = 1.01
@@ -30,8 +30,11 @@ _Number = TypeVar("_Number", int, float)
 
 def round_up_norm(norm: float) -> float:
     """Round up to a power of 2 ** (1 / 4)."""
+    if not norm:
+        return 0.0
     mantissa, exponent = math.frexp(norm)
-    return math.ldexp(next(step for step in _QUARTER_OCTAVES if step >= mantissa), exponent) if norm else 0.0
+    rounded_mantissa = next(step for step in _QUARTER_OCTAVES if step >= mantissa)
+    return math.ldexp(rounded_mantissa, exponent)
 
 
 def site_weights(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, int]:
@@ -40,45 +43,54 @@ def site_weights(reports: Mapping[NodeName, SiteReport], settings: Aggregation) 
 
 
 def _reference(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> Norms:
-    """Return the norms of rank ``settings.attackers`` + 1, which are at most those of some honest site."""
-    return Norms(
-        _robust_max((each.norms.parameters for each in reports.values()), settings),
-        _robust_max((each.norms.batch_norm for each in reports.values()), settings),
-    )
+    """Return the norms of rank ``settings.attackers`` + 1, which do not exceed the largest honest norms."""
+    parameter_norms = [report.norms.parameters for report in reports.values()]
+    statistic_norms = [report.norms.batch_norm for report in reports.values()]
+    return Norms(parameters=_robust_max(parameter_norms, settings), batch_norm=_robust_max(statistic_norms, settings))
 
 
 def _limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
-    """Return each site's limits. The largest sites take more steps per round, so theirs grow with their weight."""
-    weights, reference = site_weights(reports, settings), _reference(reports, settings)
-    weight = _robust_max(weights.values(), settings)
-    factors = {site: max(1.0, own / weight) for site, own in weights.items()}
-    return {
-        site: Norms(
-            max(round_up_norm(reference.parameters * PARAMETER_SLACK * factors[site]), report.min_limits.parameters),
-            max(round_up_norm(reference.batch_norm * BATCH_NORM_SLACK * factors[site]), report.min_limits.batch_norm),
+    """Return each site's limits. The largest sites take more steps per round, so their limits grow with the weight."""
+    weights = site_weights(reports, settings)
+    reference = _reference(reports, settings)
+    reference_weight = _robust_max(weights.values(), settings)
+
+    limits = {}
+    for site, report in reports.items():
+        size_factor = max(1.0, weights[site] / reference_weight)
+        parameters = round_up_norm(reference.parameters * PARAMETER_SLACK * size_factor)
+        batch_norm = round_up_norm(reference.batch_norm * BATCH_NORM_SLACK * size_factor)
+        limits[site] = Norms(
+            parameters=max(parameters, report.min_limits.parameters),
+            batch_norm=max(batch_norm, report.min_limits.batch_norm),
         )
-        for site, report in reports.items()
-    }
+    return limits
 
 
 def allowed_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
-    """Return the norms that each site's update may have: its reported ones, unless they exceed its limits."""
+    """Return the norms that each site's update may have: the reported norms, unless they exceed the site's limits."""
     reference = _reference(reports, settings)
-    return {
-        site: Norms(
-            _allowed_norm(reports[site].norms.parameters, reference.parameters, limits.parameters),
-            _allowed_norm(reports[site].norms.batch_norm, reference.batch_norm, limits.batch_norm),
+    allowed = {}
+    for site, limits in _limits(reports, settings).items():
+        reported = reports[site].norms
+        allowed[site] = Norms(
+            parameters=_allowed_norm(reported.parameters, reference.parameters, limits.parameters),
+            batch_norm=_allowed_norm(reported.batch_norm, reference.batch_norm, limits.batch_norm),
         )
-        for site, limits in _limits(reports, settings).items()
-    }
+    return allowed
 
 
 def _allowed_norm(norm: float, reference: float, limit: float) -> float:
-    """Redescend, like Hampel's estimator: the further a norm exceeds the limit, the nearer it ends to ``reference``.
+    """Return the norm to which an update must be scaled.
 
-    Scaling only to the limit would leave a faulty update several times too long. At a large site, training diverges.
+    The further ``norm`` exceeds the limit, the nearer the result is to ``reference``, as in Hampel's redescending
+    estimator. Scaling only to the limit would leave a faulty update's norm several times too large. At a large site,
+    training would then diverge.
     """
-    return norm if norm <= limit else round_up_norm(max(reference, limit * (limit / norm)))
+    if norm <= limit:
+        return norm
+    reduced = limit * (limit / norm)
+    return round_up_norm(max(reference, reduced))
 
 
 def with_min_limits(
@@ -86,35 +98,44 @@ def with_min_limits(
 ) -> dict[NodeName, SiteReport]:
     """Set each report's ``min_limits`` from the site's latest report in the ``earlier`` rounds, oldest first.
 
-    As training converges, most updates shrink, but not that of a site whose data pulls against all others, such as the
-    only one with some class. A limit therefore falls no faster than the site's own norm. It never rises this way.
+    As training converges, most updates shrink. The exception is a site whose data pulls against all other sites, such
+    as the only site with some class. A limit therefore falls no faster than the site's own norm. ``min_limits`` never
+    exceeds the site's previous limits.
     """
     retained: dict[NodeName, Norms] = {}
-    for round_ in earlier:
-        allowed = allowed_norms(round_, settings)
-        for site, limits in _limits(round_, settings).items():
+    for round_reports in earlier:
+        allowed = allowed_norms(round_reports, settings)
+        for site, limits in _limits(round_reports, settings).items():
             retained[site] = Norms(
-                min(limits.parameters, RETAINED_SLACK * allowed[site].parameters, MAX_NORM),
-                min(limits.batch_norm, RETAINED_SLACK * allowed[site].batch_norm, MAX_NORM),
+                parameters=min(limits.parameters, RETAINED_SLACK * allowed[site].parameters, MAX_NORM),
+                batch_norm=min(limits.batch_norm, RETAINED_SLACK * allowed[site].batch_norm, MAX_NORM),
             )
-    return {site: replace(report, min_limits=retained.get(site, Norms())) for site, report in reports.items()}
+
+    updated = {}
+    for site, report in reports.items():
+        min_limits = retained.get(site, Norms())
+        updated[site] = replace(report, min_limits=min_limits)
+    return updated
 
 
 def _robust_max(values: Iterable[_Number], settings: Aggregation) -> _Number:
-    """Return the largest value after dropping those that may be an attacker's, but no less than the median."""
+    """Return the largest value after dropping the top ``settings.attackers`` values, but no less than the median."""
     ranked = sorted(values, reverse=True)
-    return ranked[min(settings.attackers, (len(ranked) - 1) // 2)]
+    median_rank = (len(ranked) - 1) // 2
+    return ranked[min(settings.attackers, median_rank)]
 
 
 def limited_sites(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> list[NodeName]:
     """Return the sites that must scale down their updates, sorted."""
-    return sorted(site for site, norms in allowed_norms(reports, settings).items() if norms != reports[site].norms)
+    allowed = allowed_norms(reports, settings)
+    return sorted(site for site, norms in allowed.items() if norms != reports[site].norms)
 
 
 def mean_limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> Norms:
     """Return the norms that the triangle inequality permits for the weighted mean of the deltas."""
-    weights, allowed = site_weights(reports, settings), allowed_norms(reports, settings)
+    weights = site_weights(reports, settings)
+    allowed = allowed_norms(reports, settings)
     scale = SUM_TOLERANCE / sum(weights.values())
     parameters = scale * math.fsum(weights[site] * norms.parameters for site, norms in allowed.items())
     batch_norm = scale * math.fsum(weights[site] * norms.batch_norm for site, norms in allowed.items())
-    return Norms(parameters, batch_norm)
+    return Norms(parameters=parameters, batch_norm=batch_norm)

@@ -69,19 +69,24 @@ def serialize(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata:
         ValueError: the arrays do not match the layout.
     """
     parts = serialize_parts(arrays, layout, metadata)
-    return join(parts, sum(map(len, parts)))
+    size = sum(map(len, parts))
+    return join(parts, size)
 
 
 def serialize_arrays(arrays: Mapping[str, Array], metadata: Metadata | None = None) -> bytes:
     """Like ``serialize``, for a model that has the layout of its arrays."""
-    return serialize(arrays, tuple(TensorLayout(name, "F32", arrays[name].shape) for name in sorted(arrays)), metadata)
+    layout = tuple(TensorLayout(name=name, dtype="F32", shape=arrays[name].shape) for name in sorted(arrays))
+    return serialize(arrays, layout, metadata)
 
 
 def serialize_parts(arrays: Mapping[str, NDArray[Any]], layout: ModelLayout, metadata: Metadata | None = None) -> Parts:
     """Like ``serialize``, but return the header and a view of each array, without copying them."""
     if len(arrays) != len(layout):
         raise ValueError(f"got {len(arrays)} tensors, but the layout has {len(layout)}")
-    return encode_header(layout, metadata), *(_tensor_bytes(arrays[tensor.name], tensor) for tensor in layout)
+
+    header = encode_header(layout, metadata)
+    views = [_tensor_bytes(arrays[tensor.name], tensor) for tensor in layout]
+    return header, *views
 
 
 def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
@@ -96,25 +101,28 @@ def parse(content: bytes | memoryview, *layouts: ModelLayout) -> Arrays:
     Raises:
         RemoteError: the content is malformed or matches no layout. The reason never quotes the content.
     """
-    return {
-        tensor.name: np.frombuffer(content, _DTYPES[tensor.dtype], element_count(tensor), offset).reshape(tensor.shape)
-        for tensor, offset in _locate_tensors(content, layouts)
-    }
+    arrays = {}
+    for tensor, offset in _locate_tensors(content, layouts):
+        values = np.frombuffer(content, _DTYPES[tensor.dtype], count=element_count(tensor), offset=offset)
+        arrays[tensor.name] = values.reshape(tensor.shape)
+    return arrays
 
 
 def tensor_buffers(content: Buffer, *layouts: ModelLayout) -> dict[str, Buffer]:
     """Like ``parse``, but read only the header, and return each tensor's bytes."""
     source = memoryview(content) if isinstance(content, bytes) else content
-    return {
-        tensor.name: BufferSlice(source, offset, offset + _tensor_size(tensor))
-        for tensor, offset in _locate_tensors(content, layouts)
-    }
+    buffers: dict[str, Buffer] = {}
+    for tensor, offset in _locate_tensors(content, layouts):
+        end = offset + _tensor_size(tensor)
+        buffers[tensor.name] = BufferSlice(source, offset, end)
+    return buffers
 
 
 def _locate_tensors(content: Buffer, layouts: Sequence[ModelLayout]) -> list[tuple[TensorLayout, int]]:
     """Return the tensors of the layout that the content matches, each with its offset. Raises RemoteError."""
     entries, start = _read_header(content, layouts)
-    layout = next((candidate for candidate in layouts if len(candidate) == len(entries)), layouts[0])
+    layout = _select_layout(layouts, len(entries))
+
     if missing := [tensor.name for tensor in layout if tensor.name not in entries]:
         raise RemoteError(f"the model lacks the tensor {missing[0]}")
     if len(entries) > len(layout):
@@ -122,7 +130,20 @@ def _locate_tensors(content: Buffer, layouts: Sequence[ModelLayout]) -> list[tup
     for tensor in layout:
         _check_entry(entries[tensor.name], tensor)
     _check_coverage(entries, len(content) - start)
-    return [(tensor, start + entries[tensor.name].data_offsets[0]) for tensor in layout]
+
+    located = []
+    for tensor in layout:
+        begin, _ = entries[tensor.name].data_offsets
+        located.append((tensor, start + begin))
+    return located
+
+
+def _select_layout(layouts: Sequence[ModelLayout], tensor_count: int) -> ModelLayout:
+    """Return the layout with this many tensors, or else the first layout, against which the mismatch is reported."""
+    for layout in layouts:
+        if len(layout) == tensor_count:
+            return layout
+    return layouts[0]
 
 
 def read_layout(content: Buffer) -> ModelLayout:
@@ -132,7 +153,7 @@ def read_layout(content: Buffer) -> ModelLayout:
         RemoteError: the content is not a model of float32 tensors, or is truncated.
     """
     entries, start = _parse_entries(content, MAX_HEADER_BYTES)
-    layout = tuple(TensorLayout(name, "F32", entries[name].shape) for name in sorted(entries))
+    layout = tuple(TensorLayout(name=name, dtype="F32", shape=entries[name].shape) for name in sorted(entries))
     for tensor in layout:
         _check_entry(entries[tensor.name], tensor)
     _check_coverage(entries, len(content) - start)
@@ -141,9 +162,13 @@ def read_layout(content: Buffer) -> ModelLayout:
 
 def read_metadata(content: Buffer) -> dict[str, str]:
     """Read a model's metadata. Raises RemoteError if the header is malformed."""
-    raw = _parse_raw_entries(content, MAX_HEADER_BYTES)[0].get(_METADATA)
+    entries, _ = _parse_raw_entries(content, MAX_HEADER_BYTES)
+    raw = entries.get(_METADATA)
+    if raw is None:
+        return {}
+
     try:
-        return {} if raw is None else msgspec.json.decode(raw, type=dict[str, str])
+        return msgspec.json.decode(raw, type=dict[str, str])
     except msgspec.MsgspecError:
         raise RemoteError("not a safetensors model: its metadata can't be read") from None
 
@@ -172,45 +197,57 @@ def _tensor_size(tensor: TensorLayout) -> int:
 
 def encode_header(layout: ModelLayout, metadata: Metadata | None = None) -> bytes:
     """Return the length prefix and the header, padded to a multiple of 8 bytes to align the tensor data."""
-    entries: dict[str, _Entry | Metadata] = {_METADATA: metadata} if metadata else {}
+    entries: dict[str, _Entry | Metadata] = {}
+    if metadata:
+        entries[_METADATA] = metadata
+
     begin = 0
     for tensor in layout:
         end = begin + _tensor_size(tensor)
-        entries[tensor.name] = _Entry(tensor.dtype, tensor.shape, (begin, end))
+        entries[tensor.name] = _Entry(dtype=tensor.dtype, shape=tensor.shape, data_offsets=(begin, end))
         begin = end
+
     text = msgspec.json.encode(entries)
-    text += b" " * (-len(text) % 8)
+    padding = -len(text) % 8
+    text += b" " * padding
     return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
 
 def _tensor_bytes(array: NDArray[Any], tensor: TensorLayout) -> memoryview:
-    if tensor.dtype not in _DTYPES or array.dtype != _DTYPES[tensor.dtype] or array.shape != tensor.shape:
+    has_expected_dtype = tensor.dtype in _DTYPES and array.dtype == _DTYPES[tensor.dtype]
+    if not has_expected_dtype or array.shape != tensor.shape:
         raise ValueError(
             f"{tensor.name} is {array.dtype}{array.shape}, but the layout expects {tensor.dtype}{tensor.shape}"
         )
-    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
+    flat = np.ascontiguousarray(array).reshape(-1)
+    return flat.view(np.uint8).data
 
 
 def _read_header(content: Buffer, layouts: Sequence[ModelLayout]) -> tuple[dict[str, _Entry], int]:
     """Return the header entries by name, and the offset of the tensor data."""
     # Reject a header longer than these layouts can need before parsing it: parsed JSON takes many times its size.
     longest = max(len(encode_header(layout)) for layout in layouts)
-    return _parse_entries(content, MAX_METADATA_BYTES + 4096 + 4 * longest)
+    max_bytes = MAX_METADATA_BYTES + 4096 + 4 * longest
+    return _parse_entries(content, max_bytes)
 
 
 def _parse_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, _Entry], int]:
+    """Return the tensors' entries in a header of at most ``max_bytes``, and the offset of the tensor data."""
     raw, start = _parse_raw_entries(content, max_bytes)
     raw.pop(_METADATA, None)
-    return {name: decode_with(_entry_decoder, entry, _UNREADABLE_HEADER) for name, entry in raw.items()}, start
+    entries = {name: decode_with(_entry_decoder, entry, _UNREADABLE_HEADER) for name, entry in raw.items()}
+    return entries, start
 
 
 def _parse_raw_entries(content: Buffer, max_bytes: int) -> tuple[dict[str, msgspec.Raw], int]:
+    """Return the header's undecoded entries, including the metadata, and the offset of the tensor data."""
     length = int.from_bytes(content[:_LENGTH_BYTES], "little")
-    if len(content) < _LENGTH_BYTES or length > min(len(content) - _LENGTH_BYTES, max_bytes):
+    header_end = _LENGTH_BYTES + length
+    if header_end > len(content) or length > max_bytes:
         raise RemoteError("not a safetensors model: the header's length is wrong")
-    return decode_with(
-        _decoder, content[_LENGTH_BYTES : _LENGTH_BYTES + length], _UNREADABLE_HEADER
-    ), _LENGTH_BYTES + length
+
+    entries = decode_with(_decoder, content[_LENGTH_BYTES:header_end], _UNREADABLE_HEADER)
+    return entries, header_end
 
 
 def _check_entry(entry: _Entry, tensor: TensorLayout) -> None:
@@ -230,6 +267,7 @@ def _check_coverage(entries: dict[str, _Entry], available: int) -> None:
         if begin != position:
             raise RemoteError("not a safetensors model: its tensors overlap or leave a gap")
         position = end
+
     if position > available:
         raise RemoteError("the model is truncated")
     if position < available:
@@ -281,9 +319,10 @@ def has_state(arrays: Mapping[str, Array], moments: tuple[Moment, ...], layout: 
 
 
 def _layout_with_state(moments: tuple[Moment, ...], layout: ModelLayout) -> ModelLayout:
-    state = [
-        TensorLayout(state_name(moment, tensor.name), tensor.dtype, tensor.shape)
-        for moment in moments
-        for tensor in layout
-    ]
-    return tuple(sorted([*layout, *state], key=lambda tensor: tensor.name))
+    tensors = list(layout)
+    for moment in moments:
+        for tensor in layout:
+            name = state_name(moment, tensor.name)
+            tensors.append(TensorLayout(name=name, dtype=tensor.dtype, shape=tensor.shape))
+    tensors.sort(key=lambda tensor: tensor.name)
+    return tuple(tensors)

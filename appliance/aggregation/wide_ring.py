@@ -16,7 +16,7 @@ _WORD_BITS = 32
 
 
 class WideRing:
-    """The layout of such a vector.
+    """The layout of a vector whose integers have different widths.
 
     Attributes:
         size: the total number of words.
@@ -32,10 +32,13 @@ class WideRing:
     def reduce(self, sums: NDArray[np.int64]) -> Words:
         """Propagate the carries of word-by-word sums or differences."""
         words = sums.copy()
-        while (carries := (words >> _WORD_BITS) * self._has_next_word).any():
+        while True:
+            # The carry out of an integer's last word is dropped.
+            carries = np.where(self._has_next_word, words >> _WORD_BITS, 0)
+            if not carries.any():
+                return words.astype(np.uint32)
             words &= 2**_WORD_BITS - 1
             words[1:] += carries[:-1]
-        return words.astype(np.uint32)
 
     def add(self, vectors: Iterable[Words]) -> Words:
         """Return the sum of vectors with this layout."""

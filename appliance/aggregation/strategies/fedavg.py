@@ -34,11 +34,12 @@ class FedAvg:
         """Return the weighted mean of one tensor. Raises ValueError if no update was added."""
         if not self._updates:
             raise ValueError("no update was added")
+
         mean = np.empty(element_count(tensor), np.float32)
-        samples = sum(samples for _, samples in self._updates)
+        total_samples = sum(samples for _, samples in self._updates)
         for chunk in chunk_slices(mean.size):
-            terms = ((update[tensor.name][chunk], weight) for update, weight in self._updates)
-            mean[chunk] = _exact_sum(terms, chunk.stop - chunk.start) / samples
+            terms = ((update[tensor.name][chunk], samples) for update, samples in self._updates)
+            mean[chunk] = _exact_sum(terms, count=chunk.stop - chunk.start) / total_samples
         return mean.reshape(tensor.shape)
 
 
@@ -53,13 +54,17 @@ def _exact_sum(terms: Iterable[tuple[NDArray[np.float32], int]], count: int) -> 
     Args:
         terms: pairs of an array of shape (count,) and its weight.
     """
-    total, error = np.zeros(count), np.zeros(count)
+    total = np.zeros(count)
+    error = np.zeros(count)
     for values, weight in terms:
         term = values.astype(np.float64)
         term *= weight
+
         new_total = total + term
         rounded_term = new_total - total
-        error += (total - (new_total - rounded_term)) + (term - rounded_term)
+        rounded_total = new_total - rounded_term
+        error += (total - rounded_total) + (term - rounded_term)
         total = new_total
+
     total += error
     return total

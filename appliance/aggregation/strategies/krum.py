@@ -10,7 +10,9 @@ Sample counts are ignored. The cost is quadratic in the number of updates.
 """
 
 import math
+from collections.abc import Sequence
 
+from appliance.aggregation.lazy_arrays import Weights
 from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.strategies.fedavg import FedAvg
 from appliance.aggregation.strategies.strategy import UpdateBuffer, squared_distances
@@ -23,21 +25,33 @@ class Krum(UpdateBuffer):
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
         """``attackers`` is f, the number of Byzantine updates to tolerate. At least 2f + 3 updates are required."""
-        super().__init__(layout, 2 * attackers + 3)
+        super().__init__(layout, min_updates=2 * attackers + 3)
         self._attackers = attackers
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        updates, layout = self.sorted_by_digest(), self.layout
+        updates = self.sorted_by_digest()
+        models = [update.weights for update in updates]
         keep = len(updates) - self._attackers - 2
-        squares: list[list[float]] = [[] for _ in updates]
-        distances = squared_distances([update.weights for update in updates], layout)
-        for (i, j), square in distances.items():
-            squares[i].append(square)
-            squares[j].append(square)
-        scores = [math.fsum(sorted(row)[:keep]) for row in squares]
-        mean = FedAvg(layout)
+        scores = _krum_scores(models, self.layout, neighbours=keep)
+
         # The sort is stable, so ties are broken by the updates' digests.
-        for best in sorted(range(len(updates)), key=scores.__getitem__)[:keep]:
-            mean.add(updates[best].weights, 1)
-        return mean.result() | median_of_counters(updates, layout)
+        ranking = sorted(range(len(models)), key=lambda index: scores[index])
+        mean = FedAvg(self.layout)
+        for index in ranking[:keep]:
+            mean.add(models[index], samples=1)
+        return mean.result() | median_of_counters(updates, self.layout)
+
+
+def _krum_scores(models: Sequence[Weights], layout: ModelLayout, neighbours: int) -> list[float]:
+    """Return the sum of each model's squared distances to its ``neighbours`` nearest models."""
+    squares_by_model: list[list[float]] = [[] for _ in models]
+    for (i, j), square in squared_distances(models, layout).items():
+        squares_by_model[i].append(square)
+        squares_by_model[j].append(square)
+
+    scores = []
+    for squares in squares_by_model:
+        nearest = sorted(squares)[:neighbours]
+        scores.append(math.fsum(nearest))
+    return scores

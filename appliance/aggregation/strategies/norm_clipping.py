@@ -32,24 +32,37 @@ class NormClipping(UpdateBuffer):
             attackers: f, the number of Byzantine updates to tolerate. More than 2f updates are required.
             base: the global model that the round started from.
         """
-        super().__init__(layout, 2 * attackers + 1)
+        super().__init__(layout, min_updates=2 * attackers + 1)
         self._base = base
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        updates, layout = self.sorted_by_digest(), self.layout
-        norms = [math.sqrt(squared_distances([update.weights, self._base], layout)[0, 1]) for update in updates]
+        updates = self.sorted_by_digest()
+        norms = [self._delta_norm(update.weights) for update in updates]
         bound = median_low(norms)
-        max_weight = median_low(update.samples for update in updates)
-        mean = FedAvg(layout)
+        max_samples = median_low(update.samples for update in updates)
+
+        mean = FedAvg(self.layout)
         for update, norm in zip(updates, norms, strict=True):
-            weights = update.weights if norm <= bound else self._clip(update.weights, bound / norm)
-            mean.add(weights, min(update.samples, max_weight))
-        return mean.result() | median_of_counters(updates, layout)
+            if norm <= bound:
+                weights = update.weights
+            else:
+                weights = self._clip(update.weights, scale=bound / norm)
+            mean.add(weights, min(update.samples, max_samples))
+        return mean.result() | median_of_counters(updates, self.layout)
+
+    def _delta_norm(self, update: Weights) -> float:
+        """Return the L2 distance of an update from the base model."""
+        squares_by_pair = squared_distances([update, self._base], self.layout)
+        return math.sqrt(squares_by_pair[0, 1])
 
     def _clip(self, update: Weights, scale: float) -> Weights:
+        """Return an update whose delta from the base model is multiplied by ``scale`` when it is read."""
         combine = functools.partial(_scale_delta, scale)
-        return {name: CombinedArray(self._base[name], values, combine) for name, values in update.items()}
+        return {
+            name: CombinedArray(base=self._base[name], update=values, combine=combine)
+            for name, values in update.items()
+        }
 
 
 def _scale_delta(scale: float, base: NDArray[np.float32], update: NDArray[np.float32]) -> NDArray[np.float32]:

@@ -1,4 +1,4 @@
-"""The interface of aggregation strategies, and helpers for those that compare all updates of a round."""
+"""The interface of aggregation strategies, and helpers for the strategies that compare all updates of a round."""
 
 import hashlib
 import math
@@ -46,11 +46,11 @@ def check_update(update: Weights, samples: int, layout: ModelLayout) -> None:
     """Raise ValueError unless the update matches the layout and has at least one sample."""
     if samples < 1:
         raise ValueError(f"an update on {samples} samples has no weight")
+
     for tensor in layout:
-        if tensor.name not in update or len(update[tensor.name]) != element_count(tensor):
-            raise ValueError(
-                f"the update's tensor {tensor.name} is missing or does not have {element_count(tensor)} values"
-            )
+        count = element_count(tensor)
+        if tensor.name not in update or len(update[tensor.name]) != count:
+            raise ValueError(f"the update's tensor {tensor.name} is missing or does not have {count} values")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,15 +80,8 @@ class UpdateBuffer:
     def add(self, update: Weights, samples: int) -> None:
         """See ``Strategy.add``."""
         check_update(update, samples, self.layout)
-        digests = []
-        for tensor in self.layout:
-            hasher = hashlib.sha256(samples.to_bytes(8, "big"))
-            for chunk in chunk_slices(element_count(tensor)):
-                hasher.update(np.ascontiguousarray(update[tensor.name][chunk]).view(np.uint8).data)
-            digests.append(hasher.digest())
-        # The second half only tells apart updates that have the same tensors in other places.
-        digest = b"".join(hashlib.sha256(b"".join(each)).digest() for each in (sorted(digests), digests))
-        self._updates.append(BufferedUpdate(update, samples, digest))
+        digest = _update_digest(update, samples, self.layout)
+        self._updates.append(BufferedUpdate(weights=update, samples=samples, digest=digest))
 
     def sorted_by_digest(self) -> list[BufferedUpdate]:
         """Return the updates sorted by digest. Raises ValueError if there are too few."""
@@ -97,17 +90,39 @@ class UpdateBuffer:
         return sorted(self._updates, key=lambda update: update.digest)
 
 
+def _update_digest(update: Weights, samples: int, layout: ModelLayout) -> bytes:
+    """Return ``BufferedUpdate.digest``: a hash that ignores the tensors' order, followed by a hash that does not."""
+    tensor_digests = []
+    for tensor in layout:
+        hasher = hashlib.sha256(samples.to_bytes(8, "big"))
+        for chunk in chunk_slices(element_count(tensor)):
+            values = np.ascontiguousarray(update[tensor.name][chunk])
+            hasher.update(values.view(np.uint8).data)
+        tensor_digests.append(hasher.digest())
+
+    in_sorted_order = b"".join(sorted(tensor_digests))
+    in_layout_order = b"".join(tensor_digests)
+    # The second half only tells apart updates that have the same tensors in other places.
+    return hashlib.sha256(in_sorted_order).digest() + hashlib.sha256(in_layout_order).digest()
+
+
 def squared_distances(models: Sequence[Weights], layout: ModelLayout) -> dict[tuple[int, int], float]:
     """Return the pairwise squared Euclidean distances. Computed in float64, so they are finite for float32 inputs.
 
     Keys are index pairs (i, j) with i < j. Swapping two models gives a bit-identical distance. Each model is read once.
     Counters are left out, because they would dominate.
     """
-    squares: dict[tuple[int, int], list[float]] = {pair: [] for pair in combinations(range(len(models)), 2)}
+    pairs = combinations(range(len(models)), 2)
+    partial_sums: dict[tuple[int, int], list[float]] = {pair: [] for pair in pairs}
+
     for tensor in layout:
-        for chunk in chunk_slices(element_count(tensor)) if role_of(tensor) != "counter" else ():
+        if role_of(tensor) == "counter":
+            continue
+        for chunk in chunk_slices(element_count(tensor)):
             values = [model[tensor.name][chunk].astype(np.float64) for model in models]
-            for i, j in combinations(range(len(models)), 2):
+            for (i, j), sums in partial_sums.items():
                 difference = values[i] - values[j]
-                squares[i, j].append(float(np.square(difference, out=difference).sum()))
-    return {pair: math.fsum(partial_sums) for pair, partial_sums in squares.items()}
+                squares = np.square(difference, out=difference)
+                sums.append(float(squares.sum()))
+
+    return {pair: math.fsum(sums) for pair, sums in partial_sums.items()}

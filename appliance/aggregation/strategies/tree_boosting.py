@@ -12,12 +12,14 @@ from appliance.protocol.tree_settings import TreeSettings
 
 SUMS_TENSOR = "sums"
 MAX_MEAN = 100.0
-"""No honest sum exceeds its rows this many times: a row adds at most 1, or its residual in standard deviations."""
+"""The limit on a sum divided by its rows. An honest row adds at most 1, or its residual in standard deviations."""
 
 
 def sums_layout(forest: Forest) -> ModelLayout:
     """Return the layout of the updates for this base model."""
-    return (TensorLayout(SUMS_TENSOR, "F32", (round_query(forest).size,)),)
+    size = round_query(forest).size
+    tensor = TensorLayout(name=SUMS_TENSOR, dtype="F32", shape=(size,))
+    return (tensor,)
 
 
 class TreeBoosting(FedAvg):
@@ -30,5 +32,8 @@ class TreeBoosting(FedAvg):
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        mean, rows = super().result()[SUMS_TENSOR], sum(samples for _, samples in self._updates)
-        return grow(self._base, mean.astype(np.float64) * rows, rows, self._settings).to_arrays()
+        mean = super().result()[SUMS_TENSOR]
+        rows = sum(samples for _, samples in self._updates)
+        totals = mean.astype(np.float64) * rows
+        forest = grow(self._base, totals, rows, self._settings)
+        return forest.to_arrays()

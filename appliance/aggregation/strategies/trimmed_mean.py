@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from appliance.aggregation.lazy_arrays import LazyFloatArray, chunk_slices
+from appliance.aggregation.lazy_arrays import chunk_slices
 from appliance.aggregation.model_description import role_of
 from appliance.aggregation.serialization import Array, Arrays, element_count
 from appliance.aggregation.strategies.strategy import BufferedUpdate, UpdateBuffer
@@ -25,19 +25,17 @@ class TrimmedMean(UpdateBuffer):
 
     def __init__(self, layout: ModelLayout, attackers: int) -> None:
         """``attackers`` is f, the number of Byzantine updates to tolerate. More than 2f updates are required."""
-        super().__init__(layout, 2 * attackers + 1)
+        super().__init__(layout, min_updates=2 * attackers + 1)
         self._attackers = attackers
 
     def result(self) -> Arrays:
         """See ``Strategy.result``."""
-        updates = [update.weights for update in self.sorted_by_digest()]
+        updates = self.sorted_by_digest()
         trim = self._trim_count(len(updates))
-        return {
-            tensor.name: _trimmed_mean(tensor, [weights[tensor.name] for weights in updates], trim)
-            for tensor in self.layout
-        }
+        return {tensor.name: _trimmed_mean(tensor, updates, trim) for tensor in self.layout}
 
     def _trim_count(self, updates: int) -> int:  # noqa: ARG002 - used by Median
+        """Return how many values to drop at each end, given the number of updates."""
         return self._attackers
 
 
@@ -49,19 +47,20 @@ class Median(TrimmedMean):
 
 
 def median_of_counters(updates: Sequence[BufferedUpdate], layout: ModelLayout) -> Arrays:
-    """Return the counters, for a strategy that compares distances, in which they have no part."""
-    return {
-        tensor.name: _trimmed_mean(tensor, [each.weights[tensor.name] for each in updates], (len(updates) - 1) // 2)
-        for tensor in layout
-        if role_of(tensor) == "counter"
-    }
+    """Return the median of each counter tensor. Distances ignore counters, so they can't reveal an outlying counter."""
+    counters = [tensor for tensor in layout if role_of(tensor) == "counter"]
+    trim = (len(updates) - 1) // 2
+    return {tensor.name: _trimmed_mean(tensor, updates, trim) for tensor in counters}
 
 
-def _trimmed_mean(tensor: TensorLayout, updates: Sequence[LazyFloatArray], trim: int) -> Array:
+def _trimmed_mean(tensor: TensorLayout, updates: Sequence[BufferedUpdate], trim: int) -> Array:
     """Return one tensor's trimmed mean as float32, dropping ``trim`` values at each end."""
+    arrays = [update.weights[tensor.name] for update in updates]
     mean = np.empty(element_count(tensor), np.float32)
-    for chunk in chunk_slices(mean.size, max(1, _SORT_CHUNK_SIZE // len(updates))):
-        values = np.stack([update[chunk] for update in updates])
+    chunk_size = max(1, _SORT_CHUNK_SIZE // len(updates))
+
+    for chunk in chunk_slices(mean.size, chunk_size):
+        values = np.stack([array[chunk] for array in arrays])
         values.sort(axis=0)
         kept = values[trim : len(updates) - trim]
         # Sum in float64, because float32 could overflow.

@@ -7,7 +7,6 @@ a split sends all rows left. One tree serves all classes, with a vector in each 
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,12 +24,17 @@ MAX_BINS = 128
 DENSE_CELLS = 16
 TREES_PER_ROUND = 6
 GROWING_TREES = MAX_DEPTH * TREES_PER_ROUND
-NO_SPLIT, UNDECIDED = -1, -2
-"""The values of ``Forest.columns`` for a node without a split, and for one whose split the next round chooses."""
+NO_SPLIT = -1
+"""The value of ``Forest.columns`` for a node without a split."""
+UNDECIDED = -2
+"""The value of ``Forest.columns`` for a node whose split the next round chooses."""
 _WORDS = MAX_BINS // 16
+"""The number of 16-bit words that hold one bit for each bin."""
 _MAX_BYTES = 48 * 2**20
 """The trees of a version stay below the default limit for a message."""
-_MAX_FEATURES, _MAX_CODES, _MAX_OUTPUTS = 2**13, 2**13, 256
+_MAX_FEATURES = 2**13
+_MAX_CODES = 2**13
+_MAX_OUTPUTS = 256
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,11 +50,11 @@ class Forest:
         base: each output before the first tree. The outputs are the logits, or only one for two classes. For regression
             they are the standardized mean, and the logarithms of its distances to both bounds of the interval.
         rows: the total weight of the latest round.
-        binned_rows: that of the latest round that chose bins.
+        binned_rows: the total weight of the latest round that chose bins.
         columns: [trees, nodes]: the feature of each split.
         right_bins: [trees, nodes, words]: a bit for each bin that goes right.
         gains: [trees, nodes]: each split's reduction of the loss.
-        values: [finished trees, leaves, outputs].
+        values: [finished trees, leaves, outputs]: what each leaf adds to the outputs.
         leaf_rows: [finished trees, leaves]: noisy row counts, which SHAP needs; 0 for a leaf that no row can reach.
     """
 
@@ -71,17 +75,30 @@ class Forest:
     @classmethod
     def empty(cls, numbers: int, code_counts: Sequence[int], classes: int) -> "Forest":
         """Return the initial model. ``classes`` is 0 for regression."""
-        features, outputs = numbers + len(code_counts), {0: 3, 2: 1}.get(classes, classes)
+        features = numbers + len(code_counts)
+        pooled_columns = 2 * numbers  # each numeric feature, and its logarithm
+        if classes == 0:
+            pooled_columns += 1  # the target
+            outputs = 3
+        elif classes == 2:
+            outputs = 1
+        else:
+            outputs = classes
+
         return cls(
-            np.zeros((4, 2 * numbers + (not classes)), np.float32),
-            np.array(code_counts, np.int64),
-            np.zeros((numbers, DENSE_CELLS), np.int64),
-            np.zeros(features, np.int64),
-            np.zeros((features, MAX_BINS - 2), np.float32),
-            np.zeros(outputs, np.float32),
-            0.0,
-            0.0,
-            *_without_splits(0, 0, outputs),
+            pooled=np.zeros((4, pooled_columns), np.float32),
+            code_counts=np.array(code_counts, np.int64),
+            dense_cells=np.zeros((numbers, DENSE_CELLS), np.int64),
+            bin_counts=np.zeros(features, np.int64),
+            bins=np.zeros((features, MAX_BINS - 2), np.float32),
+            base=np.zeros(outputs, np.float32),
+            rows=0.0,
+            binned_rows=0.0,
+            columns=np.zeros((0, LEAVES), np.int64),
+            right_bins=np.zeros((0, LEAVES, _WORDS), np.uint16),
+            gains=np.zeros((0, LEAVES), np.float32),
+            values=np.zeros((0, LEAVES, outputs), np.float32),
+            leaf_rows=np.zeros((0, LEAVES), np.float32),
         )
 
     @property
@@ -100,13 +117,17 @@ class Forest:
     @property
     def classes(self) -> int:
         """The number of classes; 0 for regression."""
-        return 0 if self.pooled.shape[1] > 2 * self.numbers else max(2, self.outputs)
+        has_target_column = self.pooled.shape[1] > 2 * self.numbers
+        if has_target_column:
+            return 0
+        return max(2, self.outputs)
 
     @property
     def target_scale(self) -> tuple[float, float]:
         """The mean and the standard deviation with which a regression's target is standardized."""
         mean, std = self.pooled[2:, -1].tolist()
-        return mean, std if std > 0 else 1.0
+        scale = std if std > 0 else 1.0
+        return mean, scale
 
     @property
     def finished(self) -> int:
@@ -115,7 +136,11 @@ class Forest:
 
     @property
     def max_trees(self) -> int:
-        return _MAX_BYTES // (4 * LEAVES * (self.outputs + _WORDS + 5))
+        """The number of full trees whose stored splits and leaves fit in ``_MAX_BYTES``."""
+        floats_per_split = 3 + _WORDS
+        floats_per_leaf = 2 + self.outputs
+        bytes_per_tree = 4 * LEAVES * (floats_per_split + floats_per_leaf)
+        return _MAX_BYTES // bytes_per_tree
 
     @property
     def has_bins(self) -> bool:
@@ -128,20 +153,35 @@ class Forest:
 
     def importance(self) -> list[float]:
         """Return each feature's share of the total gain of the finished trees."""
-        columns, gains = self.columns[: self.finished], self.gains[: self.finished]
-        totals = np.bincount(columns[columns >= 0], gains[columns >= 0], self.features)
-        return [*map(float, totals / (totals.sum() or 1))]
+        columns = self.columns[: self.finished]
+        gains = self.gains[: self.finished]
+        is_split = columns >= 0
+        feature_gains = np.bincount(columns[is_split], weights=gains[is_split], minlength=self.features)
+
+        total_gain = feature_gains.sum() or 1
+        return [float(fraction) for fraction in feature_gains / total_gain]
 
     def to_arrays(self) -> Arrays:
-        """Return the stored tensors, which omit unused nodes and leaves."""
-        nodes, leaves = self.columns != NO_SPLIT, self.leaf_rows > 0
-        splits = np.flatnonzero(nodes), self.columns[nodes], self.gains[nodes], self.right_bins[nodes]
+        """Return the stored tensors, which omit unused nodes and leaves.
+
+        A row of ``splits`` has a node's flat index, its feature, its gain and its ``right_bins``. A row of ``leaves``
+        has a leaf's flat index, its row count and its values.
+        """
+        is_used = self.columns != NO_SPLIT
+        splits = (np.flatnonzero(is_used), self.columns[is_used], self.gains[is_used], self.right_bins[is_used])
+        is_reachable = self.leaf_rows > 0
+        leaves = (np.flatnonzero(is_reachable), self.leaf_rows[is_reachable], self.values[is_reachable])
+
         arrays = {
-            **{name: getattr(self, name) for name in ("pooled", "code_counts", "bin_counts", "bins", "base")},
+            "pooled": self.pooled,
+            "code_counts": self.code_counts,
+            "bin_counts": self.bin_counts,
+            "bins": self.bins,
+            "base": self.base,
             "dense_cells": self.dense_cells,
             "sizes": [len(self.columns), self.finished, self.rows, self.binned_rows],
             "splits": np.column_stack(splits),
-            "leaves": np.column_stack([np.flatnonzero(leaves), self.leaf_rows[leaves], self.values[leaves]]),
+            "leaves": np.column_stack(leaves),
         }
         return {name: np.asarray(array, np.float32) for name, array in arrays.items()}
 
@@ -150,57 +190,132 @@ class Forest:
 def parse_forest(content: bytes) -> Forest:
     """Return a stored model. Cached, because each step of a round needs its base model. Raises RemoteError."""
     try:
-        return _from_arrays(parse(content, read_layout(content)))
+        arrays = parse(content, read_layout(content))
+        return _from_arrays(arrays)
     except (LookupError, TypeError, ValueError):
         raise RemoteError("it is not a valid model of boosted trees") from None
 
 
 def _from_arrays(arrays: Arrays) -> Forest:
-    pooled, bins, base, sizes = (arrays[name] for name in ("pooled", "bins", "base", "sizes"))
-    codes, bin_counts = _integers(arrays["code_counts"], 3, _MAX_CODES), _integers(arrays["bin_counts"], 0, MAX_BINS)
-    splits, leaves, numbers = arrays["splits"], arrays["leaves"], len(bin_counts) - len(codes)
-    _require(numbers >= 0 and 0 < len(bin_counts) <= _MAX_FEATURES and len(base) <= _MAX_OUTPUTS and codes.ndim == 1)
-    empty = Forest.empty(numbers, codes.tolist(), 0 if pooled.shape[1] % 2 else max(2, len(base)))
-    shapes = {name: array.shape for name, array in empty.to_arrays().items()}
-    shapes |= {name: (len(arrays[name]), shapes[name][1]) for name in ("splits", "leaves")}
-    _require(shapes == {name: array.shape for name, array in arrays.items()} and all(map(is_finite, arrays.values())))
-    trees, finished = _integers(sizes[:2], 0, empty.max_trees).tolist()
-    if bin_counts.any() or trees:
-        _require(bin_counts.min() >= 2 and trees - finished in (GROWING_TREES, GROWING_TREES + TREES_PER_ROUND))
-    _require(finished <= trees and (_integers(bins[numbers:], 0, _MAX_CODES) < codes[:, None]).all())
-    is_unused = np.arange(3, MAX_BINS) >= bin_counts[:numbers, None]
-    _require(((bins[:numbers, 1:] > bins[:numbers, :-1]) | is_unused).all())
-    columns, right_bins, gains, values, leaf_rows = _without_splits(trees, finished, len(base))
-    node, leaf = (np.divmod(_integers(each[:, 0], 0, trees * LEAVES), LEAVES) for each in (splits, leaves))
-    _require(node[1].all() and (splits[:, 2] >= 0).all() and (sizes >= 0).all())
-    columns[node], gains[node] = _integers(splits[:, 1], UNDECIDED, empty.features - 1), splits[:, 2]
-    right_bins[node] = _integers(splits[:, 3:], 0, 2**16 - 1) * (columns[node] >= 0)[:, None]
-    leaf_rows[leaf], values[leaf] = leaves[:, 1], leaves[:, 2:]
+    """Invert ``Forest.to_arrays``. Raises LookupError, TypeError or ValueError if the tensors are not a valid model."""
+    code_counts = _integers(arrays["code_counts"], low=3, high=_MAX_CODES)
+    bin_counts = _integers(arrays["bin_counts"], low=0, high=MAX_BINS)
+    empty = _matching_empty_forest(arrays, code_counts)
+    _validate_tensors(arrays, empty)
+
+    sizes = arrays["sizes"]
+    _require((sizes >= 0).all())
+    trees, finished = _integers(sizes[:2], low=0, high=empty.max_trees).tolist()
     rows, binned_rows = sizes[2:].tolist()
-    dense = _integers(arrays["dense_cells"], 0, _MAX_CODES)
+    growing = trees - finished
+    if bin_counts.any() or trees:
+        _require(bin_counts.min() >= 2)
+        _require(growing in (GROWING_TREES, GROWING_TREES + TREES_PER_ROUND))
+    _require(finished <= trees)
+    _validate_bins(arrays["bins"], bin_counts, code_counts)
+
+    columns, right_bins, gains = _parse_splits(arrays["splits"], trees, empty.features)
+    values, leaf_rows = _parse_leaves(arrays["leaves"], trees, finished, empty.outputs)
     return Forest(
-        pooled, codes, dense, bin_counts, bins, base, rows, binned_rows, columns, right_bins, gains, values, leaf_rows
+        pooled=arrays["pooled"],
+        code_counts=code_counts,
+        dense_cells=_integers(arrays["dense_cells"], low=0, high=_MAX_CODES),
+        bin_counts=bin_counts,
+        bins=arrays["bins"],
+        base=arrays["base"],
+        rows=rows,
+        binned_rows=binned_rows,
+        columns=columns,
+        right_bins=right_bins,
+        gains=gains,
+        values=values,
+        leaf_rows=leaf_rows,
     )
 
 
-def _without_splits(
-    trees: int, finished: int, outputs: int
-) -> tuple[Integers, NDArray[np.uint16], Array, Array, Array]:
-    """Return the last five fields of a forest."""
-    return (
-        np.full((trees, LEAVES), NO_SPLIT, np.int64),
-        np.zeros((trees, LEAVES, _WORDS), np.uint16),
-        np.zeros((trees, LEAVES), np.float32),
-        np.zeros((finished, LEAVES, outputs), np.float32),
-        np.zeros((finished, LEAVES), np.float32),
-    )
+def _matching_empty_forest(arrays: Arrays, code_counts: Integers) -> Forest:
+    """Return the initial model for the features and classes of a stored model. Raises ValueError beyond the limits."""
+    features = len(arrays["bin_counts"])
+    numbers = features - len(code_counts)
+    outputs = len(arrays["base"])
+    _require(numbers >= 0)
+    _require(0 < features <= _MAX_FEATURES)
+    _require(outputs <= _MAX_OUTPUTS)
+    _require(code_counts.ndim == 1)
+
+    # The statistics have two columns for each numeric feature, and one for a regression's target.
+    is_regression = arrays["pooled"].shape[1] % 2 == 1
+    classes = 0 if is_regression else max(2, outputs)
+    return Forest.empty(numbers, code_counts.tolist(), classes)
+
+
+def _validate_tensors(arrays: Arrays, empty: Forest) -> None:
+    """Require finite tensors with the names and shapes that ``empty`` stores, but any number of splits and leaves."""
+    expected_shapes = {name: array.shape for name, array in empty.to_arrays().items()}
+    for name in ("splits", "leaves"):
+        _, width = expected_shapes[name]
+        expected_shapes[name] = (len(arrays[name]), width)
+
+    shapes = {name: array.shape for name, array in arrays.items()}
+    _require(shapes == expected_shapes)
+    for array in arrays.values():
+        _require(is_finite(array))
+
+
+def _validate_bins(bins: Array, bin_counts: Integers, code_counts: Integers) -> None:
+    """Require that the codes of each categorical feature exist, and that the edges of each numeric feature increase."""
+    numbers = len(bin_counts) - len(code_counts)
+    codes = _integers(bins[numbers:], low=0, high=_MAX_CODES)
+    _require((codes < code_counts[:, None]).all())
+
+    edges = bins[:numbers]
+    is_increasing = edges[:, 1:] > edges[:, :-1]
+    # The comparisons start at the second edge, above which is bin 3.
+    is_unused = np.arange(3, MAX_BINS) >= bin_counts[:numbers, None]
+    _require((is_increasing | is_unused).all())
+
+
+def _parse_splits(splits: Array, trees: int, features: int) -> tuple[Integers, NDArray[np.uint16], Array]:
+    """Return a forest's ``columns``, ``right_bins`` and ``gains``, given its stored tensor ``splits``."""
+    flat_indices = _integers(splits[:, 0], low=0, high=trees * LEAVES)
+    split_features = _integers(splits[:, 1], low=UNDECIDED, high=features - 1)
+    split_gains = splits[:, 2]
+    words = _integers(splits[:, 3:], low=0, high=2**16 - 1)
+    tree, node = np.divmod(flat_indices, LEAVES)
+    _require((node > 0).all())  # the root is node 1
+    _require((split_gains >= 0).all())
+
+    columns = np.full((trees, LEAVES), NO_SPLIT, np.int64)
+    columns[tree, node] = split_features
+    gains = np.zeros((trees, LEAVES), np.float32)
+    gains[tree, node] = split_gains
+
+    is_split = columns[tree, node] >= 0
+    right_bins = np.zeros((trees, LEAVES, _WORDS), np.uint16)
+    right_bins[tree, node] = np.where(is_split[:, None], words, 0)
+    return columns, right_bins, gains
+
+
+def _parse_leaves(leaves: Array, trees: int, finished: int, outputs: int) -> tuple[Array, Array]:
+    """Return a forest's ``values`` and ``leaf_rows``. Raises IndexError for a leaf of an unfinished tree."""
+    flat_indices = _integers(leaves[:, 0], low=0, high=trees * LEAVES)
+    tree, leaf = np.divmod(flat_indices, LEAVES)
+
+    leaf_rows = np.zeros((finished, LEAVES), np.float32)
+    leaf_rows[tree, leaf] = leaves[:, 1]
+    values = np.zeros((finished, LEAVES, outputs), np.float32)
+    values[tree, leaf] = leaves[:, 2:]
+    return values, leaf_rows
 
 
 def _integers(array: Array, low: int, high: int) -> Integers:
-    _require(((array >= low) & (array <= high) & (array == np.floor(array))).all())
+    """Convert to int64. Raises ValueError unless all values are whole numbers from ``low`` to ``high``."""
+    is_in_range = (array >= low) & (array <= high)
+    is_whole = array == np.floor(array)
+    _require((is_in_range & is_whole).all())
     return array.astype(np.int64)
 
 
-def _require(condition: Any) -> None:
-    if not condition:
+def _require(is_valid: bool | np.bool_) -> None:
+    if not is_valid:
         raise ValueError

@@ -1,8 +1,10 @@
 """Derives the next model from a round's sums. No sum can change a finished tree."""
 
 from dataclasses import replace
+from typing import TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from appliance.aggregation.trees import binning
 from appliance.aggregation.trees.forest import (
@@ -13,6 +15,7 @@ from appliance.aggregation.trees.forest import (
     UNDECIDED,
     Floats,
     Forest,
+    Integers,
 )
 from appliance.aggregation.trees.queries import HistogramQuery, round_query
 from appliance.aggregation.trees.splits import find_splits
@@ -26,94 +29,159 @@ _MAX_STEP = 3.0
 """The limit on a leaf's Newton step, like XGBoost's ``max_delta_step``."""
 _MIN_BINARY_GAIN = 1.0
 """A smaller gain is usually noise."""
-_PARENT_HESSIAN, _PARENT_ROWS = 6.0, 40.0
-"""A smaller node gets no histogram, in classification and in regression."""
-_WIDTH_HESSIAN, _WIDTH_PRIOR_ROWS = 0.25, 100.0
-"""The slope of one side's miss rate in the logarithm of its width, and the regularization of the widths."""
+_PARENT_HESSIAN = 6.0
+"""In classification, a node with a smaller Hessian gets no histogram."""
+_PARENT_ROWS = 40.0
+"""In regression, a node with fewer rows gets no histogram."""
+_WIDTH_HESSIAN = 0.25
+"""The slope of one side's miss rate in the logarithm of its width."""
+_WIDTH_PRIOR_ROWS = 100.0
+"""The regularization of the interval's widths, as a number of rows that is added to each leaf."""
 _COVERAGE_SLOPE = 0.6
-"""The slope of the coverage in the logarithm of both widths: between that of normal and of uniform errors."""
+"""The slope of the coverage in the logarithm of both widths: between the slopes for normal and for uniform errors."""
 _MAX_GAIN = 1e30
+
+_Scalar = TypeVar("_Scalar", bound=np.generic)
 
 
 def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> Forest:
     """Return the model after a round. ``totals`` answer ``round_query(forest)``, and may be any finite numbers."""
-    query, weight = round_query(forest), float(np.float32(rows))
+    query = round_query(forest)
+    weight = float(np.float32(rows))
     sums = query.split(totals)
     grown = replace(forest, rows=weight)
     if len(sums.coverage):
         grown = _shift_widths(grown, _coverage_step(sums.coverage))
-    if not forest.rows and not forest.has_bins:
+
+    is_first_round = not forest.rows and not forest.has_bins
+    if is_first_round:
         return replace(grown, dense_cells=binning.find_dense_cells(forest, sums.counts))
-    grown = _start_trees(grown, TREES_PER_ROUND if forest.has_bins else GROWING_TREES)
+
+    new_trees = TREES_PER_ROUND if forest.has_bins else GROWING_TREES
+    grown = _start_trees(grown, new_trees)
     for histogram_query, histograms in zip(query.histograms, sums.histograms, strict=True):
         _add_level(grown, histogram_query, histograms, settings)
     if query.complete:
         grown = _finish_trees(grown, sums.leaves, settings)
+
     if len(sums.counts):
         bin_counts, bins = binning.choose_bins(forest, sums.counts.clip(-weight, weight))
         grown = replace(grown, bin_counts=bin_counts, bins=bins, binned_rows=weight)
+
     if len(sums.classes):
-        logits = binning.log(sums.classes.clip(0.5, weight) / weight)
-        grown = replace(grown, base=(np.diff(logits) if forest.classes == 2 else logits).astype(np.float32))
+        frequencies = sums.classes.clip(0.5, weight) / weight
+        logits = binning.log(frequencies)
+        if forest.classes == 2:  # the only output is the log-odds of class 1
+            logits = np.diff(logits)
+        grown = replace(grown, base=logits.astype(np.float32))
+
     if query.complete and not forest.classes:
         # Trees fit their training rows too well, so they only shape the interval: their mean change is undone.
-        counts = grown.leaf_rows[-TREES_PER_ROUND:, :, None].astype(np.float64)
-        changes = grown.values[-TREES_PER_ROUND:, :, 1:] * counts / counts.cumsum(1)[:, -1:]
-        grown = _shift_widths(grown, -changes.cumsum()[-1] / 2)
+        grown = _shift_widths(grown, -_mean_width_change(grown))
     return grown
+
+
+def _mean_width_change(forest: Forest) -> float:
+    """Return what this round's finished trees add to the logarithm of a width, averaged over rows and both widths."""
+    leaf_rows = forest.leaf_rows[-TREES_PER_ROUND:, :, None].astype(np.float64)
+    tree_rows = leaf_rows.cumsum(axis=1)[:, -1:]  # a sequential sum has the same bits on every node
+    width_changes = forest.values[-TREES_PER_ROUND:, :, 1:]
+    weighted_changes = width_changes * leaf_rows / tree_rows
+    return float(weighted_changes.cumsum()[-1] / 2)
 
 
 def _coverage_step(coverage: Floats) -> float:
     """Return the Newton step on the logarithm of the interval's widths that corrects the validation rows' coverage."""
-    inside, outside = map(float, coverage.clip(0))
-    return (outside - MISS_RATE * (inside + outside)) / (_COVERAGE_SLOPE * (inside + outside + _PARENT_ROWS))
+    inside, outside = map(float, coverage.clip(min=0))
+    rows = inside + outside
+    excess_misses = outside - MISS_RATE * rows
+    return excess_misses / (_COVERAGE_SLOPE * (rows + _PARENT_ROWS))
 
 
 def _shift_widths(forest: Forest, step: float) -> Forest:
-    return replace(forest, base=np.array(forest.base + np.array([0, step, step]), np.float32))
+    """Return a regression's forest with ``step`` added to the logarithms of both widths of the interval."""
+    base = forest.base + np.array([0, step, step])
+    return replace(forest, base=base.astype(np.float32))
 
 
 def _start_trees(forest: Forest, count: int) -> Forest:
-    """Return a forest with more trees, whose splits are copies that may be changed."""
-    columns, right_bins, gains = (
-        np.concatenate([each, np.zeros((count, *each.shape[1:]), each.dtype)])
-        for each in (forest.columns, forest.right_bins, forest.gains)
-    )
-    columns[-count:] = np.where(np.arange(LEAVES) == 1, UNDECIDED, NO_SPLIT)
+    """Return a forest with ``count`` more trees. Its arrays of splits are copies, which the caller may change."""
+    columns = _append_zeros(forest.columns, count)
+    right_bins = _append_zeros(forest.right_bins, count)
+    gains = _append_zeros(forest.gains, count)
+
+    is_root = np.arange(LEAVES) == 1
+    columns[-count:] = np.where(is_root, UNDECIDED, NO_SPLIT)
     return replace(forest, columns=columns, right_bins=right_bins, gains=gains)
 
 
+def _append_zeros(array: NDArray[_Scalar], count: int) -> NDArray[_Scalar]:
+    """Return a copy that has ``count`` more entries of zeros along the first axis."""
+    zeros = np.zeros((count, *array.shape[1:]), array.dtype)
+    return np.concatenate([array, zeros])
+
+
 def _add_level(forest: Forest, query: HistogramQuery, histograms: Floats, settings: TreeSettings) -> None:
-    splits, tree = find_splits(forest, query, histograms), query.tree
-    is_split = splits.gains > (_MIN_BINARY_GAIN if forest.classes == 2 else 0)
+    """Split the query's nodes in place, and mark the children that the next round may split."""
+    splits = find_splits(forest, query, histograms)
+    min_gain = _MIN_BINARY_GAIN if forest.classes == 2 else 0
+    is_split = splits.gains > min_gain
+
+    tree = query.tree
     nodes = query.nodes[is_split]
+    right_bins = np.packbits(splits.goes_right, axis=1, bitorder="little").view(np.uint16)
     forest.columns[tree, query.nodes] = np.where(is_split, splits.columns, NO_SPLIT)
     forest.gains[tree, nodes] = np.minimum(splits.gains[is_split], _MAX_GAIN)
-    forest.right_bins[tree, nodes] = np.packbits(splits.goes_right, 1, bitorder="little").view(np.uint16)[is_split]
+    forest.right_bins[tree, nodes] = right_bins[is_split]
+
     children = np.stack([2 * nodes, 2 * nodes + 1])
-    is_large = splits.hessians[:, is_split] >= (_PARENT_HESSIAN if forest.classes else _PARENT_ROWS)
-    forest.columns[tree, children[is_large & (children < 2**settings.max_depth)]] = UNDECIDED
+    min_hessian = _PARENT_HESSIAN if forest.classes else _PARENT_ROWS
+    is_large = splits.hessians[:, is_split] >= min_hessian
+    is_shallow = children < 2**settings.max_depth
+    forest.columns[tree, children[is_large & is_shallow]] = UNDECIDED
 
 
 def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings) -> Forest:
-    """Give the oldest growing trees their leaf values. ``forest`` is a result of ``_start_trees``."""
+    """Give the oldest growing trees their leaf values.
+
+    Args:
+        forest: a result of ``_start_trees``. Its ``columns`` are changed in place.
+        sums: ``Sums.leaves``, [trees, channels, leaves].
+    """
     finished = forest.finished + len(sums)
     columns = forest.columns[forest.finished : finished]
     columns[columns == UNDECIDED] = NO_SPLIT
-    is_reachable = np.ones((len(sums), 1), np.bool_)
-    for level in range(MAX_DEPTH):
-        is_split = columns[:, 2**level : 2 << level] >= 0
-        is_reachable = np.stack([is_reachable, is_reachable & is_split], -1).reshape(len(sums), -1)
-    gradients, rows = sums[:, : forest.outputs], sums[:, -1].clip(1, forest.rows)
+    is_reachable = _reachable_leaves(columns)
+
+    gradients = sums[:, : forest.outputs]
+    rows = sums[:, -1].clip(1, forest.rows)
     if forest.classes:
-        hessians = sums[:, forest.outputs : -1].clip(0) + settings.l2 / min(2, forest.outputs)
+        l2 = settings.l2 / min(2, forest.outputs)
+        hessians = sums[:, forest.outputs : -1].clip(min=0) + l2
     else:
-        widths = _WIDTH_HESSIAN * (rows + _WIDTH_PRIOR_ROWS)
-        hessians = np.stack([rows + settings.l2, widths, widths], 1)
+        width_hessians = _WIDTH_HESSIAN * (rows + _WIDTH_PRIOR_ROWS)
+        hessians = np.stack([rows + settings.l2, width_hessians, width_hessians], axis=1)
+
     rate = settings.learning_rate * min(1, finished / _WARM_UP_TREES)
-    values = np.where(is_reachable[:, None], -rate * (gradients / hessians).clip(-_MAX_STEP, _MAX_STEP), 0)
+    newton_steps = (gradients / hessians).clip(-_MAX_STEP, _MAX_STEP)
+    values_by_output = np.where(is_reachable[:, None], -rate * newton_steps, 0)
+    values = values_by_output.swapaxes(1, 2).astype(np.float32)
+    leaf_rows = np.where(is_reachable, np.rint(rows), 0).astype(np.float32)
+
     return replace(
         forest,
-        values=np.concatenate([forest.values, values.swapaxes(1, 2).astype(np.float32)]),
-        leaf_rows=np.concatenate([forest.leaf_rows, (np.rint(rows) * is_reachable).astype(np.float32)]),
+        values=np.concatenate([forest.values, values]),
+        leaf_rows=np.concatenate([forest.leaf_rows, leaf_rows]),
     )
+
+
+def _reachable_leaves(columns: Integers) -> NDArray[np.bool_]:
+    """Return whether a row can reach each leaf, [trees, leaves]. A node without a split sends all rows left."""
+    trees = len(columns)
+    is_reachable: NDArray[np.bool_] = np.ones((trees, 1), np.bool_)
+    for level in range(MAX_DEPTH):
+        first_node = 2**level
+        is_split = columns[:, first_node : 2 * first_node] >= 0
+        left_and_right = np.stack([is_reachable, is_reachable & is_split], axis=-1)
+        is_reachable = left_and_right.reshape(trees, -1)
+    return is_reachable

@@ -14,11 +14,12 @@ import numpy as np
 from appliance.aggregation.trees.binning import cell_counts
 from appliance.aggregation.trees.forest import GROWING_TREES, LEAVES, MAX_BINS, UNDECIDED, Floats, Forest, Integers
 
-_FEATURE_PERCENT, _MIN_FEATURES = 40, 3
+_FEATURE_PERCENT = 40
+_MIN_FEATURES = 3
 _NUMERIC_CELLS = 20
-"""Every cell gets noise, so a histogram merges adjacent bins into this many. Each does so at another offset."""
+"""Every cell gets noise, so a histogram merges adjacent bins into this many cells, at an offset of its own."""
 _MAX_SPLIT_OUTPUTS = 4
-"""With more classes, the trees take turns in which ones choose their splits. Leaves have values for all."""
+"""At most this many outputs choose a tree's splits, so further classes take turns. Leaves have all outputs."""
 _MAX_HISTOGRAM_VALUES = 10**6
 
 
@@ -38,8 +39,9 @@ class HistogramQuery:
 
     @property
     def shape(self) -> tuple[int, int, int, int]:
-        """[gradient and Hessian, outputs, nodes, cells]."""
-        return 2, len(self.outputs), len(self.nodes), int(self.cells.max()) + 1
+        """The shape of the histograms: [gradient and Hessian, outputs, nodes, cells]."""
+        cell_count = int(self.cells.max()) + 1
+        return 2, len(self.outputs), len(self.nodes), cell_count
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,51 +71,99 @@ class RoundQuery:
     """
 
     def __init__(self, forest: Forest) -> None:
-        self.complete = range(forest.finished, max(0, len(forest.columns) - GROWING_TREES))
-        self.histograms = _histogram_queries(forest, self.complete.stop)
-        self._shapes = [
-            (forest.classes if forest.rows and not forest.has_bins else 0,),
-            (0 if forest.classes else 2,),
-            (len(self.complete), forest.outputs * (2 if forest.classes else 1) + 1, LEAVES),
-            (sum(cell_counts(forest).values()),),
-            *(each.shape for each in self.histograms),
+        first_growing = max(0, len(forest.columns) - GROWING_TREES)
+        self.complete = range(forest.finished, first_growing)
+        self.histograms = _histogram_queries(forest, first_growing)
+
+        is_second_round = forest.rows != 0 and not forest.has_bins
+        class_sums = forest.classes if is_second_round else 0
+        if forest.classes:
+            coverage_sums = 0
+            leaf_channels = 2 * forest.outputs + 1  # gradients, Hessians and rows
+        else:
+            coverage_sums = 2
+            leaf_channels = forest.outputs + 1  # gradients and rows
+        counted_cells = sum(cell_counts(forest).values())
+
+        # In the order of the fields of ``Sums``.
+        self._shapes: list[tuple[int, ...]] = [
+            (class_sums,),
+            (coverage_sums,),
+            (len(self.complete), leaf_channels, LEAVES),
+            (counted_cells,),
         ]
+        self._shapes += [query.shape for query in self.histograms]
         self.size = sum(map(math.prod, self._shapes))
 
     def split(self, values: Floats) -> Sums:
-        parts = np.split(values, np.cumsum([*map(math.prod, self._shapes)])[:-1])
-        classes, coverage, leaves, counts, *histograms = map(np.reshape, parts, self._shapes)
-        return Sums(classes, coverage, leaves, counts, histograms)
+        """Return views of the parts of a flat array of ``size`` values."""
+        ends = np.cumsum([math.prod(shape) for shape in self._shapes])
+        flat_parts = np.split(values, ends[:-1])
+        parts = [part.reshape(shape) for part, shape in zip(flat_parts, self._shapes, strict=True)]
+        classes, coverage, leaves, counts, *histograms = parts
+        return Sums(classes=classes, coverage=coverage, leaves=leaves, counts=counts, histograms=histograms)
 
 
 round_query = functools.lru_cache(maxsize=2)(RoundQuery)
 
 
 def _histogram_queries(forest: Forest, first: int) -> list[HistogramQuery]:
-    is_undecided, queries = forest.columns[first:] == UNDECIDED, []
+    """Return a query, with a random subset of the features, for each tree from ``first`` that has undecided nodes."""
+    is_undecided = forest.columns[first:] == UNDECIDED
+    undecided_count = max(1, int(is_undecided.sum()))
     all_outputs = forest.outputs if forest.classes else 1
-    outputs = min(all_outputs, _MAX_SPLIT_OUTPUTS)
-    max_cells = _MAX_HISTOGRAM_VALUES // (2 * outputs * max(1, int(is_undecided.sum())))
-    for tree, nodes in enumerate(map(np.flatnonzero, is_undecided), first):
-        if not len(nodes):
+    output_count = min(all_outputs, _MAX_SPLIT_OUTPUTS)
+    max_cells = _MAX_HISTOGRAM_VALUES // (2 * output_count * undecided_count)
+    rounded_subset = (_FEATURE_PERCENT * forest.features + 50) // 100
+    feature_count = max(_MIN_FEATURES, rounded_subset)
+
+    queries = []
+    for tree, is_node_undecided in enumerate(is_undecided, start=first):
+        nodes = np.flatnonzero(is_node_undecided)
+        if len(nodes) == 0:
             continue
-        # No library's generator, whose stream may change with a release.
-        random = hashlib.shake_128(b"%d %d" % (tree, int(nodes[0]))).digest(4 * (all_outputs + forest.features))
-        output_keys, keys = np.split(np.frombuffer(random, "<u4"), [all_outputs])
-        count = max(_MIN_FEATURES, (_FEATURE_PERCENT * forest.features + 50) // 100)
-        features = np.argsort(keys, kind="stable")[:count]
-        cells = _merge_bins(forest, features, keys[features].astype(np.int64))
-        count = max(1, int((cells.max(1) < max_cells).sum()))
-        chosen = (tree * outputs + np.argsort(output_keys[:outputs], kind="stable")) % all_outputs
-        queries.append(HistogramQuery(tree, nodes, chosen, features[:count], cells[:count]))
+
+        keys = _random_keys(tree, node=int(nodes[0]), count=all_outputs + forest.features)
+        output_keys, feature_keys = np.split(keys, [all_outputs])
+        output_order = np.argsort(output_keys[:output_count], kind="stable")
+        outputs = (tree * output_count + output_order) % all_outputs
+
+        features = np.argsort(feature_keys, kind="stable")[:feature_count]
+        cells = _merge_bins(forest, features, offsets=feature_keys[features])
+        is_within_limit = cells.max(axis=1) < max_cells
+        kept = max(1, int(is_within_limit.sum()))
+
+        query = HistogramQuery(tree=tree, nodes=nodes, outputs=outputs, features=features[:kept], cells=cells[:kept])
+        queries.append(query)
     return queries
 
 
+def _random_keys(tree: int, node: int, count: int) -> Integers:
+    """Return ``count`` pseudorandom 32-bit integers, which depend only on the tree and the node."""
+    # No library's generator, whose stream may change with a release.
+    stream = hashlib.shake_128(b"%d %d" % (tree, node))
+    return np.frombuffer(stream.digest(4 * count), "<u4").astype(np.int64)
+
+
 def _merge_bins(forest: Forest, features: Integers, offsets: Integers) -> Integers:
-    """Return ``HistogramQuery.cells``. Unused bins follow bin 1, where a code is until it gets a bin of its own."""
-    counts, bins = forest.bin_counts[features, None], np.arange(MAX_BINS)
-    strides = np.where(features[:, None] < forest.numbers, -((1 - counts) // _NUMERIC_CELLS), 1)
-    cells: Integers = np.where(bins < counts, 1 + (bins - 1 + offsets[:, None] % strides) // strides, 1)
+    """Return ``HistogramQuery.cells``. ``offsets`` shift the boundaries between each feature's cells.
+
+    Unused bins share the cell of bin 1, because a code is in bin 1 until it gets a bin of its own.
+    """
+    bin_counts = forest.bin_counts[features, None]
+    value_bins = bin_counts - 1  # without the bin of the missing values
+    numeric_strides = (value_bins + _NUMERIC_CELLS - 1) // _NUMERIC_CELLS  # rounded up
+    is_numeric = features[:, None] < forest.numbers
+    strides = np.where(is_numeric, numeric_strides, 1)
+
+    bins = np.arange(MAX_BINS)
+    shifts = offsets[:, None] % strides
+    merged = 1 + (bins - 1 + shifts) // strides
+    cells: Integers = np.where(bins < bin_counts, merged, 1)
     cells[:, 0] = 0
-    cells[1:] += (cells.max(1) + 1).cumsum()[:-1, None]
+
+    # Each feature's cells are numbered from the end of the previous feature's cells.
+    widths = cells.max(axis=1) + 1
+    ends = widths.cumsum()
+    cells[1:] += ends[:-1, None]
     return cells

@@ -9,10 +9,12 @@ from appliance.aggregation.trees.forest import Floats, Forest, Integers
 from appliance.aggregation.trees.queries import HistogramQuery
 
 _L2 = 15.0
-_MIN_HESSIAN, _MIN_ROWS = 0.5, 10.0
-"""The min size of a child, in classification and in regression."""
+_MIN_HESSIAN = 0.5
+"""The smallest Hessian of a child in classification."""
+_MIN_ROWS = 10.0
+"""The fewest rows of a child in regression."""
 _FEW_CATEGORIES = 16
-"""Sorting more values than this finds gains by chance, so those are discounted."""
+"""Sorting more categories than this finds gains by chance, so their gains are discounted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,8 +22,10 @@ class Splits:
     """The best split of each node of a query.
 
     Attributes:
-        goes_right: [nodes, MAX_BINS].
-        hessians: [left and right, nodes].
+        gains: [nodes]: the split's gain, after the discounts for noise.
+        columns: [nodes]: the split's feature.
+        goes_right: [nodes, MAX_BINS]: whether each bin of that feature goes right.
+        hessians: [left and right, nodes]: each child's Hessian, summed over the outputs.
     """
 
     gains: Floats
@@ -30,57 +34,151 @@ class Splits:
     hessians: Floats
 
 
-def find_splits(forest: Forest, query: HistogramQuery, histograms: Floats) -> Splits:
-    """Try two splits at each cell. One sends the cells up to it left, with categories sorted by their gradient.
+class _CellLayout:
+    """Where the features of a query are in its sequence of cells.
 
-    The other sends missing numbers right instead, or only this one category left.
+    Attributes:
+        indices: [cells]: 0, 1, 2 and so on.
+        starts: [features]: each feature's first cell, which holds its missing values.
+        widths: [features]: each feature's number of cells.
+        owners: [cells]: the index of each cell's feature in ``query.features``.
+        is_category: [cells]: whether the cell's feature is categorical.
     """
-    starts, cells, nodes = query.cells[:, 0], np.arange(query.shape[-1]), np.arange(len(query.nodes))
-    widths = np.diff(starts, append=len(cells))
-    owner = np.repeat(np.arange(len(starts)), widths)
-    start, width, is_category = starts[owner], widths[owner], query.features[owner] >= forest.numbers
-    # Each feature's cells add up to the node's total, so the weighted mean of those sums removes some noise.
-    totals = np.diff(histograms.cumsum(-1)[..., starts + widths - 1], prepend=0)
-    whole = (totals / widths).cumsum(-1)[..., -1:] / (1 / widths).cumsum()[-1]
-    histograms = histograms + np.repeat((whole - totals) / widths, widths, -1)
 
-    order = np.tile(cells, (len(nodes), 1))
-    if is_category.any():
-        gradient, hessian = histograms[:, 0][..., is_category]
-        key = _ratio(gradient - _ratio(*whole[:, 0]) * hessian, hessian)
-        order[:, is_category] = cells[is_category][np.lexsort((key, np.broadcast_to(owner[is_category], key.shape)))]
-        histograms = histograms.reshape(*query.shape[:2], -1).take(order + len(cells) * nodes[:, None], -1)
+    def __init__(self, forest: Forest, query: HistogramQuery) -> None:
+        self.count = query.shape[-1]
+        self.indices = np.arange(self.count)
+        self.starts = query.cells[:, 0]
+        self.widths = np.diff(self.starts, append=self.count)
+        self.owners = np.repeat(np.arange(len(self.starts)), self.widths)
+        self.is_category = query.features[self.owners] >= forest.numbers
 
-    first = np.concatenate([start, np.where(is_category, cells, start + 1)])
-    last, width = np.tile(cells, 2), np.tile(width, 2)
-    cumulative = histograms.cumsum(-1)
-    left = np.tile(cumulative, 2) - (cumulative - histograms).take(first, -1)
-    right = whole - left
-    gains = _score(left) + _score(right) - _score(whole)
-    hessians = np.stack([_add_outputs(left[1]), _add_outputs(right[1])])
-    smaller, left_cells = hessians.min(0), last - first + 1
+
+def find_splits(forest: Forest, query: HistogramQuery, histograms: Floats) -> Splits:
+    """Return the best split of each node of a query, given histograms of the shape ``query.shape``."""
+    cells = _CellLayout(forest, query)
+    histograms, node_totals = _reconcile_totals(histograms, cells)
+    histograms, order = _sort_categories(histograms, node_totals, cells)
+
+    first, last = _candidate_ranges(cells)
+    sums_through = histograms.cumsum(axis=-1)
+    sums_before = sums_through - histograms
+    left = np.tile(sums_through, 2) - sums_before.take(first, axis=-1)  # two candidates end at each cell
+    right = node_totals - left
+    gains = _score(left) + _score(right) - _score(node_totals)
+
+    _, left_hessians = left
+    _, right_hessians = right
+    hessians = np.stack([_add_outputs(left_hessians), _add_outputs(right_hessians)])
+    smaller_hessian = hessians.min(axis=0)
+    _discount_gains(gains, cells, left_cells=last - first + 1, hessian=smaller_hessian / len(query.outputs))
+    min_hessian = _MIN_HESSIAN if forest.classes else _MIN_ROWS
+    gains[smaller_hessian < min_hessian] = 0
+
+    nodes = np.arange(len(query.nodes))
+    best = gains.argmax(axis=1)
+    best_owners = cells.owners[last[best]]
+    is_outside_range = (cells.indices < first[best, None]) | (cells.indices > last[best, None])
+    cell_goes_right = np.empty(order.shape, np.bool_)
+    cell_goes_right[nodes[:, None], order] = is_outside_range  # undoes the sort
+
+    return Splits(
+        gains=gains[nodes, best],
+        columns=query.features[best_owners],
+        goes_right=cell_goes_right[nodes[:, None], query.cells[best_owners]],
+        hessians=hessians[:, nodes, best],
+    )
+
+
+def _reconcile_totals(histograms: Floats, cells: _CellLayout) -> tuple[Floats, Floats]:
+    """Return histograms in which all features of a node have the same total, and the totals [2, outputs, nodes, 1].
+
+    Without noise, each feature's cells add up to the node's total, so the weighted mean of the features' totals removes
+    some noise. Sums use ``cumsum``, which gives the same bits on every machine.
+    """
+    last_cells = cells.starts + cells.widths - 1
+    running_totals = histograms.cumsum(axis=-1)[..., last_cells]
+    feature_totals = np.diff(running_totals, prepend=0)
+
+    weighted_sum = (feature_totals / cells.widths).cumsum(axis=-1)[..., -1:]
+    total_weight = (1 / cells.widths).cumsum()[-1]
+    node_totals = weighted_sum / total_weight
+
+    corrections = (node_totals - feature_totals) / cells.widths
+    corrected = histograms + np.repeat(corrections, cells.widths, axis=-1)
+    return corrected, node_totals
+
+
+def _sort_categories(histograms: Floats, node_totals: Floats, cells: _CellLayout) -> tuple[Floats, Integers]:
+    """Sort the cells of each categorical feature by the first output's gradient, separately for each node.
+
+    Returns the sorted histograms, and the original cell at each position, [nodes, cells].
+    """
+    channels, outputs, nodes, _ = histograms.shape
+    order = np.tile(cells.indices, (nodes, 1))
+    is_category = cells.is_category
+    if not is_category.any():
+        return histograms, order
+
+    gradient, hessian = histograms[:, 0][..., is_category]
+    node_gradient, node_hessian = node_totals[:, 0]
+    expected_gradient = _ratio(node_gradient, node_hessian) * hessian
+    key = _ratio(gradient - expected_gradient, hessian)
+
+    owners = np.broadcast_to(cells.owners[is_category], key.shape)
+    ranking = np.lexsort((key, owners))  # by owner, then by key
+    order[:, is_category] = cells.indices[is_category][ranking]
+
+    flat = histograms.reshape(channels, outputs, -1)
+    node_offsets = cells.count * np.arange(nodes)[:, None]
+    return flat.take(order + node_offsets, axis=-1), order
+
+
+def _candidate_ranges(cells: _CellLayout) -> tuple[Integers, Integers]:
+    """Return the first and the last cell that each candidate split sends left, both [2 * cells].
+
+    Two candidates end at each cell. In the first half, a range starts at its feature's first cell. In the second half,
+    a numeric range leaves out the missing values, and a categorical range has only one category.
+    """
+    feature_starts = cells.starts[cells.owners]
+    other_starts = np.where(cells.is_category, cells.indices, feature_starts + 1)
+    first = np.concatenate([feature_starts, other_starts])
+    last = np.tile(cells.indices, 2)
+    return first, last
+
+
+def _discount_gains(gains: Floats, cells: _CellLayout, left_cells: Integers, hessian: Floats) -> None:
+    """Reduce the gains [nodes, candidates] in place, by the part that is likely due to noise.
+
+    Args:
+        left_cells: [candidates]: the number of cells that go left.
+        hessian: [nodes, candidates]: the smaller child's Hessian, averaged over the outputs.
+    """
     # The more cells of noise a sum has for its rows, the less of its gain is real.
-    signal = np.maximum(smaller / len(query.outputs), _MIN_HESSIAN)
-    gains *= signal / (signal + left_cells * (1 - left_cells / width))
-    discount = np.where(is_category, np.minimum(1, _FEW_CATEGORIES / widths[owner]), 1)
-    gains[:, : len(cells)] *= discount * discount
-    gains[smaller < (_MIN_HESSIAN if forest.classes else _MIN_ROWS)] = 0
+    feature_widths = cells.widths[cells.owners]
+    left_fraction = left_cells / np.tile(feature_widths, 2)
+    noise = left_cells * (1 - left_fraction)
+    signal = np.maximum(hessian, _MIN_HESSIAN)
+    gains *= signal / (signal + noise)
 
-    best = gains.argmax(1)
-    is_right, chosen = np.empty(order.shape, np.bool_), owner[last[best]]
-    is_right[nodes[:, None], order] = (cells < first[best, None]) | (cells > last[best, None])
-    goes_right = is_right[nodes[:, None], query.cells[chosen]]
-    return Splits(gains[nodes, best], query.features[chosen], goes_right, hessians[:, nodes, best])
+    # Only the first half of the candidates profits from sorting the categories.
+    category_discount = np.minimum(1, _FEW_CATEGORIES / feature_widths)
+    discount = np.where(cells.is_category, category_discount, 1)
+    gains[:, : cells.count] *= discount * discount
 
 
 def _ratio(gradient: Floats, hessian: Floats) -> Floats:
+    """Return G / (H + lambda). Noise can make a Hessian negative, which counts as 0."""
     return gradient / (np.maximum(hessian, 0.0) + _L2)
 
 
 def _score(sums: Floats) -> Floats:
-    return _add_outputs(sums[0] * _ratio(sums[0], sums[1]))
+    """Return G^2 / (H + lambda), summed over the outputs, for sums [gradient and Hessian, outputs, ...]."""
+    gradient, hessian = sums
+    return _add_outputs(gradient * _ratio(gradient, hessian))
 
 
 def _add_outputs(values: Floats) -> Floats:
+    """Sum over the first axis sequentially, which gives the same bits on every machine."""
     total: Floats = sum(values[1:], start=values[0])
     return total
