@@ -27,11 +27,12 @@ from appliance.trainer.tabular.holdout_split import group_mask
 
 Transform = Callable[[Tensor], Tensor]
 ID_TIMEOUT_S = 60.0
-_ID_BLOCKS, _ID_BLOCK_BYTES = 32, 4096
+_ID_BLOCKS = 32
+_ID_BLOCK_BYTES = 4096
 
 
 class LabelledImage(NamedTuple):
-    """An image file. Those with the same ``group`` are on the same side of the split."""
+    """An image file. Images with the same ``group`` are on the same side of the split."""
 
     path: str
     label: int
@@ -49,8 +50,11 @@ class _Decoder:
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
         image = self.images[index]
-        pixels = torch.from_numpy(read_image(Path(image.path), self.options.size, self.options.bit_depth)[0])
-        return self.transform(pixels) if self.transform else pixels, image.label
+        array, _ = read_image(Path(image.path), self.options.size, self.options.bit_depth)
+        pixels = torch.from_numpy(array)
+        if self.transform:
+            pixels = self.transform(pixels)
+        return pixels, image.label
 
 
 class StoredImages(Stored):
@@ -59,13 +63,15 @@ class StoredImages(Stored):
     def __init__(
         self, images: Sequence[LabelledImage], options: ImageOptions, transform: Transform | None = None
     ) -> None:
-        super().__init__(_Decoder(images, options, transform))
-        self.images, self._ids = images, list[str]()
+        super().__init__(_Decoder(images=images, options=options, transform=transform))
+        self.images = images
+        self._ids: list[str] = []
 
     def sample_ids(self) -> list[str] | None:
         """See ``Task.sample_ids``. None if reading them takes so long that the trainer would seem to hang."""
         deadline = time.monotonic() + ID_TIMEOUT_S
-        for image in self.images[len(self._ids) :]:
+        unread_images = self.images[len(self._ids) :]
+        for image in unread_images:
             if time.monotonic() > deadline:
                 return None
             self._ids.append(image_id(image.path))
@@ -74,9 +80,13 @@ class StoredImages(Stored):
     def digest(self) -> bytes:
         """Return a digest of the files' names, classes, sizes and modification times."""
         hasher = hashlib.sha256()
-        for path, label, *_ in self.images:
-            status = os.stat(path) if os.path.exists(path) else None
-            hasher.update(ascii((path, label, status and (status.st_size, status.st_mtime_ns))).encode())
+        for image in self.images:
+            size_and_time = None
+            if os.path.exists(image.path):
+                status = os.stat(image.path)
+                size_and_time = (status.st_size, status.st_mtime_ns)
+            entry = ascii((image.path, image.label, size_and_time))
+            hasher.update(entry.encode())
         return hasher.digest()
 
 
@@ -84,14 +94,18 @@ def image_id(path: str) -> str:
     """Identify a file under any name, by its size and evenly spaced blocks. Reading all of it would be slow."""
     if not os.path.isfile(path):  # opening a pipe would block
         return path
+
     try:
         with open(path, "rb") as file:
             size = os.fstat(file.fileno()).st_size
-            starts = range(0, size, max(_ID_BLOCK_BYTES, size // _ID_BLOCKS))
+            stride = max(_ID_BLOCK_BYTES, size // _ID_BLOCKS)
+            starts = range(0, size, stride)
             blocks = b"".join(os.pread(file.fileno(), _ID_BLOCK_BYTES, start) for start in starts)
     except OSError:
         return path  # decoding reports it
-    return f"{size} {hashlib.sha256(blocks).hexdigest()}"
+
+    digest = hashlib.sha256(blocks).hexdigest()
+    return f"{size} {digest}"
 
 
 def read_images(
@@ -107,52 +121,92 @@ def read_images(
     Raises:
         OperatorError: an option, the directory or an image is unusable.
     """
-    return load_datasets(data, parse_image_options(TaskSettings(options={**options, "classes": classes})), transform)
+    settings = TaskSettings(options={**options, "classes": classes})
+    return load_datasets(data, parse_image_options(settings), transform)
 
 
 def load_datasets(
     data: Data, options: ImageOptions, transform: Transform | None, mode: ReadMode = ReadMode.INFERRED
 ) -> tuple[StoredImages, StoredImages, list[str]]:
-    """Like ``read_images``. In private training an unusable image gives only a warning: an error would reveal it."""
+    """Return the training set, the validation set and the notes of this site's shard. Raises OperatorError.
+
+    In private training an unusable image gives only a warning, because an error would reveal the image.
+    """
     if data.path is None:
         raise OperatorError('data: path is missing; set source = "images", and path to the directory')
-    notes: list[str] = []
-    training = _list_labelled(data.path, data, options, mode, notes)
-    if data.held_out is not None:
-        validation = _list_labelled(data.held_out, data, options, mode, notes)
-        if options.group and (both := {each.group for each in training} & {each.group for each in validation}):
-            raise DataError(f"{data.path} and {data.held_out} have the same groups: {format_examples(sorted(both))}")
+
+    training, notes = _list_labelled(data.path, data, options, mode)
+    if data.held_out is None:
+        training, validation = _split_by_group(training, options, mode, data.seed)
     else:
-        mask = group_mask([each.group for each in training], np.arange(len(training)), options.held_out, data.seed)
-        if not mask.any() and options.group is None and mode is ReadMode.INFERRED:
-            mask[:1] = True
-        validation = [each for each, is_held_out in zip(training, mask, strict=True) if is_held_out]
-        training = [each for each, is_held_out in zip(training, mask, strict=True) if not is_held_out]
-    if min(len(training), len(validation)) < data.shards:
-        raise DataError(
-            f"{data.path}: the split gives {len(training)} training and {len(validation)} validation images, too few "
-            f"for {data.shards} shard{'s' * (data.shards > 1)}; it needs more {'groups' if options.group else 'images'}"
-            ", or a separate directory (held_out in node.toml)",
-            "other",
-        )
+        validation, validation_notes = _list_labelled(data.held_out, data, options, mode)
+        notes += validation_notes
+        if options.group:
+            _require_separate_groups(training, validation, data)
+    _require_enough_images(len(training), len(validation), data, options)
+
     if mode is ReadMode.PRIVATE and data.shards > 1:
         notes.append(warning_line("one image can move others between shards, so privacy.epsilon does not hold"))
-    shard = partition(np.array([each.label for each in training]), data.shards, data.alpha, data.seed)[data.shard]
-    training, validation = [training[index] for index in shard], validation[data.shard :: data.shards]
+    labels = np.array([image.label for image in training])
+    shards = partition(labels, data.shards, data.alpha, data.seed)
+    training = [training[index] for index in shards[data.shard]]
+    validation = validation[data.shard :: data.shards]
+
     notes += _check_images([*training, *validation], options, mode)
-    if absent := sorted(set(range(len(options.classes))) - {each.label for each in training}):
-        notes.append(f"no training image of {format_examples([options.classes[index] for index in absent])}")
+    present_labels = {image.label for image in training}
+    absent_classes = [name for label, name in enumerate(options.classes) if label not in present_labels]
+    if absent_classes:
+        notes.append(f"no training image of {format_examples(absent_classes)}")
     return StoredImages(training, options, transform), StoredImages(validation, options), notes
 
 
+def _split_by_group(
+    images: Sequence[LabelledImage], options: ImageOptions, mode: ReadMode, seed: int
+) -> tuple[list[LabelledImage], list[LabelledImage]]:
+    """Return the training images and the validation images."""
+    groups = [image.group for image in images]
+    mask = group_mask(groups, np.arange(len(images)), options.held_out, seed)
+    may_move_image = options.group is None and mode is ReadMode.INFERRED
+    if may_move_image and not mask.any():
+        mask[:1] = True  # the first image becomes the validation set
+
+    training = [image for image, is_held_out in zip(images, mask, strict=True) if not is_held_out]
+    validation = [image for image, is_held_out in zip(images, mask, strict=True) if is_held_out]
+    return training, validation
+
+
+def _require_separate_groups(training: list[LabelledImage], validation: list[LabelledImage], data: Data) -> None:
+    training_groups = {image.group for image in training}
+    validation_groups = {image.group for image in validation}
+    if shared := sorted(training_groups & validation_groups):
+        raise DataError(f"{data.path} and {data.held_out} have the same groups: {format_examples(shared)}")
+
+
+def _require_enough_images(training_count: int, validation_count: int, data: Data, options: ImageOptions) -> None:
+    """Raise DataError unless each shard can have a training image and a validation image."""
+    if min(training_count, validation_count) >= data.shards:
+        return
+
+    shard_noun = "shards" if data.shards > 1 else "shard"
+    lacking = "groups" if options.group else "images"
+    raise DataError(
+        f"{data.path}: the split gives {training_count} training and {validation_count} validation images, too few "
+        f"for {data.shards} {shard_noun}; it needs more {lacking}, or a separate directory (held_out in node.toml)",
+        "other",
+    )
+
+
 def _list_labelled(
-    root: Path, data: Data, options: ImageOptions, mode: ReadMode, notes: list[str]
-) -> list[LabelledImage]:
+    root: Path, data: Data, options: ImageOptions, mode: ReadMode
+) -> tuple[list[LabelledImage], list[str]]:
+    """Return the images of the study's classes below ``root``, and notes on the files that are left out."""
     directory = list_images(root)
-    notes += directory.notes
+    notes = list(directory.notes)
     names = class_names(directory.files, data)
     labels = class_indices(names, options.classes)
-    if unknown := sorted({name for name, label in zip(names, labels, strict=True) if label < 0}):
+
+    unknown = sorted({name for name, label in zip(names, labels, strict=True) if label < 0})
+    if unknown:
         text = (
             f"{root}: the study has no class {format_examples(unknown)}, only {format_examples(options.classes)}; "
             "rename or move the directory, map it with values.class in node.toml, or list it in a new study"
@@ -160,27 +214,39 @@ def _list_labelled(
         if mode is not ReadMode.PRIVATE:
             raise DataError(text, "unknown-class")
         notes.append(warning_line(f"{text}. Its images are left out"))
+
     images = []
     for file, label in zip(directory.files, labels, strict=True):
         if label >= 0:
             name = canonical(file)
             group = name if options.group is None else _find_group(root, name, options.group)
-            images.append(LabelledImage(os.path.join(root, file), label, group))
-    return images
+            images.append(LabelledImage(path=os.path.join(root, file), label=label, group=group))
+    return images, notes
 
 
 def _find_group(root: Path, file: str, pattern: str) -> str:
+    """Return what the pattern captures in a file's path, or the whole match if the pattern has no capturing group."""
     match = re.search(pattern, file)
-    if group := match and ("/".join(filter(None, match.groups())) if match.re.groups else match[0]):
-        return group
-    raise DataError(f"{root}: task.options.group finds no patient in {format_examples([file])}; rename the file")
+    if match is None:
+        group = ""
+    elif match.re.groups:
+        group = "/".join([captured for captured in match.groups() if captured])
+    else:
+        group = match[0]
+
+    if not group:
+        raise DataError(f"{root}: task.options.group finds no patient in {format_examples([file])}; rename the file")
+    return group
 
 
 def _check_images(images: Sequence[LabelledImage], options: ImageOptions, mode: ReadMode) -> list[str]:
-    survey, notes = survey_images([Path(each.path) for each in images], options.bit_depth), list[str]()
-    if survey.errors and mode is not ReadMode.PRIVATE:
-        raise DataError(survey.error_text)
+    """Decode the images, and return notes. Raises DataError for an unusable image, unless training is private."""
+    survey = survey_images([Path(image.path) for image in images], options.bit_depth)
+
+    notes: list[str] = []
     if survey.errors:
+        if mode is not ReadMode.PRIVATE:
+            raise DataError(survey.error_text)
         notes.append(warning_line(f"{survey.error_text}. They contribute nothing"))
     if survey.count < len(images):
         notes.append(f"{survey.count} of {len(images)} images were checked; the others are when they are used")

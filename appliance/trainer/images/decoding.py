@@ -20,9 +20,13 @@ MAX_PIXELS = 80_000_000
 SURVEY_TIMEOUT_S = 30.0
 """Limit for reading a directory before training. The other images are checked when they are used."""
 _FORMATS = ("JPEG", "PNG", "TIFF", "BMP", "GIF", "WEBP", "PPM", "JPEG2000", "AVIF")
-"""Pillow knows many more, and runs Ghostscript for one of them."""
+"""The formats that are read. Pillow knows many more formats, and runs Ghostscript for one of them."""
 _OVERSIZED = f"has over {MAX_PIXELS // 10**6} megapixels; scale it down, or cut it into tiles"
-_PHOTOMETRIC_TAG, _WHITE_IS_ZERO = 262, 0
+_PHOTOMETRIC_TAG = 262
+_WHITE_IS_ZERO = 0
+_16_BIT_COLOUR_MODE = re.compile(r"(RGB[AaX]?|LA|CMYK);16")
+_DICOM_PREAMBLE_BYTES = 128
+_DICOM_MAGIC = b"DICM"
 
 
 class ImageError(DataError):
@@ -34,12 +38,14 @@ def read_image(path: Path, size: int, bit_depth: BitDepth) -> tuple[NDArray[np.f
     try:
         if path.exists() and not path.is_file():  # opening a pipe would block
             raise ValueError("it is not a regular file")
+
         Image.init()
+        formats = [name for name in _FORMATS if name in Image.OPEN]
         # Pillow warns of damaged metadata, and of sizes that are rejected here.
         with (
             warnings.catch_warnings(action="ignore"),
             path.open("rb") as file,  # given a path, Pillow maps the file, and garbles a rotated TIFF
-            Image.open(file, formats=[each for each in _FORMATS if each in Image.OPEN]) as image,
+            Image.open(file, formats=formats) as image,
         ):
             return _decode(image, size, bit_depth)
     except ImageError as error:
@@ -47,52 +53,99 @@ def read_image(path: Path, size: int, bit_depth: BitDepth) -> tuple[NDArray[np.f
     except Image.DecompressionBombError:
         reason = _OVERSIZED
     except UnidentifiedImageError:
-        with path.open("rb") as file:
-            kind = "DICOM" if file.read(132)[128:] == b"DICM" else "damaged, or in a format that can't be read"
+        kind = "DICOM" if _is_dicom(path) else "damaged, or in a format that can't be read"
         reason = f"is {kind}; convert it to PNG, JPEG or TIFF, or remove it"
     except MemoryError:
         raise
     except Exception as error:  # Pillow's decoders raise many types
-        reason = f"can't be read ({getattr(error, 'strerror', None) or error}); replace or remove it"
+        cause = getattr(error, "strerror", None) or error
+        reason = f"can't be read ({cause}); replace or remove it"
+
     raise ImageError(format_examples([f"{path} {reason}"]))
 
 
+def _is_dicom(path: Path) -> bool:
+    with path.open("rb") as file:
+        header = file.read(_DICOM_PREAMBLE_BYTES + len(_DICOM_MAGIC))
+    return header[_DICOM_PREAMBLE_BYTES:] == _DICOM_MAGIC
+
+
 def _decode(image: Image.Image, size: int, bit_depth: BitDepth) -> tuple[NDArray[np.float32], float | None]:
+    """Return the result of ``read_image`` for an open image. The message of an ImageError lacks the file's name."""
     if image.width * image.height > MAX_PIXELS:
         raise ImageError(_OVERSIZED)
     if image.format != "MPO" and getattr(image, "is_animated", False):  # MPO is a camera's JPEG with previews
         raise ImageError("has several pages or frames; save each as a file")
-    has_16_bit_colour = re.search(r"(RGB[AaX]?|LA|CMYK);16", str(getattr(image, "tile", "")))
-    is_inverted = getattr(image, "tag_v2", {}).get(_PHOTOMETRIC_TAG) == _WHITE_IS_ZERO
-    image.draft(None, (4 * size, 4 * size))  # decodes a large JPEG several times faster
+
+    # Only some of Pillow's image classes have these attributes.
+    tiles = getattr(image, "tile", "")
+    tiff_tags = getattr(image, "tag_v2", {})
+    has_16_bit_colour = _16_BIT_COLOUR_MODE.search(str(tiles)) is not None
+    is_inverted = tiff_tags.get(_PHOTOMETRIC_TAG) == _WHITE_IS_ZERO
+
+    image.draft(mode=None, size=(4 * size, 4 * size))  # decodes a large JPEG several times faster
     image = ImageOps.exif_transpose(image)
     if image.mode.startswith(("I", "F")):
-        values = np.array(image, np.float32)
-        peak = float(values.max())
-        scaled = Image.fromarray(_scale(values, bit_depth, is_float=image.mode == "F"))
-        grey = np.asarray(scaled.resize((size, size), Image.Resampling.BILINEAR))
-        return np.stack([1 - grey if is_inverted else grey] * 3), peak  # Pillow inverts only up to 8 bits
+        return _decode_deep_grey(image, size, bit_depth, is_inverted=is_inverted)
+
     if image.has_transparency_data:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+        image = _on_white_background(image)
     image = image.convert("RGB")
-    if has_16_bit_colour and (bit_depth != 16 or 0 < np.asarray(image).max() < 16):
-        raise ImageError(
-            "has 16-bit colour or alpha, of which only the upper 8 bits can be read; that needs values over the "
-            "whole range, and bit_depth = 16. Convert it to 8 bits, or to 16-bit grey"
-        )
-    pixels = np.asarray(image.resize((size, size), Image.Resampling.BILINEAR), np.float32)
-    return np.ascontiguousarray(pixels.transpose(2, 0, 1)) / np.float32(255), None
+    if has_16_bit_colour:
+        _require_full_range(image, bit_depth)
+
+    resized = image.resize((size, size), Image.Resampling.BILINEAR)
+    channels_first = np.asarray(resized, np.float32).transpose(2, 0, 1)
+    pixels = np.ascontiguousarray(channels_first) / np.float32(255)
+    return pixels, None
+
+
+def _decode_deep_grey(
+    image: Image.Image, size: int, bit_depth: BitDepth, *, is_inverted: bool
+) -> tuple[NDArray[np.float32], float]:
+    """Return a grey image of more than 8 bits as [3, size, size], and its largest value before scaling."""
+    values = np.array(image, np.float32)
+    peak = float(values.max())
+
+    scaled = Image.fromarray(_scale(values, bit_depth, is_float=image.mode == "F"))
+    grey = np.asarray(scaled.resize((size, size), Image.Resampling.BILINEAR))
+    if is_inverted:  # Pillow inverts only up to 8 bits
+        grey = 1 - grey
+    return np.stack([grey, grey, grey]), peak
+
+
+def _on_white_background(image: Image.Image) -> Image.Image:
+    background = Image.new("RGBA", image.size, "white")
+    return Image.alpha_composite(background, image.convert("RGBA"))
+
+
+def _require_full_range(upper_bits: Image.Image, bit_depth: BitDepth) -> None:
+    """Raise ImageError unless the upper 8 bits of a 16-bit colour image are enough to represent it."""
+    if bit_depth == 16:
+        is_nearly_black = 0 < np.asarray(upper_bits).max() < 16
+        if not is_nearly_black:
+            return
+    raise ImageError(
+        "has 16-bit colour or alpha, of which only the upper 8 bits can be read; that needs values over the "
+        "whole range, and bit_depth = 16. Convert it to 8 bits, or to 16-bit grey"
+    )
 
 
 def _scale(values: NDArray[np.float32], bit_depth: BitDepth, *, is_float: bool) -> NDArray[np.float32]:
-    low, high = float(values.min()), float(values.max())
+    """Scale pixel values to the range from 0 to 1. Raises ImageError if they don't fit the bit depth."""
+    low = float(values.min())
+    high = float(values.max())
     if not np.isfinite([low, high]).all():
         raise ImageError("has NaN or infinite pixels; replace or remove it")
+
     if bit_depth == "min-max":
-        return (values - np.float32(low)) / np.float32(high - low or 1)
+        span = high - low if high > low else 1
+        return (values - np.float32(low)) / np.float32(span)
+
     limit = 1 if is_float else 2**bit_depth - 1
     if low < 0 or high > limit:
-        depth = 16 if low >= 0 and high < 2**16 and not is_float else '"min-max"'
+        fits_16_bits = not is_float and low >= 0 and high < 2**16
+        depth = 16 if fits_16_bits else '"min-max"'
         raise ImageError(
             f"has values from {low:g} to {high:g}, outside 0 to {limit}; the study needs bit_depth = {depth}"
         )
@@ -105,7 +158,7 @@ class Survey:
 
     Attributes:
         count: the number of images that were tried.
-        errors: the message for each unusable one.
+        errors: the message for each unusable image.
         peak: the largest value in the images of more than 8 bits, or 0.
     """
 
@@ -121,32 +174,46 @@ class Survey:
         except ImageError as error:
             self.errors.append(str(error))
             return None
-        self.peak = max(self.peak, peak or 0)
+
+        if peak is not None:
+            self.peak = max(self.peak, peak)
         return pixels
 
     @property
     def bit_depth(self) -> int:
         """The smallest usual depth that holds ``peak``. Floating-point images, from 0 to 1, don't count."""
-        return next((bits for bits in (8, 10, 12, 14) if 1 < self.peak < 2**bits), 16)
+        for bits in (8, 10, 12, 14):
+            if 1 < self.peak < 2**bits:
+                return bits
+        return 16
 
     def depth_warnings(self, bit_depth: BitDepth) -> list[str]:
         """Return a warning if the images use so little of this depth that they are nearly black."""
-        if bit_depth == "min-max" or not 1 < self.peak < 2 ** (bit_depth - 3):
+        if bit_depth == "min-max":
             return []
-        text = f"the 16-bit images reach only {self.peak:g} of {2**bit_depth - 1}, so they are nearly black"
+        is_nearly_black = 1 < self.peak < 2 ** (bit_depth - 3)
+        if not is_nearly_black:
+            return []
+
+        white = 2**bit_depth - 1
+        text = f"the 16-bit images reach only {self.peak:g} of {white}, so they are nearly black"
         return [warning_line(f'{text}; they need bit_depth = {self.bit_depth}, or "min-max" if the sites differ')]
 
     @property
     def error_text(self) -> str:
-        return f"{len(self.errors)} of {self.count} images can't be used: {format_examples(self.errors, '. ')}"
+        examples = format_examples(self.errors, separator=". ")
+        return f"{len(self.errors)} of {self.count} images can't be used: {examples}"
 
 
 def survey_images(paths: Sequence[Path], bit_depth: BitDepth, clock: Clock = system_clock) -> Survey:
     """Decode images for up to ``SURVEY_TIMEOUT_S``, in an order that covers all classes."""
-    survey, deadline = Survey(), clock() + SURVEY_TIMEOUT_S
-    for index in np.random.default_rng(0).permutation(len(paths)):
+    survey = Survey()
+    deadline = clock() + SURVEY_TIMEOUT_S
+    order = np.random.default_rng(seed=0).permutation(len(paths))
+    for index in order:
         if clock() > deadline:
             break
-        survey.read(paths[index], 16, bit_depth)
+        survey.read(paths[index], size=16, bit_depth=bit_depth)
+
     survey.errors.sort()
     return survey

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
@@ -28,8 +29,8 @@ class ImageDirectory:
     """The images below ``root``.
 
     Attributes:
-        files: their relative paths, sorted.
-        notes: what was left out.
+        files: the images' relative paths, sorted.
+        notes: messages about the entries that were left out.
     """
 
     root: Path
@@ -37,9 +38,27 @@ class ImageDirectory:
     notes: list[str]
 
 
+class _Entry(NamedTuple):
+    """A directory entry that is still to be visited.
+
+    Attributes:
+        name: its path relative to the root, with the names of any links.
+        path: its absolute path.
+        is_resolved: whether the entry is a link, and ``path`` is already the link's target.
+    """
+
+    name: str
+    path: str
+    is_resolved: bool = False
+
+
 def format_examples(names: Sequence[str], separator: str = ", ", limit: int = 5) -> str:
-    more = f"{separator}and {len(names) - limit} more" if len(names) > limit else ""
-    return escape_unprintable(separator.join(map(to_text, names[:limit])) + more)
+    """Return the first ``limit`` names as printable text, followed by the number of further names."""
+    text = separator.join(to_text(name) for name in names[:limit])
+    omitted = len(names) - limit
+    if omitted > 0:
+        text += f"{separator}and {omitted} more"
+    return escape_unprintable(text)
 
 
 def to_text(name: str) -> str:
@@ -59,62 +78,114 @@ def list_images(root: Path, *, needs_classes: bool = True) -> ImageDirectory:
     except OSError as error:
         path = format_examples([str(error.filename)])
         raise DataError(f"{path}: can't be read as a directory of images ({error.strerror})") from None
+
     if needs_classes:
-        if loose := [name for name in files if "/" not in name and _IMAGE.fullmatch(name)]:
-            raise DataError(f"{root}: move each image into the subdirectory of its class: {format_examples(loose)}")
-        ignored += [name for name in files if "/" not in name]
+        loose = [name for name in files if "/" not in name]
         files = [name for name in files if "/" in name]
-        parents = {name.partition("/")[0] for name in files}
-        if parents and all(map(_SPLIT_NAME.fullmatch, parents)):
-            raise DataError(
-                f"{root}: {format_examples(sorted(parents))} are splits, not classes; give the directory of the "
-                "training set, and set held_out in node.toml to that of the validation set"
-            )
+        _validate_class_directories(root, files, loose)
+        ignored += loose
     if not files:
-        raise OperatorError(f"{root}: has no images{', in one subdirectory for each class' * needs_classes}")
-    kinds = {"hidden or not images": ignored, "links to what is already listed": repeated}
-    notes = [
-        f"{len(names)} left out as {kind}: {format_examples(sorted(names))}" for kind, names in kinds.items() if names
-    ]
-    return ImageDirectory(root, sorted(files), notes)
+        hint = ", in one subdirectory for each class" if needs_classes else ""
+        raise OperatorError(f"{root}: has no images{hint}")
+
+    notes = []
+    if ignored:
+        notes.append(_left_out_note(ignored, "hidden or not images"))
+    if repeated:
+        notes.append(_left_out_note(repeated, "links to what is already listed"))
+    return ImageDirectory(root=root, files=sorted(files), notes=notes)
+
+
+def _validate_class_directories(root: Path, nested_files: list[str], loose_files: list[str]) -> None:
+    """Raise DataError if an image is directly in ``root``, or if all subdirectories have names like train and test."""
+    if loose_images := [name for name in loose_files if _IMAGE.fullmatch(name)]:
+        raise DataError(f"{root}: move each image into the subdirectory of its class: {format_examples(loose_images)}")
+
+    parents = sorted({_top_directory(name) for name in nested_files})
+    if parents and all(_SPLIT_NAME.fullmatch(parent) for parent in parents):
+        raise DataError(
+            f"{root}: {format_examples(parents)} are splits, not classes; give the directory of the "
+            "training set, and set held_out in node.toml to that of the validation set"
+        )
+
+
+def _left_out_note(names: list[str], kind: str) -> str:
+    examples = format_examples(sorted(names))
+    return f"{len(names)} left out as {kind}: {examples}"
+
+
+def _top_directory(name: str) -> str:
+    """Return the part of a relative path before its first slash, or an empty string if it has no slash."""
+    top, slash, _ = name.partition("/")
+    return top if slash else ""
 
 
 def _walk(root: Path) -> tuple[list[str], list[str], list[str]]:
-    """Return the relative paths of the images, of the other entries, and of repeated ones."""
-    files, ignored, repeated, seen = list[str](), list[str](), list[str](), set[tuple[str, str]]()
+    """Return the relative paths of the images, of the ignored entries, and of the links to what is already listed."""
+    files = []
+    ignored = []
+    repeated = []
+    seen: set[tuple[str, str]] = set()
+
     real_root = root.resolve()
-    pending = deque((name, os.path.join(real_root, name), False) for name in sorted(os.listdir(root)))
+    top_names = sorted(os.listdir(root))
+    pending = deque(_Entry(name=name, path=os.path.join(real_root, name)) for name in top_names)
     while pending:
         name, path, is_resolved = pending.popleft()
-        base, is_directory = name.rpartition("/")[2], os.path.isdir(path)
-        top = name.partition("/")[0] if is_directory or "/" in name else ""
-        if _SYSTEM_NAME.fullmatch(base) or (not is_directory and _DOCUMENT.fullmatch(base)):
+        _, _, base = name.rpartition("/")
+        is_directory = os.path.isdir(path)
+        is_document = not is_directory and _DOCUMENT.fullmatch(base) is not None
+        if is_document or _SYSTEM_NAME.fullmatch(base):
             ignored.append(name)
-        elif not is_resolved and os.path.islink(path):
-            pending.append((name, os.path.realpath(path), True))  # last, so that a file keeps its own name
-        elif (top, path) in seen or (is_directory and real_root.is_relative_to(path)):
+            continue
+
+        if not is_resolved and os.path.islink(path):
+            target = _Entry(name=name, path=os.path.realpath(path), is_resolved=True)
+            pending.append(target)  # last, so that a file keeps its own name
+            continue
+
+        class_directory = _top_directory(name)
+        if is_directory and not class_directory:
+            class_directory = name
+        contains_root = is_directory and real_root.is_relative_to(path)
+        if (class_directory, path) in seen or contains_root:
             repeated.append(name)
+            continue
+        seen.add((class_directory, path))
+
+        if is_directory:
+            for child in sorted(os.listdir(path), reverse=True):
+                pending.appendleft(_Entry(name=f"{name}/{child}", path=os.path.join(path, child)))
         else:
-            seen.add((top, path))
-            if is_directory:
-                children = sorted(os.listdir(path), reverse=True)
-                pending.extendleft((f"{name}/{child}", os.path.join(path, child), False) for child in children)
-            else:
-                files.append(name)
+            files.append(name)
     return files, ignored, repeated
 
 
 def class_names(files: Iterable[str], data: Data | None) -> list[str]:
-    """Return each file's top directory, after the site's mapping ``values.class``; empty for a file outside any."""
-    given = (data.values or {}).get("class", {}) if data else {}
-    mapping = {canonical(name): str(value) for name, value in given.items()}
-    names = (canonical(file.partition("/")[0]) if "/" in file else "" for file in files)
+    """Return each file's top directory, after the site's mapping ``values.class``; empty for a file in the root."""
+    mapping = {}
+    if data is not None and data.values:
+        for name, value in data.values.get("class", {}).items():
+            mapping[canonical(name)] = str(value)
+
+    names = (canonical(_top_directory(file)) for file in files)
     return [mapping.get(name, name) for name in names]
 
 
 def class_indices(names: Sequence[str], classes: Sequence[str]) -> list[int]:
     """Return each name's index in ``classes``, or -1. Case matters only between classes that differ in nothing else."""
     exact = {canonical(name): index for index, name in enumerate(classes)}
-    counts = Counter(name.strip().casefold() for name in exact)
-    folded = {key: index for name, index in exact.items() if counts[key := name.strip().casefold()] == 1}
-    return [exact.get(name, folded.get(name.strip().casefold(), -1)) for name in names]
+    spellings = Counter(_fold(name) for name in exact)
+    unambiguous = {_fold(name): index for name, index in exact.items() if spellings[_fold(name)] == 1}
+
+    indices = []
+    for name in names:
+        if name in exact:
+            indices.append(exact[name])
+        else:
+            indices.append(unambiguous.get(_fold(name), -1))
+    return indices
+
+
+def _fold(name: str) -> str:
+    return name.strip().casefold()

@@ -4,11 +4,10 @@ import difflib
 import re
 from collections import OrderedDict
 from pathlib import Path
-from typing import Any
 
 from safetensors import SafetensorError
 from safetensors.torch import load_file
-from torch import nn
+from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.config.image_options import NOT_SAFETENSORS, ImageOptions
@@ -17,6 +16,8 @@ from appliance.trainer.vision import declare_operators
 
 _AUXILIARY = ("aux1.", "aux2.", "AuxLogits.")
 """The auxiliary classifiers of GoogLeNet and Inception, which are not built."""
+_OLD_DENSENET_NAME = re.compile(r"(denselayer\d+\.(?:norm|conv))\.(?=[12]\.)")
+"""torchvision's DenseNet files have the names of an earlier release, such as norm.1 for norm1."""
 
 
 def build_network(options: ImageOptions, weights: Path | None) -> nn.Module:
@@ -24,45 +25,66 @@ def build_network(options: ImageOptions, weights: Path | None) -> nn.Module:
     declare_operators()
     from torchvision import models  # noqa: PLC0415 - after declare_operators
 
-    name, known = options.architecture, models.list_models(models)
+    name = options.architecture
+    known = models.list_models(models)
     if name not in known:
-        similar = ", ".join(difflib.get_close_matches(name, known, cutoff=0.3) or ["resnet18"])
+        suggestions = difflib.get_close_matches(name, known, cutoff=0.3) or ["resnet18"]
+        similar = ", ".join(suggestions)
         raise OperatorError(f"task.options.architecture: torchvision has no classifier {name}; it has {similar}")
-    arguments: dict[str, Any] = {}
-    if name.startswith("vit_"):
-        if options.size % (patch := int(name.rpartition("_")[2])):
-            raise OperatorError(f"task.options.size: {name} needs a multiple of {patch}")
-        arguments = {"image_size": options.size}
-    elif name in {"googlenet", "inception_v3"}:
-        arguments = {"aux_logits": False, "init_weights": weights is None, "transform_input": weights is not None}
+
+    arguments = _architecture_arguments(options, is_pretrained=weights is not None)
     network: nn.Module = models.get_model(name, weights=None, num_classes=len(options.classes), **arguments)
-    head = [key for key, layer in network.named_modules() if isinstance(layer, nn.Linear | nn.Conv2d)][-1] + "."
+    layer_names = [key for key, layer in network.named_modules() if isinstance(layer, nn.Linear | nn.Conv2d)]
+    head_prefix = layer_names[-1] + "."
+
     if weights is not None:
-        _load_backbone(network, head, weights, options)
+        _load_backbone(network, head_prefix, weights, options)
     for key, parameter in network.named_parameters():
-        parameter.requires_grad_(key.startswith(head) or not options.freeze)
+        is_trainable = key.startswith(head_prefix) or not options.freeze
+        parameter.requires_grad_(is_trainable)
     return network
 
 
-def _load_backbone(network: nn.Module, head: str, path: Path, options: ImageOptions) -> None:
-    """Load all tensors but the last layer's, whose classes are not the study's."""
+def _architecture_arguments(options: ImageOptions, *, is_pretrained: bool) -> dict[str, int | bool]:
+    """Return the further arguments that torchvision needs for the architecture. Raises OperatorError."""
+    name = options.architecture
+    if name.startswith("vit_"):
+        _, _, suffix = name.rpartition("_")
+        patch_size = int(suffix)
+        if options.size % patch_size != 0:
+            raise OperatorError(f"task.options.size: {name} needs a multiple of {patch_size}")
+        return {"image_size": options.size}
+    if name in {"googlenet", "inception_v3"}:
+        return {"aux_logits": False, "init_weights": not is_pretrained, "transform_input": is_pretrained}
+    return {}
+
+
+def _load_backbone(network: nn.Module, head_prefix: str, path: Path, options: ImageOptions) -> None:
+    """Load the pretrained weights, except for the last layer, which was trained for other classes."""
     try:
         tensors = load_file(path)
     except SafetensorError:
         raise OperatorError(f"task.options.weights: {path} {NOT_SAFETENSORS}") from None
-    own, state = network.state_dict(), OrderedDict[str, Any]()
+
+    state = OrderedDict[str, Tensor]()
     for key, tensor in tensors.items():
-        if not key.startswith((head, *_AUXILIARY)):
-            # torchvision's DenseNet files have the names of an earlier release, such as norm.1 for norm1.
-            state[re.sub(r"(denselayer\d+\.(?:norm|conv))\.(?=[12]\.)", r"\1", key)] = tensor
+        if not key.startswith((head_prefix, *_AUXILIARY)):
+            current_key = _OLD_DENSENET_NAME.sub(r"\1", key)
+            state[current_key] = tensor
+
     # MNASNet rejects a state without its version. The layers get none, so that they accept their earlier names.
-    vars(state)["_metadata"] = {"": vars(own)["_metadata"][""]}
-    wrong = [key for key in state if key in own and state[key].shape != own[key].shape]
-    if not wrong:
+    expected = network.state_dict()
+    root_metadata = vars(expected)["_metadata"][""]
+    vars(state)["_metadata"] = {"": root_metadata}
+
+    mismatched = [key for key in state if key in expected and state[key].shape != expected[key].shape]
+    if not mismatched:
         missing, unexpected = network.load_state_dict(state, strict=False)
-        wrong = [key for key in missing if not key.startswith(head)] + unexpected
-    if wrong:
+        missing_in_backbone = [key for key in missing if not key.startswith(head_prefix)]
+        mismatched = missing_in_backbone + unexpected
+    if mismatched:
+        examples = format_examples(sorted(mismatched))
         raise OperatorError(
             f"task.options.weights: {path} is not for torchvision's {options.architecture} at size {options.size}; "
-            f"these tensors are missing, extra or of another shape: {format_examples(sorted(wrong))}"
+            f"these tensors are missing, extra or of another shape: {examples}"
         )

@@ -15,7 +15,8 @@ from appliance.trainer.images.network import build_network
 from appliance.trainer.task import Rows, Task
 from appliance.trainer.vision import declare_operators
 
-_IMAGENET_MEAN, _IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+_IMAGENET_MEAN = (0.485, 0.456, 0.406)
+_IMAGENET_STD = (0.229, 0.224, 0.225)
 
 
 class ImageClassification(Task):
@@ -34,14 +35,22 @@ class ImageClassification(Task):
     ) -> None:
         """``code_dir`` has the file of pretrained weights, which the caller has verified. Raises OperatorError."""
         self._is_private = mode is not ReadMode.INFERRED
-        self.options = options = parse_image_options(settings, is_private=self._is_private)
-        self.class_names, self.classes = options.classes, len(options.classes)
-        self._weights = code_dir / options.weights if code_dir and options.weights else None
+        options = parse_image_options(settings, is_private=self._is_private)
+        self.options = options
+        self.class_names = options.classes
+        self.classes = len(options.classes)
+
+        self._weights: Path | None = None
+        if code_dir and options.weights:
+            self._weights = code_dir / options.weights
+
         self._has_validation_directory = data is not None and data.held_out is not None
-        training = validation = StoredImages((), options)
-        if data is not None:
+        if data is None:
+            no_images = StoredImages((), options)
+            super().__init__(no_images, no_images, shard=0)
+        else:
             training, validation, self.notes = load_datasets(data, options, _augmentation(options), mode)
-        super().__init__(training, validation, shard=data.shard if data else 0)
+            super().__init__(training, validation, shard=data.shard)
 
     def network(self) -> nn.Module:
         """Return the study's architecture."""
@@ -55,11 +64,12 @@ class ImageClassification(Task):
 
     def inputs(self, features: Tensor) -> Tensor:
         """Standardize the channels as for ImageNet, which pretrained weights expect."""
-        mean, std = (torch.tensor(each, device=features.device) for each in (_IMAGENET_MEAN, _IMAGENET_STD))
+        mean = torch.tensor(_IMAGENET_MEAN, device=features.device)
+        std = torch.tensor(_IMAGENET_STD, device=features.device)
         return (features - mean[:, None, None]) / std[:, None, None]
 
     def sample_ids(self, dataset: Rows) -> list[str] | None:
-        """Identify the images, so that none that trained a model validates a later study."""
+        """Identify the images, so that a later study does not validate a model on images that trained it."""
         return dataset.sample_ids() if isinstance(dataset, StoredImages) else None
 
     def with_all_rows_held_out(self) -> Task:
@@ -71,6 +81,7 @@ class ImageClassification(Task):
 
 
 def _augmentation(options: ImageOptions) -> Transform | None:
+    """Return the transforms of ``options.augment`` in sequence, or None if the study lists none."""
     declare_operators()
     from torchvision import transforms  # noqa: PLC0415 - after declare_operators
 
@@ -78,7 +89,10 @@ def _augmentation(options: ImageOptions) -> Transform | None:
         "crop": transforms.RandomResizedCrop(options.size, scale=(0.7, 1.0)),
         "flip": transforms.RandomHorizontalFlip(),
         "vertical-flip": transforms.RandomVerticalFlip(),
-        "rotate": transforms.RandomRotation(15, transforms.InterpolationMode.BILINEAR),
+        "rotate": transforms.RandomRotation(degrees=15, interpolation=transforms.InterpolationMode.BILINEAR),
         "color": transforms.ColorJitter(brightness=0.2, contrast=0.2, saturation=0.2),
     }
-    return transforms.Compose([known[name] for name in options.augment]) if options.augment else None
+    if not options.augment:
+        return None
+    composed: Transform = transforms.Compose([known[name] for name in options.augment])
+    return composed
