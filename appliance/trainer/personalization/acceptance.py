@@ -10,7 +10,8 @@ from appliance.trainer.trainer import Trainer
 
 def compute_metrics(trainer: Trainer, logits: Tensor, targets: Tensor) -> Metrics:
     """Return the task's metrics of validation logits."""
-    metrics = trainer.evaluator.score_batch(logits.to(trainer.device), targets.to(trainer.device)).metrics()
+    counts = trainer.evaluator.score_batch(logits.to(trainer.device), targets.to(trainer.device))
+    metrics = counts.metrics()
     assert metrics is not None  # noqa: S101 - the validation set is never empty
     return metrics
 
@@ -20,21 +21,26 @@ def rejection_reason(
 ) -> str:
     """Return why the personalized model with these validation logits must not be used, or an empty string.
 
-    It must match the global model in the study's loss and in the watched metric. Class weights say which classes the
-    study must find, so it must also match the recall of each upweighted class. What can't be measured counts as worse.
+    The model must be at least as good as the global model in the study's loss and in the watched metric. Class weights
+    say which classes the study must find, so the same holds for the recall of each upweighted class. A metric that
+    can't be measured counts as worse.
     """
-    metrics, global_metrics = (compute_metrics(trainer, each, targets) for each in (logits, global_logits))
+    metrics = compute_metrics(trainer, logits, targets)
+    global_metrics = compute_metrics(trainer, global_logits, targets)
     for metric in (LOSS, watched):
-        value, global_value = metric.get_value(metrics), metric.get_value(global_metrics)
+        value = metric.get_value(metrics)
+        global_value = metric.get_value(global_metrics)
         if value is None or global_value is None:
             return f"{metric.name} is undefined on this site's validation set"
         if metric.improvement(value, global_value) < 0:
             return f"personalization worsens {metric.name} on this site's validation set"
-    for index in loss.upweighted_classes:
-        is_member = targets == index
+
+    for label in loss.upweighted_classes:
+        is_member = targets == label
         if not is_member.any():
             return "this site's validation set lacks an upweighted class"
-        found, global_found = ((each[is_member].argmax(1) == index).sum() for each in (logits, global_logits))
-        if found < global_found:
+        is_correct = logits[is_member].argmax(dim=1) == label
+        is_global_correct = global_logits[is_member].argmax(dim=1) == label
+        if is_correct.sum() < is_global_correct.sum():
             return "personalization lowers the recall of an upweighted class"
     return ""

@@ -25,17 +25,20 @@ from appliance.trainer.personalization.store import LocalModelRecord, LocalModel
 from appliance.trainer.personalization.study_loss import Interrupted
 from appliance.trainer.training.local_layer_store import LocalLayerPruner
 
-POLL_INTERVAL_S, RETRY_INTERVAL_S = 60.0, 2.0
-"""Intervals between checks for pending work. The shorter one applies after a failed check, while the node does not
-yet know the list of studies, and while a large model waits for the cluster to become idle."""
+POLL_INTERVAL_S = 60.0
+"""The usual interval between checks for pending work."""
+RETRY_INTERVAL_S = 2.0
+"""The interval after a failed check, while the node does not yet know the list of studies, and while a large model
+waits for the cluster to become idle."""
 PERMISSION_CHECK_INTERVAL_S = 2.0
 """Local-only training stops within this time after the study's approval is revoked."""
 STOP_TIMEOUT_S = 20.0
 """Maximum wait for the background thread to stop. After that the task process restarts, so the round is not delayed."""
 CPU_SAMPLE_INTERVAL_S = 0.02
-MIN_CPU_FRACTION, THROTTLE_FACTOR = 0.8, 5.0
-"""If the background thread gets less than ``MIN_CPU_FRACTION`` of a core, other work needs the CPU. The thread then
-sleeps for ``THROTTLE_FACTOR`` times the CPU time that it used."""
+MIN_CPU_FRACTION = 0.8
+"""If the background thread gets less than this fraction of a core, other work needs the CPU."""
+THROTTLE_FACTOR = 5.0
+"""While other work needs the CPU, the thread sleeps for this multiple of the CPU time that it used."""
 DELETION_GRACE_S = 60.0
 """Time for which a study must be absent from the node's list before its local model is deleted. It is long enough for a
 node that has lost its disk to recover the list."""
@@ -67,14 +70,15 @@ class BackgroundTrainer:
         self._local_model: LocalModel | None = None
         self._store = LocalModelStore(self.directory)
         self._layer_pruner = LocalLayerPruner(self.directory)
-        self._executor = ThreadPoolExecutor(1, "local-model")
+        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="local-model")
         self._preempted = threading.Event()
         self._future: Future[None] | None = None
         self._missing_since: dict[StudyName, float] = {}
 
     def on_study_loaded(self, study: Study, local_model: LocalModel | None) -> None:
         """Record the study whose data this process has loaded. A process never loads a second study."""
-        self._study, self._local_model = study, local_model
+        self._study = study
+        self._local_model = local_model
 
     def start(self) -> None:
         """Start background training. Call this when the node has no work."""
@@ -114,32 +118,48 @@ class BackgroundTrainer:
                 except Exception:
                     log.exception("local-only training failed unexpectedly")
                     return
-                preempted.wait(POLL_INTERVAL_S if polled else RETRY_INTERVAL_S)
+
+                interval_s = POLL_INTERVAL_S if polled else RETRY_INTERVAL_S
+                preempted.wait(interval_s)
 
     def _poll(self, site: Site, preempted: threading.Event) -> bool:
         """Run any pending work; return False if the next check should come soon."""
         policy = msgspec.convert(site.spare_time(), IdlePolicy)
         if policy.studies is None:
             return False
+
         self._prune_deleted_studies(policy.studies)
         self._layer_pruner.prune(policy.studies.values(), system_clock())
+
         if not self.enabled or not policy.may_train:
             return True
         if self._needs_idle_cluster and not policy.is_idle:
             return False
+
         # Don't switch studies while one is running: its next round needs this process, which serves only one study.
         unfinished = self._find_unfinished(policy.studies) if policy.is_idle else None
         if self._study is None and unfinished is not None:
             self._resume_study(unfinished)
-        if self._study is not None and self._local_model is not None and self._is_approved(self._study):
-            self._local_model.run(
-                _StopSignal(preempted, functools.partial(self._may_continue, site, self._study)),
-                *_node_callbacks(site, self._study.name),
-            )
-        must_switch_study = unfinished is not None and self._study not in (None, unfinished.study)
+        self._run_local_model(site, preempted)
+
+        if unfinished is None or self._study is None:
+            return True
+        must_switch_study = self._study != unfinished.study
         if must_switch_study and not preempted.is_set():
             self.exit_process()
         return True
+
+    def _run_local_model(self, site: Site, preempted: threading.Event) -> None:
+        """Train and compare the local model, if this process has loaded an approved study that has one."""
+        if self._study is None or self._local_model is None:
+            return
+        if not self._is_approved(self._study):
+            return
+
+        may_continue = functools.partial(self._may_continue, site, self._study)
+        stop = _StopSignal(preempted, may_continue)
+        fetch, report = _node_callbacks(site, self._study.name)
+        self._local_model.run(stop, fetch, report)
 
     def _is_approved(self, study: Study) -> bool:
         try:
@@ -153,13 +173,18 @@ class BackgroundTrainer:
             policy = msgspec.convert(site.spare_time(), IdlePolicy)
         except OperatorError:
             return False
-        return self._is_approved(study) and policy.may_train and (policy.is_idle or not self._needs_idle_cluster)
+
+        if not self._is_approved(study) or not policy.may_train:
+            return False
+        return policy.is_idle or not self._needs_idle_cluster
 
     def _find_unfinished(self, studies: Mapping[StudyName, Digest]) -> LocalModelRecord | None:
         """Return the record of another approved study that still has global models to compare."""
         for name, record in self._store.records().items():
-            is_other = studies.get(name) == record.study.digest and record.study != self._study
-            if record.waiting and is_other and self._is_approved(record.study):
+            is_deleted = studies.get(name) != record.study.digest
+            if is_deleted or record.study == self._study:
+                continue
+            if record.waiting and self._is_approved(record.study):
                 return record
         return None
 
@@ -173,8 +198,10 @@ class BackgroundTrainer:
     def _prune_deleted_studies(self, studies: Mapping[StudyName, Digest]) -> None:
         """Delete the local models of deleted studies, after a grace period."""
         now = system_clock()
-        deleted = {name for name, record in self._store.records().items() if studies.get(name) != record.study.digest}
+        records = self._store.records()
+        deleted = {name for name, record in records.items() if studies.get(name) != record.study.digest}
         self._missing_since = {name: self._missing_since.get(name, now) for name in deleted}
+
         for name, since in self._missing_since.items():
             if now >= since + DELETION_GRACE_S:
                 self._store.remove(name)
@@ -195,7 +222,8 @@ class _StopSignal(threading.Event):
         self._next_check_at = system_clock() + PERMISSION_CHECK_INTERVAL_S
         self._check_lock = threading.Lock()
         self._thread_id = threading.get_ident()
-        self._last_sample = system_clock(), time.thread_time()
+        self._sampled_at = system_clock()
+        self._sampled_cpu_time = time.thread_time()
 
     def is_set(self) -> bool:
         """Return whether to stop. Any evaluation thread may call this; only one at a time queries the node."""
@@ -203,7 +231,9 @@ class _StopSignal(threading.Event):
             return True
         if threading.get_ident() == self._thread_id:
             self._throttle()
-        if system_clock() >= self._next_check_at and self._check_lock.acquire(blocking=False):
+
+        is_check_due = system_clock() >= self._next_check_at
+        if is_check_due and self._check_lock.acquire(blocking=False):
             try:
                 if not super().is_set() and not self._may_continue():
                     self.set()
@@ -214,13 +244,15 @@ class _StopSignal(threading.Event):
 
     def _throttle(self) -> None:
         """Sleep if this thread has had to wait for the CPU since the last call."""
-        now, cpu_time = system_clock(), time.thread_time()
-        elapsed, cpu_elapsed = now - self._last_sample[0], cpu_time - self._last_sample[1]
+        elapsed = system_clock() - self._sampled_at
+        cpu_elapsed = time.thread_time() - self._sampled_cpu_time
         if elapsed < CPU_SAMPLE_INTERVAL_S:
             return
+
         if cpu_elapsed < MIN_CPU_FRACTION * elapsed:
             self._preempted.wait(THROTTLE_FACTOR * cpu_elapsed)
-        self._last_sample = system_clock(), time.thread_time()
+        self._sampled_at = system_clock()
+        self._sampled_cpu_time = time.thread_time()
 
 
 def _node_callbacks(site: Site, study: StudyName) -> tuple[Callable[[Digest], bytes | None], Callable[[Gain], None]]:

@@ -22,13 +22,16 @@ _MAX_LOGITS = 4_000_000
 
 def fold_masks(targets: Tensor) -> list[Tensor]:
     """Return a mask of the samples for each fold. Folds are stratified by class."""
-    ranks = targets.argsort(stable=True).argsort()
+    order = targets.argsort(stable=True)
+    ranks = order.argsort()
     return [ranks % _FOLDS == fold for fold in range(_FOLDS)]
 
 
 def sample_indices(dataset: Rows, classes: int) -> Tensor:
     """Return the indices of the samples whose logits are kept."""
-    return torch.arange(0, len(dataset), -(-len(dataset) * classes // _MAX_LOGITS))
+    logit_count = len(dataset) * classes
+    stride = math.ceil(logit_count / _MAX_LOGITS)
+    return torch.arange(0, len(dataset), stride)
 
 
 def has_plain_logits(trainer: Trainer) -> bool:
@@ -36,13 +39,18 @@ def has_plain_logits(trainer: Trainer) -> bool:
     task = trainer.task
     if not task.classes or task.multi_label:
         return False
-    features, targets = next(iter(task.held_out.batches([torch.arange(1)])))
-    if not isinstance(targets, Tensor) or targets.ndim != 1 or targets.is_floating_point():
+
+    first_sample = torch.arange(1)
+    features, targets = next(iter(task.held_out.batches([first_sample])))
+    are_class_indices = isinstance(targets, Tensor) and targets.ndim == 1 and not targets.is_floating_point()
+    if not are_class_indices:
         return False
+
     with torch.no_grad():
         inputs = task.inputs(to_device(features, trainer.device))
         try:
-            return isinstance(trainer.network.module.train(mode=False)(inputs), Tensor)
+            network = trainer.network.module.train(mode=False)
+            return isinstance(network(inputs), Tensor)
         except Exception:  # a network that takes several arguments may raise anything
             if isinstance(inputs, Tensor):
                 raise
@@ -57,19 +65,25 @@ def predict_logits(trainer: Trainer, network: nn.Module, dataset: Rows, stop: Ev
     task = trainer.task
 
     def predict_batches(size: int) -> Iterator[tuple[Tensor, Tensor]]:
-        for features, targets in dataset.batches(split_indices(sample_indices(dataset, task.classes), size)):
+        indices = sample_indices(dataset, task.classes)
+        for features, targets in dataset.batches(split_indices(indices, size)):
             if stop.is_set():
                 raise Interrupted
-            yield network(task.inputs(to_device(features, trainer.device))).float().cpu(), targets.long().cpu()
+            inputs = task.inputs(to_device(features, trainer.device))
+            yield network(inputs).float().cpu(), targets.long().cpu()
 
     network.train(mode=False)
     with torch.no_grad(), flush_denormals():
         try:
             batches = list(predict_batches(trainer.evaluator.batch_size))
         except UnevenSamplesError:
-            batches = list(predict_batches(1))
-    logits, labels = (torch.cat(parts) for parts in zip(*batches, strict=True))
-    return logits[labels != IGNORE_INDEX], labels[labels != IGNORE_INDEX]
+            batches = list(predict_batches(size=1))
+
+    logit_batches, label_batches = zip(*batches, strict=True)
+    logits = torch.cat(logit_batches)
+    labels = torch.cat(label_batches)
+    is_labelled = labels != IGNORE_INDEX
+    return logits[is_labelled], labels[is_labelled]
 
 
 class OutOfFoldLogits:
@@ -92,11 +106,13 @@ class OutOfFoldLogits:
         """Record the validation logits after an epoch or a boosting round."""
         if not self._tensors:
             self._tensors = {"logits": logits.clone(), "losses": torch.full((_FOLDS,), math.inf, dtype=torch.float64)}
-        for fold, mask in enumerate(fold_masks(targets)):
-            loss = self._loss(logits[~mask], targets[~mask])
-            if loss < self._tensors["losses"][fold]:
-                self._tensors["losses"][fold] = loss
-                self.logits[mask] = logits[mask]
+
+        best_losses = self._tensors["losses"]
+        for fold, is_in_fold in enumerate(fold_masks(targets)):
+            loss = self._loss(logits[~is_in_fold], targets[~is_in_fold])
+            if loss < best_losses[fold]:
+                best_losses[fold] = loss
+                self.logits[is_in_fold] = logits[is_in_fold]
 
     def to_bytes(self) -> bytes:
         """Return the state as safetensors bytes; empty before the first epoch."""

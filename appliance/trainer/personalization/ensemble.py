@@ -49,8 +49,14 @@ def load_personalized(
         raise OperatorError("this site has not trained a local model")
     if record.why:
         raise OperatorError(record.why)
-    if global_digest in record.waiting and (old := store.replaced.get(study)) and old.study == record.study:
-        store, record = store.replaced, replace(old, waiting=record.waiting)
+
+    # Until a retrained local model has been compared with this version, the model that it replaces predicts.
+    if global_digest in record.waiting:
+        replaced = store.replaced.get(study)
+        if replaced is not None and replaced.study == record.study:
+            store = store.replaced
+            record = replace(replaced, waiting=record.waiting)
+
     if record.is_outdated and not _has_default_loss_and_schedule(record.study, task):
         raise OperatorError(
             "an earlier release trained this site's local model without the study's loss or schedule; "
@@ -58,7 +64,9 @@ def load_personalized(
         )
     if global_digest in record.rejected:
         raise OperatorError(record.rejected[global_digest])
-    weights, content = record.parts.get(global_digest), store.get_model(record)
+
+    weights = record.parts.get(global_digest)
+    content = store.get_model(record)
     if weights is None and global_digest in record.waiting:
         raise OperatorError(
             "this site has not compared this version with its local model yet; "
@@ -66,22 +74,29 @@ def load_personalized(
         )
     if weights is None or content is None:
         raise OperatorError("this site has not compared this version with its local model")
-    return PersonalizedModel(content, record.kind, weights)
+    return PersonalizedModel(model=content, kind=record.kind, weights=weights)
 
 
 def _has_default_loss_and_schedule(study: Study, task: Task | None) -> bool:
+    """Return whether the study is known to use the unweighted default loss and the default schedule."""
     if task_type(study.task).has_feature_columns:
-        return len(set(parse_options(study.task.options).class_weights or ())) <= 1
-    return task is not None and all(
-        inspect.getattr_static(task, hook) is getattr(Task, hook) for hook in ("loss", "schedule")
-    )
+        class_weights = parse_options(study.task.options).class_weights or ()
+        return len(set(class_weights)) <= 1
+    if task is None:
+        return False
+
+    has_default_loss = inspect.getattr_static(task, "loss") is Task.loss
+    has_default_schedule = inspect.getattr_static(task, "schedule") is Task.schedule
+    return has_default_loss and has_default_schedule
 
 
 def load_local_network(
     kind: ModelKind, content: bytes, load: Callable[[bytes], nn.Module], device: torch.device | None = None
 ) -> nn.Module:
     """Deserialize a local model. ``load`` returns the study's network with the given weights."""
-    return load_trees(content).to(device) if kind == "trees" else load(content)
+    if kind == "trees":
+        return load_trees(content).to(device)
+    return load(content)
 
 
 class EnsembleModule(nn.Module):
@@ -95,4 +110,6 @@ class EnsembleModule(nn.Module):
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return log-probabilities [samples, classes] for a batch of network inputs."""
-        return self._part.combine(self.own(inputs), self.common(inputs))
+        local_logits = self.own(inputs)
+        global_logits = self.common(inputs)
+        return self._part.combine(local_logits, global_logits)

@@ -36,9 +36,9 @@ class EnsembleWeights(Struct, frozen=True, forbid_unknown_fields=True):
         """
         log_weights = torch.tensor([self.share, 1.0 - self.share], device=local_logits.device).log()
         shifted_logits = global_logits + torch.tensor(self.offset, device=global_logits.device)
-        return torch.logaddexp(
-            log_weights[0] + local_logits.log_softmax(1), log_weights[1] + shifted_logits.log_softmax(1)
-        )
+        local_term = log_weights[0] + local_logits.log_softmax(dim=1)
+        global_term = log_weights[1] + shifted_logits.log_softmax(dim=1)
+        return torch.logaddexp(local_term, global_term)
 
 
 def fit_weights(
@@ -48,48 +48,71 @@ def fit_weights(
 
     def objective(weights: EnsembleWeights) -> float:
         penalty = _PRIOR_STRENGTH * loss.scale * (weights.share - _PRIOR_WEIGHT) ** 2
-        return len(targets) * loss(weights.combine(local_logits, global_logits), targets) + penalty
+        combined = weights.combine(local_logits, global_logits)
+        return len(targets) * loss(combined, targets) + penalty
 
     shares = (round(step / (_GRID_SIZE - 1), 2) for step in range(_GRID_SIZE))
-    return min((EnsembleWeights(share, offset.tolist()) for share in shares), key=objective)
+    candidates = (EnsembleWeights(share=share, offset=offset.tolist()) for share in shares)
+    return min(candidates, key=objective)
 
 
 def is_worse_than_prior(loss: StudyLoss, outputs: Tensor, targets: Tensor) -> bool:
-    """Return whether a model's loss is significantly higher than that of the best constant prediction.
+    """Return whether a model's loss is significantly higher than the loss of the best constant prediction.
 
     This detects swapped labels. ``outputs`` are the bias-corrected logits for the site's training samples, because a
     small validation set would reveal the problem only late.
     """
-    frequencies = (torch.bincount(targets, minlength=outputs.shape[1]) * loss.class_weights).clamp(min=1e-9)
+    class_sizes = torch.bincount(targets, minlength=outputs.shape[1])
+    frequencies = (class_sizes * loss.class_weights).clamp(min=1e-9)
     prior = frequencies.log().expand_as(outputs)
     if loss(outputs, targets) <= loss(prior, targets):
         return False
-    mean, error = loss.reduction(outputs, prior, targets)
-    return mean > 2 * error
+
+    excess_loss, standard_error = loss.reduction(outputs, prior, targets)
+    return excess_loss > 2 * standard_error
 
 
 def fit_offset(loss: StudyLoss, outputs: Tensor, targets: Tensor) -> Tensor:
     """Return the per-class logit bias that minimizes a model's loss.
 
-    For the plain cross entropy, it matches the predicted class frequencies to those of the targets. One pseudo-sample
-    per class, with uniform logits, keeps the bias finite if a class is absent.
+    For the plain cross entropy, the bias matches the predicted class frequencies to the targets' frequencies. One
+    pseudo-sample per class, with uniform logits, keeps the bias finite if a class is absent.
 
     The method is iterative scaling with backtracking. ``torch.optim`` would cost 75 MB to import.
     """
-    logits, labels = (torch.cat(pair) for pair in zip((outputs, targets), loss.uniform_samples, strict=True))
+    uniform_logits, uniform_labels = loss.uniform_samples
+    logits = torch.cat([outputs, uniform_logits])
+    labels = torch.cat([targets, uniform_labels])
+
     offset = torch.zeros(outputs.shape[1])
-    lowest = loss(logits, labels)
+    current_loss = loss(logits, labels)
     for _ in range(_OFFSET_ITERATIONS):
-        gradient = loss.gradient(logits + offset, labels)
-        upward, downward = (side.clamp(min=0).sum(0).clamp(min=1e-30) for side in (-gradient, gradient))
-        step = (upward.log() - downward.log()).clamp(-10, 10) / 2
-        value = loss(logits + offset + step, labels)
-        while step.abs().max() >= _MIN_OFFSET_STEP:
-            halved = loss(logits + offset + step / 2, labels)
-            if value < min(lowest, halved):
-                break
-            step, value = step / 2, halved
-        else:
+        improvement = _find_step(loss, logits + offset, labels, current_loss)
+        if improvement is None:
             break
-        offset, lowest = offset + step, value
+        step, current_loss = improvement
+        offset = offset + step
     return offset - offset.mean()
+
+
+def _find_step(loss: StudyLoss, logits: Tensor, labels: Tensor, current_loss: float) -> tuple[Tensor, float] | None:
+    """Return a change of the bias that lowers the loss, and the new loss; None if the change would be negligible."""
+    gradient = loss.gradient(logits, labels)
+    upward = _log_positive_sums(-gradient)
+    downward = _log_positive_sums(gradient)
+    step = (upward - downward).clamp(-10, 10) / 2
+
+    step_loss = loss(logits + step, labels)
+    while step.abs().max() >= _MIN_OFFSET_STEP:
+        half_step_loss = loss(logits + step / 2, labels)
+        if step_loss < min(current_loss, half_step_loss):
+            return step, step_loss
+        step = step / 2
+        step_loss = half_step_loss
+    return None
+
+
+def _log_positive_sums(values: Tensor) -> Tensor:
+    """Return the logarithm of the sum of each column's positive values. It is finite even if a column has none."""
+    sums = values.clamp(min=0).sum(dim=0)
+    return sums.clamp(min=1e-30).log()

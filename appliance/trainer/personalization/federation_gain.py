@@ -39,12 +39,29 @@ def compare_without_ensemble(trainer: Trainer, global_model: bytes, load_local: 
     """Return the gain from a global model for a task that can't be ensembled. Raises Interrupted if ``stop`` is set."""
     global_metrics, global_losses = _evaluate(trainer, trainer.network.load(global_model), stop)
     local_metrics, local_losses = _evaluate(trainer, load_local(), stop)
+
     reductions = local_losses - global_losses
     reductions = reductions[~reductions.isnan()]  # a sample whose targets the loss ignores
-    error = float(reductions.std()) / math.sqrt(len(reductions)) if len(reductions) > 1 else math.nan
-    saved, error = (local_metrics.loss - global_metrics.loss, error) if math.isfinite(error) else (0.0, 0.0)
-    why = NO_ENSEMBLE if trainer.task.classes else ""
-    return Gain(compute_digest(global_model), global_metrics, local_metrics, None, saved, error, why)
+    error = math.nan
+    if len(reductions) > 1:
+        error = float(reductions.std()) / math.sqrt(len(reductions))
+
+    if math.isfinite(error):
+        saved = local_metrics.loss - global_metrics.loss
+    else:
+        saved = 0.0
+        error = 0.0
+
+    reason = NO_ENSEMBLE if trainer.task.classes else ""
+    return Gain(
+        model=compute_digest(global_model),
+        together=global_metrics,
+        alone=local_metrics,
+        own=None,
+        saved=saved,
+        error=error,
+        why=reason,
+    )
 
 
 def compare_classifiers(
@@ -64,64 +81,96 @@ def compare_classifiers(
     Args:
         out_of_fold_logits: the local model's cross-fitted validation logits (``OutOfFoldLogits``).
     """
-    task, network = trainer.task, trainer.network.load(global_model)
+    task = trainer.task
+    network = trainer.network.load(global_model)
     loss = StudyLoss(task, trainer.device, stop)
     train_logits, train_targets = predict_logits(trainer, network, task.training, stop)
     global_logits, targets = predict_logits(trainer, network, task.held_out, stop)
     local_logits, _ = predict_logits(trainer, load_local(), task.held_out, stop)
+
     # A custom loop may weight or resample the classes in ways that ``Task.loss`` doesn't show. A bias would undo that.
-    offset = torch.zeros(task.classes) if task.has_own_loop else fit_offset(loss, train_logits, train_targets)
+    if task.has_own_loop:
+        offset = torch.zeros(task.classes)
+    else:
+        offset = fit_offset(loss, train_logits, train_targets)
     is_local_only = is_worse_than_prior(loss, train_logits + offset, train_targets)
 
     def fit(mask: Tensor) -> EnsembleWeights:
         if is_local_only:
-            return EnsembleWeights(1.0, offset.tolist())
+            return EnsembleWeights(share=1.0, offset=offset.tolist())
         return fit_weights(loss, out_of_fold_logits[mask], global_logits[mask], targets[mask], offset)
 
     cross_fitted = torch.empty_like(global_logits)
-    for mask in fold_masks(targets):
-        cross_fitted[mask] = fit(~mask).combine(out_of_fold_logits[mask], global_logits[mask])
-    weights = fit(torch.ones_like(targets, dtype=torch.bool))
+    for is_in_fold in fold_masks(targets):
+        fold_weights = fit(~is_in_fold)
+        cross_fitted[is_in_fold] = fold_weights.combine(out_of_fold_logits[is_in_fold], global_logits[is_in_fold])
+    all_samples = torch.ones_like(targets, dtype=torch.bool)
+    weights = fit(all_samples)
+
     if loss.accepts_log_probabilities():
-        # The second check is of the predictor itself, which differs a little from the cross-fitted ones.
-        candidates = cross_fitted, weights.combine(local_logits, global_logits)
-        reasons = (
-            rejection_reason(trainer, loss, each, global_logits, targets, watched=watched) for each in candidates
-        )
-        why = next(filter(None, reasons), "")
+        ensemble_logits = weights.combine(local_logits, global_logits)
+        reason = rejection_reason(trainer, loss, cross_fitted, global_logits, targets, watched=watched)
+        if not reason:
+            # The predictor itself differs a little from the cross-fitted predictors.
+            reason = rejection_reason(trainer, loss, ensemble_logits, global_logits, targets, watched=watched)
     else:
-        why = "the task's loss does not apply a softmax to the outputs"
+        reason = "the task's loss does not apply a softmax to the outputs"
+
+    global_metrics = compute_metrics(trainer, global_logits, targets)
+    local_metrics = compute_metrics(trainer, out_of_fold_logits, targets)
+    if reason:
+        accepted_weights = None
+        ensemble_metrics = None
+        used_logits = global_logits
+    else:
+        accepted_weights = weights
+        ensemble_metrics = compute_metrics(trainer, cross_fitted, targets)
+        used_logits = cross_fitted
+
+    saved, error = loss.reduction(out_of_fold_logits, used_logits, targets)
     gain = Gain(
-        compute_digest(global_model),
-        compute_metrics(trainer, global_logits, targets),
-        compute_metrics(trainer, out_of_fold_logits, targets),
-        None if why else compute_metrics(trainer, cross_fitted, targets),
-        *loss.reduction(out_of_fold_logits, global_logits if why else cross_fitted, targets),
-        why=why,
+        model=compute_digest(global_model),
+        together=global_metrics,
+        alone=local_metrics,
+        own=ensemble_metrics,
+        saved=saved,
+        error=error,
+        why=reason,
     )
-    return None if why else weights, gain
+    return accepted_weights, gain
 
 
 def _evaluate(trainer: Trainer, network: nn.Module, stop: Event) -> tuple[Metrics, Tensor]:
     """Return a network's validation metrics, and the individual losses of the first validation samples."""
-    task, losses = trainer.task, list[float]()
+    task = trainer.task
     metrics = trainer.evaluator.evaluate(network, stop).metrics()
-    indices = split_indices(torch.arange(min(len(task.held_out), _MAX_PER_SAMPLE_LOSSES)), 1)
+
+    sample_count = min(len(task.held_out), _MAX_PER_SAMPLE_LOSSES)
+    indices = split_indices(torch.arange(sample_count), size=1)
+    losses = []
     with torch.no_grad(), flush_denormals():
-        for sample in seed_each(task.held_out.batches(indices), 0, trainer.device):
+        for sample in seed_each(task.held_out.batches(indices), seed=0, device=trainer.device):
             if stop.is_set():
                 raise Interrupted
-            losses.append(_sample_loss(task, network, to_device(sample, trainer.device)))
+            loss = _sample_loss(task, network, to_device(sample, trainer.device))
+            losses.append(loss)
+
     if metrics is None or stop.is_set():
         raise Interrupted
     return metrics, torch.tensor(losses, dtype=torch.float64)
 
 
 def _sample_loss(task: Task, network: nn.Module, sample: Batch) -> float:
+    """Return the loss of a batch that has one sample."""
     try:
-        return task.loss(run_network(task, network, sample[0]), sample[1]).item()
+        return _batch_loss(task, network, sample)
     except Exception:  # a network that ends in ``squeeze()`` needs two samples
-        if not is_stacked(sample, 1):
+        if not is_stacked(sample, count=1):
             raise
-    features, targets = repeat_twice(sample)
-    return task.loss(run_network(task, network, features), targets).item()
+    return _batch_loss(task, network, repeat_twice(sample))
+
+
+def _batch_loss(task: Task, network: nn.Module, batch: Batch) -> float:
+    features, targets = batch
+    outputs = run_network(task, network, features)
+    return task.loss(outputs, targets).item()

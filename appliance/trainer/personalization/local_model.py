@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 MAX_STORED_WEIGHTS = 1000
 _MAX_CRASHES = 2
 _PROBED_SAMPLES = 10_000
+_MAX_REASON_CHARACTERS = 500
 TURNED_OFF = "personalization is turned off (trainer.personalization in node.toml)"
 NEEDS_IDLE_CLUSTER = "the model is large, so personalization runs only while no study is training"
 TREES_NEED_IDLE_CLUSTER = "trees are compared with a local model once no study is training"
@@ -86,10 +87,12 @@ class LocalModel:
         """Queue a round's base model for comparison with the local model."""
         if not self.enabled:
             return
+
         try:
             record = self._load_record()
             if global_digest not in record.global_digests:
-                self._save_record(replace(record, waiting=(*record.waiting, global_digest)[-MAX_STORED_WEIGHTS:]))
+                waiting = (*record.waiting, global_digest)
+                self._save_record(replace(record, waiting=waiting[-MAX_STORED_WEIGHTS:]))
         except StateError as error:
             log.warning("study %s: can't save the local model: %s", self.study.name, error)
 
@@ -98,8 +101,11 @@ class LocalModel:
         """The reason why the model is not trained between rounds, or an empty string if it is."""
         if not self.enabled:
             return TURNED_OFF
-        wait = TREES_NEED_IDLE_CLUSTER if self._is_boosted else NEEDS_IDLE_CLUSTER
-        return (_skip_reason(self.trainer) or wait) if self.needs_idle_cluster else ""
+        if not self.needs_idle_cluster:
+            return ""
+        if reason := _skip_reason(self.trainer):
+            return reason
+        return TREES_NEED_IDLE_CLUSTER if self._is_boosted else NEEDS_IDLE_CLUSTER
 
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train the local model and compare it with the queued global models, until done or ``stop`` is set.
@@ -111,7 +117,9 @@ class LocalModel:
             record = self._load_record()
             if self._is_up_to_date(record) and not record.waiting:
                 return
-            if self._store.begin_attempt(name) >= _MAX_CRASHES:
+
+            crashes = self._store.begin_attempt(name)
+            if crashes >= _MAX_CRASHES:
                 record = self._disable(record, "local-only training crashed the trainer process twice; see its log")
             with contextlib.suppress(Interrupted):
                 self._run_pending(record, stop, fetch, report)
@@ -136,18 +144,25 @@ class LocalModel:
             except (Interrupted, StateError):
                 raise
             except Exception as error:  # a plug-in may raise anything, and rounds must continue
-                is_expected = isinstance(error, ApplianceError)
-                log.warning(
-                    "study %s: local-only training failed", self.study.name, exc_info=None if is_expected else error
-                )
-                if record.why and self._is_up_to_date(record):  # even evaluating the global model fails
-                    record = self._save_record(replace(record, waiting=()))
-                else:
-                    record = self._disable(record, f"local-only training failed: {error or type(error).__name__}"[:500])
+                record = self._record_failure(record, error)
+
+    def _record_failure(self, record: LocalModelRecord, error: Exception) -> LocalModelRecord:
+        """Log a failure, and save a record with which the failed step is not repeated."""
+        unexpected_error = None if isinstance(error, ApplianceError) else error
+        log.warning("study %s: local-only training failed", self.study.name, exc_info=unexpected_error)
+
+        if record.why and self._is_up_to_date(record):  # even evaluating the global model fails
+            return self._save_record(replace(record, waiting=()))
+
+        cause = error or type(error).__name__
+        reason = f"local-only training failed: {cause}"
+        return self._disable(record, reason[:_MAX_REASON_CHARACTERS])
 
     def _require_valid_samples(self, stop: Event) -> None:
-        """Fail like on the CPU, but before a bad sample breaks the GPU that the next private round needs."""
-        for screening in filter(None, (self.trainer.screening, self.trainer.evaluator.screening)):
+        """Raise OperatorError for a bad sample, before the sample breaks the GPU that the next private round needs."""
+        for screening in (self.trainer.screening, self.trainer.evaluator.screening):
+            if not screening:
+                continue
             if not screening.run(stop):
                 raise Interrupted
             if screening.omitted:
@@ -162,10 +177,13 @@ class LocalModel:
         return compute_digest(self.trainer.data_digest.encode() + self.trainer.task.held_out.digest())
 
     def _load_record(self) -> LocalModelRecord:
-        """Return the stored record if it matches the study's settings exactly, otherwise an empty one."""
+        """Return the stored record if it matches the study's settings exactly, otherwise an empty record."""
         if self._record is None:
             stored = self._store.get(self.study.name)
-            self._record = stored if stored is not None and stored.study == self.study else LocalModelRecord(self.study)
+            if stored is not None and stored.study == self.study:
+                self._record = stored
+            else:
+                self._record = LocalModelRecord(study=self.study)
         return self._record
 
     def _save_record(self, record: LocalModelRecord) -> LocalModelRecord:
@@ -175,25 +193,38 @@ class LocalModel:
 
     def _disable(self, record: LocalModelRecord, reason: str) -> LocalModelRecord:
         """Fall back to the global model alone until the site's data changes."""
-        return self._save_record(
-            LocalModelRecord(record.study, self._data_digest, why=reason, waiting=record.global_digests[-1:])
-        )
+        newest_only = record.global_digests[-1:]
+        disabled = LocalModelRecord(study=record.study, rows=self._data_digest, why=reason, waiting=newest_only)
+        return self._save_record(disabled)
 
     def _train(self, record: LocalModelRecord, fetch: _FetchModel, stop: Event) -> LocalModelRecord:
-        """Train the local model. Until this finishes, versions that are already personalized keep the previous one."""
+        """Train the local model. Meanwhile, versions that are already personalized keep the previous local model."""
         if reason := _skip_reason(self.trainer):
             return self._disable(record, reason)
-        name, global_digests = self.study.name, record.global_digests[-MAX_STORED_WEIGHTS:]
-        trained = self._fit_trees(stop) or self._train_network(global_digests, fetch, stop)
+
+        name = self.study.name
+        global_digests = record.global_digests[-MAX_STORED_WEIGHTS:]
+        trained = self._fit_trees(stop)
+        if trained is None:
+            trained = self._train_network(global_digests, fetch, stop)
         if trained is None:
             return self._disable(record, DID_NOT_TRAIN)
+
         kind, content, logits = trained
         self._store.retain_outdated(record)
-        model = self._store.put_model(name, content)
+        model_digest = self._store.put_model(name, content)
         logits_digest = self._store.put_logits(name, logits) if logits else None
         log.info("study %s: the local model is trained", name)
+
         return self._save_record(
-            LocalModelRecord(self.study, self._data_digest, model, kind, waiting=global_digests, logits=logits_digest)
+            LocalModelRecord(
+                study=self.study,
+                rows=self._data_digest,
+                model=model_digest,
+                kind=kind,
+                waiting=global_digests,
+                logits=logits_digest,
+            )
         )
 
     def _fit_trees(self, stop: Event) -> _Trained | None:
@@ -201,23 +232,33 @@ class LocalModel:
         task = self.trainer.task
         if not task_type(self.study.task).has_feature_columns or not task.classes:
             return None
+
         from appliance.trainer.tabular import boosting  # noqa: PLC0415 - needs PyArrow: other tasks don't
         from appliance.trainer.tabular.task import TabularTask  # noqa: PLC0415 - needs PyArrow, too
 
         if not isinstance(task, TabularTask) or not boosting.is_available():
             return None
-        out_of_fold, indices = OutOfFoldLogits(StudyLoss(task)), sample_indices(task.held_out, task.classes)
+
+        out_of_fold = OutOfFoldLogits(StudyLoss(task))
+        indices = sample_indices(task.held_out, task.classes)
+
+        def on_round(logits: torch.Tensor) -> None:
+            out_of_fold.add_epoch(logits[indices], task.held_out.targets[indices])
+
         trees = boosting.fit_trees(
             task,
             seed=self.study.training.seed,
             threads=torch.get_num_threads(),
             should_stop=stop.is_set,
-            on_round=lambda logits: out_of_fold.add_epoch(logits[indices], task.held_out.targets[indices]),
+            on_round=on_round,
         )
         if trees is None:
             raise Interrupted
-        logits = load_trees(trees)(task.training.features[:_PROBED_SAMPLES])
-        if (logits == logits[0]).all():  # too few samples for a split
+
+        model = load_trees(trees)
+        logits = model(task.training.features[:_PROBED_SAMPLES])
+        is_constant = (logits == logits[0]).all()
+        if is_constant:  # too few samples for a split
             return None
         return "trees", trees, out_of_fold.to_bytes()
 
@@ -226,15 +267,31 @@ class LocalModel:
         if self._training is None:
             if self.needs_idle_cluster:
                 log.info("study %s: the cluster is idle; training the local model", self.study.name)
-            # Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
-            global_model = None if self.trainer.task.classes or not global_digests else fetch(global_digests[-1])
-            self._training = self._start_training(None if global_model is None else read_statistics(global_model))
+            statistics = self._pooled_statistics(global_digests, fetch)
+            self._training = self._start_training(statistics)
+
         if not self._training.run(stop):
             raise Interrupted
-        training, self._training = self._training, None
+
+        training = self._training
+        self._training = None
         best = training.best_model
         training.delete_files()
-        return ("network", best, training.out_of_fold.to_bytes()) if training.has_learned else None
+        if not training.has_learned:
+            return None
+        return "network", best, training.out_of_fold.to_bytes()
+
+    def _pooled_statistics(self, global_digests: Sequence[Digest], fetch: _FetchModel) -> Array | None:
+        """Return the newest global model's column statistics; None for classification, or if there are none.
+
+        Regression targets are scaled by the pooled standard deviation; losses are comparable only on that scale.
+        """
+        if self.trainer.task.classes or not global_digests:
+            return None
+        global_model = fetch(global_digests[-1])
+        if global_model is None:
+            return None
+        return read_statistics(global_model)
 
     def _start_training(self, columns: Array | None) -> "LocalTraining | LocalBoosting":
         if self._is_boosted:
@@ -256,32 +313,46 @@ class LocalModel:
     ) -> LocalModelRecord:
         """Compare the newest queued global model with the local model."""
         *others, digest = record.waiting
-        record, global_model = replace(record, waiting=tuple(others)), fetch(digest)
+        record = replace(record, waiting=tuple(others))
+        global_model = fetch(digest)
         if global_model is None:
             return self._save_record(record)
         if record.why:
-            report(Gain(digest, self.trainer.evaluate(global_model), why=record.why))
+            global_metrics = self.trainer.evaluate(global_model)
+            report(Gain(model=digest, together=global_metrics, why=record.why))
             return self._save_record(record)
-        trainer, content, logits = self.trainer, self._store.get_model(record), self._store.get_logits(record)
-        if content is None or (logits is None and record.logits is not None):  # missing or corrupt
-            return self._save_record(LocalModelRecord(record.study, waiting=(*record.global_digests, digest)))
-        load = functools.partial(load_local_network, record.kind, content, trainer.network.load, trainer.device)
+
+        trainer = self.trainer
+        content = self._store.get_model(record)
+        logits = self._store.get_logits(record)
+        are_logits_lost = logits is None and record.logits is not None
+        if content is None or are_logits_lost:  # a file is missing or corrupt, so the model is trained again
+            untrained = LocalModelRecord(study=record.study, waiting=(*record.global_digests, digest))
+            return self._save_record(untrained)
+
+        def load_local() -> torch.nn.Module:
+            return load_local_network(record.kind, content, trainer.network.load, trainer.device)
+
         if logits is None:
-            weights, gain = None, compare_without_ensemble(trainer, global_model, load, stop)
+            weights = None
+            gain = compare_without_ensemble(trainer, global_model, load_local, stop)
         else:
-            out_of_fold = OutOfFoldLogits(StudyLoss(trainer.task), logits).logits
+            out_of_fold = OutOfFoldLogits(StudyLoss(trainer.task), state=logits).logits
             watched = self.study.rounds.monitored_metric
-            weights, gain = compare_classifiers(trainer, global_model, load, out_of_fold, stop, watched=watched)
+            weights, gain = compare_classifiers(trainer, global_model, load_local, out_of_fold, stop, watched=watched)
         report(gain)
+
         if weights is None:
-            return self._save_record(
-                replace(record, rejected=_append(record.rejected, digest, gain.why or NO_ENSEMBLE))
-            )
-        return self._save_record(replace(record, parts=_append(record.parts, digest, weights)))
+            rejected = _append(record.rejected, digest, gain.why or NO_ENSEMBLE)
+            return self._save_record(replace(record, rejected=rejected))
+        weights_by_model = _append(record.parts, digest, weights)
+        return self._save_record(replace(record, parts=weights_by_model))
 
 
 def _append(by_model: Mapping[Digest, _T], digest: Digest, value: _T) -> dict[Digest, _T]:
-    return dict([*by_model.items(), (digest, value)][-MAX_STORED_WEIGHTS:])
+    """Return a copy with one more entry, keeping only the newest ``MAX_STORED_WEIGHTS`` entries."""
+    entries = [*by_model.items(), (digest, value)]
+    return dict(entries[-MAX_STORED_WEIGHTS:])
 
 
 def _skip_reason(trainer: Trainer) -> str:
@@ -294,7 +365,9 @@ def _skip_reason(trainer: Trainer) -> str:
         return HAS_LOCAL_LAYERS
     if min(len(task.training), len(task.held_out)) < MIN_VALIDATION_SAMPLES:
         return f"it has too few samples: {len(task.training)} for training and {len(task.held_out)} for validation"
-    targets = task.training.targets if isinstance(task.training, Samples) else None
-    if task.classes and isinstance(targets, torch.Tensor) and bool((targets == targets[0]).all()):
-        return "all its training samples have the same class"
+
+    if task.classes and isinstance(task.training, Samples):
+        targets = task.training.targets
+        if isinstance(targets, torch.Tensor) and (targets == targets[0]).all():
+            return "all its training samples have the same class"
     return ""

@@ -6,7 +6,7 @@ own/STUDY.safetensors    the local model
 own/STUDY.logits         its cross-fitted validation logits
 own/STUDY.trying         exists during local-only training, and counts the attempts that crashed the process
 own/learning/            the unfinished local-only training of a small model
-own/STUDY.learning/      that of a large model, which must survive the studies that interrupt it
+own/STUDY.learning/      the unfinished training of a large model, which must survive the studies that interrupt it
 own/replaced/            the files of release 0.2, until the retrained model has been compared with all versions
 """
 
@@ -51,8 +51,8 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
         waiting: the digests of the global models that are queued for comparison with the local model, newest last.
         rejected: the reason why a global model is used without the local model, by that model's digest.
         logits: the digest of the local model's cross-fitted validation logits; None if the task has no ensemble.
-        is_outdated: whether release 0.2 or earlier wrote ``model`` and ``parts``. It ignored the study's loss and
-            schedule, so both are replaced.
+        is_outdated: whether release 0.2 or earlier wrote ``model`` and ``parts``. These releases ignored the study's
+            loss and schedule, so the model and its weights are replaced.
     """
 
     study: Study
@@ -69,13 +69,14 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
     @property
     def global_digests(self) -> tuple[Digest, ...]:
         """All global models that were compared or are queued, each once."""
-        return tuple(dict.fromkeys((*self.rejected, *self.parts, *self.waiting)))
+        digests = (*self.rejected, *self.parts, *self.waiting)
+        return tuple(dict.fromkeys(digests))
 
 
 class _Checks(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The fields of a record that release 0.2 can't read, and a copy of the weights that it has not written.
+    """The fields of a record that release 0.2 can't read, and a copy of the ensemble weights that it never changes.
 
-    They have their own file, so that a node can be downgraded.
+    These fields have their own file, so that a node can be downgraded.
     """
 
     model: Digest | None
@@ -94,12 +95,15 @@ class LocalModelStore:
 
     @property
     def replaced(self) -> "LocalModelStore":
-        """The outdated local models that still predict for the versions that their replacements have queued."""
+        """The store of outdated local models. Each predicts for the versions that its replacement has not compared."""
         return LocalModelStore(self._directory, "replaced")
 
     def retain_outdated(self, record: LocalModelRecord) -> None:
         """Copy an outdated local model to ``replaced``, before it is overwritten."""
-        if record.is_outdated and (content := self.get_model(record)) is not None:
+        if not record.is_outdated:
+            return
+        content = self.get_model(record)
+        if content is not None:
             self.replaced.put_model(record.study.name, content)
             self.replaced.put(record)
 
@@ -115,28 +119,48 @@ class LocalModelStore:
         record = self._read(study, "json", LocalModelRecord)
         if record is None or record.model is None:
             return record
+
         checks = self._read(study, "checks", _Checks)
         if checks is None or checks.model != record.model:
             return replace(record, waiting=record.global_digests, is_outdated=True)
-        return replace(record, **msgspec.structs.asdict(checks))
+        return replace(
+            record,
+            parts=checks.parts,
+            rejected=checks.rejected,
+            logits=checks.logits,
+            is_outdated=checks.is_outdated,
+        )
 
     def put(self, record: LocalModelRecord) -> None:
         """Write a record durably."""
         prepare_directory(self._directory)
-        checks = _Checks(record.model, record.parts, record.rejected, record.logits, record.is_outdated)
-        path, content = self._path(record.study.name, "checks"), msgspec.json.encode(checks)
+        checks = _Checks(
+            model=record.model,
+            parts=record.parts,
+            rejected=record.rejected,
+            logits=record.logits,
+            is_outdated=record.is_outdated,
+        )
+        path = self._path(record.study.name, "checks")
+        content = msgspec.json.encode(checks)
         if record.model is not None and content != read_if_exists(path):
             write_atomically(path, content)
+
         released_fields = replace(record, rejected={}, logits=None, is_outdated=False)
         write_atomically(self._path(record.study.name, "json"), msgspec.json.encode(released_fields))
+
         if not record.waiting:
             self._remove_replaced(record.study.name)
 
     def _read(self, study: StudyName, suffix: str, struct: type[_T]) -> _T | None:
+        """Decode a study's JSON file; return None if it is missing or corrupt. A corrupt file is quarantined."""
         path = self._path(study, suffix)
         content = read_if_exists(path)
+        if content is None:
+            return None
+
         try:
-            return None if content is None else msgspec.json.decode(content, type=struct)
+            return msgspec.json.decode(content, type=struct)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             quarantine(path)
             return None
@@ -159,7 +183,9 @@ class LocalModelStore:
 
     def _read_verified(self, study: StudyName, suffix: str, digest: Digest | None) -> bytes | None:
         content = read_if_exists(self._path(study, suffix))
-        return None if content is None or compute_digest(content) != digest else content
+        if content is None or compute_digest(content) != digest:
+            return None
+        return content
 
     def _write(self, study: StudyName, suffix: str, content: bytes) -> Digest:
         prepare_directory(self._directory)
@@ -168,12 +194,19 @@ class LocalModelStore:
 
     def records(self) -> Mapping[StudyName, LocalModelRecord]:
         """Return the records of all studies."""
-        names = [path.name.removesuffix(".json") for path in sorted(self._directory.glob("*.json"))]
-        return {name: record for name in names if (record := self.get(name)) is not None}
+        records = {}
+        for path in sorted(self._directory.glob("*.json")):
+            name = path.name.removesuffix(".json")
+            record = self.get(name)
+            if record is not None:
+                records[name] = record
+        return records
 
     def training_dir(self, study: StudyName, *, is_large: bool) -> Path:
         """Return the directory for a study's unfinished local-only training."""
-        return self._path(study, "learning") if is_large else self._directory / "learning"
+        if is_large:
+            return self._path(study, "learning")
+        return self._directory / "learning"
 
     def remove(self, study: StudyName) -> None:
         """Remove all files of a study."""
@@ -190,6 +223,7 @@ class LocalModelStore:
         path = self._path(study, "trying")
         text = read_if_exists(path) or b""
         crashes = int(text) if text.isdigit() else 0
+
         prepare_directory(self._directory)
         with state_errors("write", path):
             path.write_text(str(crashes + 1))  # not durable: it counts crashes of this process, not power losses

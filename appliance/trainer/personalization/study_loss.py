@@ -47,27 +47,38 @@ class StudyLoss:
         variable = logits.clone().requires_grad_()
         try:
             with torch.enable_grad():
-                (gradient,) = compute_gradients(self._evaluate(variable, targets), [variable])
+                loss = self._evaluate(variable, targets)
+                (gradient,) = compute_gradients(loss, [variable])
         except RuntimeError:  # a task with a custom training loop needs its loss only for evaluation
             gradient = None
-        return torch.zeros_like(logits) if gradient is None else gradient.nan_to_num(0.0, 0.0, 0.0)
+
+        if gradient is None:
+            return torch.zeros_like(logits)
+        return gradient.nan_to_num(nan=0.0, posinf=0.0, neginf=0.0)
 
     @functools.cached_property
     def class_weights(self) -> Tensor:
         """Each class's weight in the loss, relative to the largest, as shown by the gradient at uniform logits."""
-        weights = self.gradient(*self.uniform_samples).diagonal().abs()
+        logits, targets = self.uniform_samples
+        weights = self.gradient(logits, targets).diagonal().abs()
         is_weighted = weights.min() < (1 - _TOLERANCE) * weights.max()
-        return weights / weights.max() if is_weighted else torch.ones(self._classes)
+        if is_weighted:
+            return weights / weights.max()
+        return torch.ones(self._classes)
 
     @property
     def upweighted_classes(self) -> list[int]:
         """The classes that weigh more than the lightest class."""
-        return (self.class_weights > (1 + _TOLERANCE) * self.class_weights.min()).nonzero()[:, 0].tolist()
+        is_upweighted = self.class_weights > (1 + _TOLERANCE) * self.class_weights.min()
+        return is_upweighted.nonzero().flatten().tolist()
 
     @functools.cached_property
     def scale(self) -> float:
         """The size of this loss relative to the cross entropy, at uniform logits."""
-        return abs(self(*self.uniform_samples)) / math.log(self._classes)
+        logits, targets = self.uniform_samples
+        loss = self(logits, targets)
+        cross_entropy = math.log(self._classes)
+        return abs(loss) / cross_entropy
 
     @property
     def uniform_samples(self) -> tuple[Tensor, Tensor]:
@@ -78,20 +89,34 @@ class StudyLoss:
         """Return whether the loss applies a softmax, so that log-probabilities can take the place of logits."""
         _, targets = self.uniform_samples
         logits = torch.eye(self._classes) / 2 + 0.25
-        return math.isclose(self(logits, targets), self(logits.log_softmax(1), targets), rel_tol=_TOLERANCE)
+        loss_of_logits = self(logits, targets)
+        loss_of_log_probabilities = self(logits.log_softmax(dim=1), targets)
+        return math.isclose(loss_of_logits, loss_of_log_probabilities, rel_tol=_TOLERANCE)
 
     def reduction(self, baseline: Tensor, logits: Tensor, targets: Tensor) -> tuple[float, float]:
-        """Return by how much ``logits`` lower the loss of ``baseline``, and its standard error; zeros if not finite.
+        """Return the loss of ``baseline`` minus the loss of ``logits``, and the standard error of that difference.
 
-        The standard error is that of the delete-a-group jackknife.
+        Both numbers are 0 if either is not finite. The standard error comes from the delete-a-group jackknife.
         """
-        mean, groups = self(baseline, targets) - self(logits, targets), min(len(targets), _JACKKNIFE_GROUPS)
-        subsets = (torch.arange(len(targets)) % groups != group for group in range(groups if groups > 1 else 0))
-        estimates = [self(baseline[kept], targets[kept]) - self(logits[kept], targets[kept]) for kept in subsets]
-        error = math.sqrt((groups - 1) * float(torch.tensor(estimates or [0.0], dtype=torch.float64).var(correction=0)))
-        return (mean, error) if math.isfinite(mean) and math.isfinite(error) else (0.0, 0.0)
+        mean = self(baseline, targets) - self(logits, targets)
+
+        groups = min(len(targets), _JACKKNIFE_GROUPS)
+        variance = 0.0
+        if groups > 1:
+            sample_groups = torch.arange(len(targets)) % groups
+            estimates = []
+            for group in range(groups):
+                kept = sample_groups != group
+                estimates.append(self(baseline[kept], targets[kept]) - self(logits[kept], targets[kept]))
+            variance = torch.tensor(estimates, dtype=torch.float64).var(correction=0).item()
+        error = math.sqrt((groups - 1) * variance)
+
+        if math.isfinite(mean) and math.isfinite(error):
+            return mean, error
+        return 0.0, 0.0
 
     def _evaluate(self, logits: Tensor, targets: Tensor) -> Tensor:
-        if self._stop is not None and logits.numel() >= _MIN_INTERRUPTIBLE_LOGITS and self._stop.is_set():
+        is_interruptible = logits.numel() >= _MIN_INTERRUPTIBLE_LOGITS
+        if is_interruptible and self._stop is not None and self._stop.is_set():
             raise Interrupted
         return self._loss(logits.to(self._device), targets.to(self._device))
