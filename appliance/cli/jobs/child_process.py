@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import functools
+import io
 import os
 import pwd
 import socket
@@ -11,7 +12,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, cast
 
 import appliance
 from appliance.cli.jobs.connection import Connection
@@ -23,7 +24,10 @@ _EXIT_TIMEOUT_S = 10.0
 
 @contextlib.contextmanager
 def child_worker(site_python: str, user: pwd.struct_passwd | None = None) -> Iterator[Connection]:
-    """Start a worker, by default in this Python. With ``user``, it has no network. Raises OperatorError."""
+    """Start a worker in the interpreter ``site_python``, or in this Python if that is empty.
+
+    With ``user``, the worker runs as that user, and has no network. Raises OperatorError.
+    """
     python = site_python or sys.executable
     subject = f"P2PFL_PYTHON: {python}" if site_python else python
 
@@ -37,10 +41,11 @@ def child_worker(site_python: str, user: pwd.struct_passwd | None = None) -> Ite
 
         with process:
             try:
+                stderr = cast(io.BufferedReader, process.stderr)
                 yield Connection(
                     writer=cast(IO[bytes], process.stdin),
                     reader=cast(IO[bytes], process.stdout),
-                    log=cast(Any, process.stderr).raw,  # a buffered file can't be closed while a thread reads it
+                    log=cast(IO[bytes], stderr.raw),  # a buffered file can't be closed while a thread reads it
                     directory=None,
                     describe_exit=lambda: f"{subject} has exited with status {_stop(process)}",
                 )
@@ -53,8 +58,9 @@ def _product_directory() -> Iterator[str]:
     """Yield a directory with the product's packages, but not its libraries, which are compiled for this Python."""
     with tempfile.TemporaryDirectory(prefix="p2pfl-node.job.") as directory:
         Path(directory).chmod(0o755)
+        installation = Path(appliance.__file__).parents[1]
         for package in ("appliance", "p2pfl_node"):
-            Path(directory, package).symlink_to(Path(appliance.__file__).parents[1] / package)
+            Path(directory, package).symlink_to(installation / package)
         yield directory
 
 
@@ -65,7 +71,8 @@ def _start(python: str, product: str, user: pwd.struct_passwd | None) -> subproc
         environment = {name: environment[name] for name in ("PATH", "LANG", "P2PFL_PYTHON") if name in environment}
         environment.update(HOME=user.pw_dir, USER=user.pw_name, LOGNAME=user.pw_name)
         groups = os.getgrouplist(user.pw_name, user.pw_gid)
-        prepare = functools.partial(_drop_privileges, user, groups, ctypes.CDLL(None))
+        libc = ctypes.CDLL(None)
+        prepare = functools.partial(_drop_privileges, user, groups, libc)
 
     return subprocess.Popen(  # noqa: S603 - the operator's own Python
         [python, "-P", "-m", "appliance.cli.jobs.worker"],
@@ -79,19 +86,22 @@ def _start(python: str, product: str, user: pwd.struct_passwd | None) -> subproc
 
 
 def _drop_privileges(user: pwd.struct_passwd, groups: list[int], libc: ctypes.CDLL) -> None:
+    has_own_namespace = libc.unshare(_CLONE_NEWNET) == 0
     # In the trainer's container, root can't create a namespace, and needs none.
-    if libc.unshare(_CLONE_NEWNET) and any(name != "lo" for _, name in socket.if_nameindex()):
+    if not has_own_namespace and any(name != "lo" for _, name in socket.if_nameindex()):
         raise RuntimeError("the process has a network")
+
     os.setgroups(groups)
     os.setgid(user.pw_gid)
     os.setuid(user.pw_uid)
 
 
 def _stop(process: subprocess.Popen[bytes]) -> int:
-    """Return the exit status. The worker ends when its input is closed."""
+    """End a worker by closing its input, kill it if that takes too long, and return its exit status."""
     with contextlib.suppress(BrokenPipeError):
         cast(IO[bytes], process.stdin).close()
     with contextlib.suppress(subprocess.TimeoutExpired):
         return process.wait(_EXIT_TIMEOUT_S)
+
     process.kill()
     return process.wait()

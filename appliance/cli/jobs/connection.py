@@ -13,6 +13,7 @@ from appliance.cli.jobs.job import Caller, Job, Result
 from appliance.common.errors import OperatorError
 
 _MAX_LINE_BYTES = 2**16
+_MAX_REASON_LENGTH = 200
 _LOG_TIMEOUT_S = 2.0
 
 
@@ -21,9 +22,9 @@ class Connection:
     """A running worker.
 
     Attributes:
-        writer, reader, log: its standard input, output and error.
-        directory: the working directory of the job; None keeps the worker's.
-        describe_exit: returns why it has ended without a result.
+        writer, reader, log: the worker's standard input, output and error.
+        directory: the working directory of the job; None keeps the worker's directory.
+        describe_exit: returns why the worker has ended without a result.
     """
 
     writer: IO[bytes]
@@ -38,6 +39,7 @@ class Connection:
         """Send a job, and return its result. Raises OperatorError."""
         relay = threading.Thread(target=self._relay_log, args=(print_line,), name="job-log", daemon=True)
         relay.start()
+
         try:
             self._await_greeting(print_line)
             self._send_job(job)
@@ -45,7 +47,8 @@ class Connection:
         except (EOFError, ConnectionError):
             raise OperatorError(self.describe_exit()) from None
         except ValueError as error:
-            raise OperatorError(f"the trainer's process has sent an invalid result ({str(error)[:200]})") from None
+            reason = str(error)[:_MAX_REASON_LENGTH]
+            raise OperatorError(f"the trainer's process has sent an invalid result ({reason})") from None
         finally:
             relay.join(_LOG_TIMEOUT_S)  # a process that the job has started may keep the log open
 
@@ -75,7 +78,8 @@ class Connection:
                 case messages.Progress(text, done, total):
                     caller.progress(text, done, total)
                 case messages.Question(text, answers, default) if job.code is None:
-                    messages.send(self.writer, caller.ask(text, answers, default))
+                    answer = caller.ask(text, answers, default)
+                    messages.send(self.writer, answer)
                 case messages.OutputChunk(content) if output is not None:
                     output.write(content)
                 case messages.Failed(reason):

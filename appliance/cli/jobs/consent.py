@@ -35,27 +35,25 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
 
     Code is recognized by its digest, so a renamed or edited copy of a study file needs the same consent.
 
-    Returns whether it is another member's.
+    Returns whether the code is another member's.
     """
     if site.load_error:
         _report_unusable_config(site)
 
     origins = _select_origins(_find_origins(site), code, site)
     same_study = [origin for origin in origins if origin.study == code.study]
-    if same_study and same_study[0].is_refused and same_study[0].is_listed:
-        name = same_study[0].name
-        raise ConsentError(
-            f"this command runs the code of the study {name}, which this site has refused; to reverse that, review "
-            f"it (p2pfl-node study show {name}{config_argument(site.file)}) and approve it"
-        )
+    if same_study:
+        _require_not_refused(same_study[0], site)
+        origins = same_study
 
-    origins = same_study or origins
     if not origins:
         if code.is_from_node:
             raise ConsentError("the node no longer lists this study; see p2pfl-node study list")
         return False  # a draft
+
     if any(_is_allowed(origin, code, site) for origin in origins):
-        return not any(origin.is_own for origin in origins)
+        is_own = any(origin.is_own for origin in origins)
+        return not is_own
 
     if digest:
         _require_digest(origins, digest)
@@ -64,8 +62,17 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
     return True
 
 
+def _require_not_refused(origin: CodeOrigin, site: LocalSite) -> None:
+    """Raise ConsentError if this site has refused a study that the node still lists."""
+    if origin.is_refused and origin.is_listed:
+        raise ConsentError(
+            f"this command runs the code of the study {origin.name}, which this site has refused; to reverse that, "
+            f"review it (p2pfl-node study show {origin.name}{config_argument(site.file)}) and approve it"
+        )
+
+
 def _report_unusable_config(site: LocalSite) -> None:
-    """Raise ConsentError, unless the file does not exist: the variable may be set before there is a node."""
+    """Raise ConsentError, or only warn if the file is missing: ``P2PFL_CONFIG`` may be set before there is a node."""
     try:
         site.file.stat()
     except FileNotFoundError:
@@ -79,8 +86,10 @@ def _report_unusable_config(site: LocalSite) -> None:
 def _select_origins(origins: list[CodeOrigin], code: Code, site: LocalSite) -> list[CodeOrigin]:
     """Return the studies with this very code, or else other members' studies with the same Python files."""
     exact = [origin for origin in origins if origin.code == code.digest]
-    if exact or code.sources is None or code.is_from_node:
+    if exact:
         return exact
+    if code.sources is None or code.is_from_node:
+        return []
 
     # Their other files differ, so the approval of one says nothing about another.
     similar = [origin for origin in origins if origin.sources == code.sources and not origin.is_own]
@@ -94,6 +103,7 @@ def _find_origins(site: LocalSite) -> list[CodeOrigin]:
     shared = (site.state / SOCKET).parent
     if not os.path.exists(directory / ORIGINS_FILE) and os.path.exists(shared / ORIGINS_FILE):
         directory = shared  # in the trainer's container
+
     origins = {origin.study: origin for origin in read_origins(directory)}
     if site.config is None:
         return list(origins.values())
@@ -117,13 +127,16 @@ def _find_origins(site: LocalSite) -> list[CodeOrigin]:
 
 
 def _is_allowed(origin: CodeOrigin, code: Code, site: LocalSite) -> bool:
+    """Return whether the code may run without a question, because its study is this site's own or is approved."""
     # A compromised node could call any bundle that it supplies this site's own.
     if origin.is_own and not code.is_from_node:
         return True
     if origin.is_refused:
         return False
+
     settings = StudiesSettings() if site.config is None else site.config.studies
-    return Approvals.of_node(site.file, settings).covers(origin.study, has_bundle=origin.has_bundle)
+    approvals = Approvals.of_node(site.file, settings)
+    return approvals.covers(origin.study, has_bundle=origin.has_bundle)
 
 
 def _require_digest(origins: list[CodeOrigin], digest: str) -> None:
@@ -135,8 +148,10 @@ def _require_digest(origins: list[CodeOrigin], digest: str) -> None:
 
 
 def _confirm(origin: CodeOrigin) -> bool:
+    """Ask the user whether to run the code once. Without a terminal, return False."""
     if sys.stdin is None or not sys.stdin.isatty():
         return False
+
     click.echo(format_warning(f"{_describe(origin)}. It can read and change all data of the trainer."), err=True)
     click.echo(f"The study's digest is {short_digest(origin.study)}.", err=True)
     return click.confirm("Have you reviewed it, and do you want to run it once?", err=True)

@@ -27,6 +27,7 @@ from appliance.system.files import require_space
 from appliance.system.hidden_paths import HIDDEN_DIRECTORIES, KEY_DIRECTORIES, TEMPORARY_DIRECTORIES
 
 MAX_NEIGHBOURS = 200
+_MAX_LISTED_NAMES = 5
 _SELINUX_LABEL = b"system_u:object_r:p2pfl_trainer_data_t:s0"
 
 
@@ -47,13 +48,18 @@ class InputMounts:
         """The sources, by target."""
 
     def provide(self, inputs: Inputs, working_dir: Path, *, with_neighbours: bool) -> list[Mount]:
-        """``with_neighbours``: also provide the public files beside the inputs, and in the working directory."""
+        """Return the mounts with which a job can read its inputs, sorted by target.
+
+        Args:
+            with_neighbours: also provide the public files beside the inputs, and in the working directory.
+        """
         with contextlib.suppress(OSError):  # without SELinux, or without the policy module
             os.setxattr(self._copies, "security.selinux", _SELINUX_LABEL)
 
         existing = [path for path in inputs.paths if os.path.exists(path)]  # the job reports a missing one
         for path in existing:
-            if not (path.is_file() or path.is_dir()) or path.is_relative_to("/dev/fd") or path == Path("/dev/stdin"):
+            is_descriptor = path.is_relative_to("/dev/fd") or path == Path("/dev/stdin")
+            if not _is_file_or_directory(path) or is_descriptor:
                 raise OperatorError(f"{path} is not a regular file; save its content in one")
         paths = [self._normalize(path) for path in existing]
 
@@ -64,13 +70,16 @@ class InputMounts:
             self._provide_path(self._normalize(inputs.code_dir), is_code=True)
         if inputs.python is not None:
             self._provide_python(self._normalize(inputs.python))
+
         if with_neighbours:
-            for directory in {working_dir, *(path.parent for path in paths)}:
+            parents = [path.parent for path in paths]
+            for directory in {working_dir, *parents}:
                 self._provide_public_entries(directory)
+
         return [Mount(source=self._mounts[target], target=target) for target in sorted(self._mounts)]
 
     def _normalize(self, path: Path) -> Path:
-        """Return an absolute path without "..", and provide the directories that the given one passes through."""
+        """Return a path as an absolute path without "..", and provide each directory that a ".." leaves."""
         for part in (path.absolute(), *path.absolute().parents):
             if part.name != "..":
                 continue
@@ -81,12 +90,15 @@ class InputMounts:
         return Path(os.path.abspath(path))
 
     def _provide_empty(self, directory: Path) -> None:
-        if (place := self._replace(directory)) is not None:
+        place = self._replace(directory)
+        if place is not None:
             self._make_directory(self._copy_of(place))
 
     def _provide_public_entries(self, directory: Path) -> None:
-        if directory not in self._hidden and self._replace(directory) is None:
-            return
+        if directory not in self._hidden:
+            replaced = self._replace(directory)
+            if replaced is None:
+                return  # the trainer can reach the directory itself
 
         entries = (path for path in sorted(directory.iterdir()) if self._is_public(path))
         for path in itertools.islice(entries, MAX_NEIGHBOURS):
@@ -95,9 +107,14 @@ class InputMounts:
                 self._mount_original(path, place)
 
     def _is_public(self, path: Path) -> bool:
-        if path.name.startswith(".") or not path.name.isprintable() or not (path.is_file() or path.is_dir()):
+        """Return whether a path is a visible file or directory that all users can read, and not the trainer's own."""
+        if path.name.startswith(".") or not path.name.isprintable():
             return False
-        return path.lstat().st_uid != self._user.pw_uid and bool(path.stat().st_mode & stat.S_IROTH)
+        if not _is_file_or_directory(path):
+            return False
+        if path.lstat().st_uid == self._user.pw_uid:
+            return False
+        return _is_world_readable(path)
 
     def _mount_original(self, path: Path, place: Path) -> None:
         """Provide a path without a copy, so that its own permissions apply."""
@@ -124,12 +141,15 @@ class InputMounts:
 
     def _provide_python(self, python: Path) -> None:
         """Mount a virtual environment and its base installation, which are too large to copy."""
-        for prefix in {python.parent.parent, python.resolve().parent.parent}:
+        environment = python.parent.parent
+        base_installation = python.resolve().parent.parent
+        for prefix in {environment, base_installation}:
             if not any(prefix.glob("lib*/python3*")):
                 continue
             place = self._replace(prefix)
             if place is None:
                 continue
+
             if not prefix.stat().st_mode & stat.S_IXOTH:
                 raise OperatorError(f"--python: the trainer's user can't read it; run chmod -R a+rX {prefix}")
             self._mount_original(prefix, place)
@@ -144,22 +164,35 @@ class InputMounts:
             if part.is_symlink() and not is_hidden:
                 target = part.parent / part.readlink() / path.relative_to(part)
                 return self._replace(Path(os.path.normpath(target)))
+
             if part in self._hidden:
                 continue
-            if is_hidden or (part.is_dir() and self._as_trainer("test", "-x", part).returncode):
+            if is_hidden or self._is_closed_directory(part):
                 self._mounts.setdefault(part, self._copy_of(part))
                 return path
         return None
 
-    def _can_read_all(self, path: Path) -> bool:
-        found = self._as_trainer("find", "-L", path, "!", "-readable", "!", "-type", "l", "-print", "-quit")
-        if found.returncode or found.stdout:
+    def _is_closed_directory(self, path: Path) -> bool:
+        """Return whether a path is a directory that the trainer's user can't enter."""
+        if not path.is_dir():
             return False
-        targets = (each.resolve() for each in path.rglob("*") if each.is_symlink())
-        return not any(target.is_relative_to(hidden) for target in targets for hidden in self._hidden)
+        return self._as_trainer("test", "-x", path).returncode != 0
+
+    def _can_read_all(self, path: Path) -> bool:
+        """Return whether the trainer can read everything below a path, and no link leads into a hidden directory."""
+        unreadable = self._as_trainer("find", "-L", path, "!", "-readable", "!", "-type", "l", "-print", "-quit")
+        if unreadable.returncode != 0 or unreadable.stdout:
+            return False
+
+        for entry in path.rglob("*"):
+            if entry.is_symlink():
+                target = entry.resolve()
+                if any(target.is_relative_to(hidden) for hidden in self._hidden):
+                    return False
+        return True
 
     def _as_trainer(self, *command: str | Path) -> subprocess.CompletedProcess[bytes]:
-        """Let the kernel decide about permissions, which include ACLs."""
+        """Run a command as the trainer's user, so that the kernel decides about permissions, which include ACLs."""
         user = self._user
         return subprocess.run(  # noqa: S603 - fixed programs, and absolute paths
             command,
@@ -192,6 +225,7 @@ class InputMounts:
         if not source.is_dir():
             self._copy_file(source, copy)
             return
+
         if path.is_symlink() and any(source.samefile(parent) for parent in path.parents):
             raise OperatorError(f"{path} is a link to a directory that contains it; remove the link")
         self._make_directory(copy)
@@ -201,34 +235,55 @@ class InputMounts:
     def _copy_file(self, source: Path, copy: Path) -> None:
         if copy.exists():
             return
-        with open(os.open(source, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+
+        descriptor = os.open(source, os.O_RDONLY | os.O_NONBLOCK)
+        with open(descriptor, "rb") as file:
             status = os.fstat(file.fileno())
             # The trainer may have replaced a part of the path by a link since it was resolved.
-            is_same = Path(f"/proc/self/fd/{file.fileno()}").readlink() == source
-            if not (is_same and stat.S_ISREG(status.st_mode)):
+            opened_path = Path(f"/proc/self/fd/{file.fileno()}").readlink()
+            if opened_path != source or not stat.S_ISREG(status.st_mode):
                 raise OperatorError(f"{source} is not a regular file; save its content in one")
+
             require_space(self._copies, status.st_size)
             with copy.open("wb") as target:
                 shutil.copyfileobj(file, target)
-        copy.chmod(0o555 if status.st_mode & stat.S_IXUSR else 0o444)
+
+        is_executable = bool(status.st_mode & stat.S_IXUSR)
+        mode = 0o555 if is_executable else 0o444
+        copy.chmod(mode)
+
+
+def _is_file_or_directory(path: Path) -> bool:
+    return path.is_file() or path.is_dir()
+
+
+def _is_world_readable(path: Path) -> bool:
+    return bool(path.stat().st_mode & stat.S_IROTH)
+
+
+def _is_ignored_in_code(path: Path) -> bool:
+    """Return whether a path is a dotfile, a bytecode cache or a virtual environment."""
+    if path.name.startswith(".") or path.name == "__pycache__":
+        return True
+    return (path / "pyvenv.cfg").exists()
 
 
 def _children(directory: Path, *, is_code: bool) -> Iterator[Path]:
     """Yield a directory's entries. A directory of code may be root's home, so its private files stay outside."""
     private = []
     for path in sorted(directory.iterdir()):
-        if not (path.is_file() or path.is_dir()):
+        if not _is_file_or_directory(path):
             continue
         if not is_code or path.suffix == ".py":
             yield path
-        elif path.name.startswith(".") or path.name == "__pycache__" or (path / "pyvenv.cfg").exists():
+        elif _is_ignored_in_code(path):
             continue
-        elif path.stat().st_mode & stat.S_IROTH or any(path.glob("*.py")):
+        elif _is_world_readable(path) or any(path.glob("*.py")):
             yield path
         else:
             private.append(path.name)
 
     if private:
-        names = ", ".join(private[:5])
+        names = ", ".join(private[:_MAX_LISTED_NAMES])
         text = f"the code can't open the private files of {directory}, such as {names}. If it needs one: chmod -R a+rX"
         click.echo(format_warning(escape_unprintable(text)), err=True)

@@ -36,8 +36,8 @@ class Code(Struct, frozen=True):
 
     Attributes:
         digest: the value of ``task.bundle`` or ``task.code``.
-        study: the digest of the study for which it runs, if that is known.
-        sources: the ``sources_digest`` of its bundle.
+        study: the digest of the study for which the code runs; None if that is unknown.
+        sources: the ``sources_digest`` of the code's bundle; None without a bundle.
         is_from_node: whether the node has supplied the files, rather than the user or the site.
     """
 
@@ -48,10 +48,11 @@ class Code(Struct, frozen=True):
 
     @classmethod
     def of_study(cls, study: Study, bundle: Bundle | None, *, is_from_node: bool = False) -> "Code | None":
-        """Return None if the study pins no code. The trainer then loads only a built-in task."""
+        """Return the code that a study pins; None if it pins none, so that the trainer loads only a built-in task."""
         digest = study.task.code_digest
         if not digest:
             return None
+
         sources = None if bundle is None else sources_digest(bundle)
         return cls(digest=digest, study=study.digest, sources=sources, is_from_node=is_from_node)
 
@@ -71,16 +72,30 @@ class Inputs(Struct, frozen=True):
 
     @classmethod
     def of_data(cls, datasets: Iterable[Data]) -> "Inputs":
-        return cls(paths=tuple(path for data in datasets for path in (data.path, data.held_out) if path))
+        """Return the paths of these datasets and of their validation sets."""
+        paths = []
+        for data in datasets:
+            if data.path:
+                paths.append(data.path)
+            if data.held_out:
+                paths.append(data.held_out)
+        return cls(paths=tuple(paths))
 
     @classmethod
     def of_task(cls, task: TaskSettings, code_dir: Path | None) -> "Inputs":
         """Return what a task needs from the directory of ``--code``."""
         if code_dir is None:
             return cls()
-        names = [Path(name) for name in task.files]
-        pinned_files = tuple(code_dir / name for name in names if not name.is_absolute() and ".." not in name.parts)
-        return cls(paths=pinned_files, code_dir=code_dir if task.code else None)
+
+        pinned_files = []
+        for name in task.files:
+            path = Path(name)
+            leaves_directory = path.is_absolute() or ".." in path.parts
+            if not leaves_directory:
+                pinned_files.append(code_dir / path)
+
+        modules_dir = code_dir if task.code else None
+        return cls(paths=tuple(pinned_files), code_dir=modules_dir)
 
 
 class Job(Struct, Generic[Result], frozen=True):
@@ -97,7 +112,7 @@ class Job(Struct, Generic[Result], frozen=True):
 
     @property
     def code(self) -> Code | None:
-        """The code that it runs, or None if it runs only the product's own. Each job must say which."""
+        """The code that the job runs, or None if it runs only the product's own code. Each job must say which."""
         raise NotImplementedError
 
     @property
@@ -111,15 +126,15 @@ class Job(Struct, Generic[Result], frozen=True):
 
     @property
     def output(self) -> Path | None:
-        """The one file that it writes, through ``Caller.writing``."""
+        """The one file that the job writes, through ``Caller.writing``; None if it writes no file."""
         return None
 
     @property
     def needs_site_python(self) -> bool:
-        """Whether it runs in ``P2PFL_PYTHON``, if that is set. That interpreter has only the trainer's libraries."""
+        """Whether the job runs in ``P2PFL_PYTHON``, if that is set. That Python has only the trainer's libraries."""
         return False
 
     @property
     def is_read_only(self) -> bool:
-        """Whether the sandbox lets it write only temporary files and caches."""
+        """Whether the sandbox lets the job write only temporary files and caches."""
         return False

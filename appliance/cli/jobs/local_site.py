@@ -25,16 +25,16 @@ class LocalSite:
     def find(cls, file: Path, *, is_required: bool) -> "LocalSite":
         """Load the configuration for a command that also works without a node."""
         try:
-            return cls(file, load(file))
+            return cls(file=file, config=load(file))
         except OperatorError as error:
             if is_required:
                 raise
             if file != DEFAULT_PATH and os.environ.get("P2PFL_CONFIG"):
-                return cls(file, None, load_error=str(error))
-            return cls(file, None)
+                return cls(file=file, config=None, load_error=str(error))
+            return cls(file=file, config=None)
 
     def find_other_installed(self) -> "LocalSite | None":
-        """Return this machine's installed node, if it has one and this is another node."""
+        """Return this machine's installed node; None if there is none, or if this site is the installed node."""
         if self.is_installed or not transient_unit.PACKAGED_UNIT.exists():
             return None
         return LocalSite.find(DEFAULT_PATH, is_required=False)
@@ -49,8 +49,11 @@ class LocalSite:
         has_packages = transient_unit.PACKAGED_UNIT.exists()
         if self.config is None:
             return has_packages
-        return self.config.state == INSTALLED or (has_packages and self.file.resolve() == DEFAULT_PATH)
+        if self.config.state == INSTALLED:
+            return True
+        return has_packages and self.file.resolve() == DEFAULT_PATH
 
     @property
     def drops_root(self) -> bool:
+        """Whether root runs this command on an installed node, so that a worker must run as the trainer's user."""
         return self.is_installed and os.geteuid() == 0

@@ -20,8 +20,8 @@ class Request(Struct, frozen=True):
 
     Attributes:
         version: the command's release.
-        module, name: those of the job's class.
-        directory: the working directory; None keeps the worker's.
+        module, name: the module and the name of the job's class.
+        directory: the job's working directory; None keeps the worker's directory.
     """
 
     version: str
@@ -66,7 +66,8 @@ def send(stream: IO[bytes], message: object) -> None:
 
 def receive(stream: IO[bytes], expected: Any) -> Any:
     """Return the next message. Raises EOFError, or ValueError unless it has the expected type."""
-    (length,) = _LENGTH.unpack(_read_exactly(stream, _LENGTH.size))
+    header = _read_exactly(stream, _LENGTH.size)
+    (length,) = _LENGTH.unpack(header)
     if length > MAX_MESSAGE_BYTES:
         raise ValueError("the message exceeds 8 GiB")
 
@@ -80,7 +81,8 @@ def receive(stream: IO[bytes], expected: Any) -> Any:
 def _read_exactly(stream: IO[bytes], length: int) -> bytearray:
     content = bytearray()
     while len(content) < length:
-        chunk = stream.read(min(CHUNK_BYTES, length - len(content)))
+        remaining = length - len(content)
+        chunk = stream.read(min(CHUNK_BYTES, remaining))
         if not chunk:
             raise EOFError
         content += chunk
@@ -95,5 +97,5 @@ def _encode_other(value: Any) -> object:
     return value.item()  # a NumPy scalar
 
 
-def _decode_path(_: type, value: Any) -> Path:
+def _decode_path(_: type, value: bytes) -> Path:
     return Path(os.fsdecode(value))

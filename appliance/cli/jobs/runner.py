@@ -38,16 +38,24 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites:
         other_sites: further nodes whose data the job reads. Each must consent too.
     """
     sites = [site, *other_sites]
-    site = next((each for each in sites if each.is_installed), site)
+    site = _prefer_installed(sites)
+
     is_own_code = False
     if job.code is not None:
-        is_foreign = [_require_consent_of(each, job.code, digest, is_named=bool(other_sites)) for each in sites]
-        is_own_code = not any(is_foreign)
+        is_own_code = True
+        for asked_site in sites:
+            is_foreign = _require_consent_of(asked_site, job.code, digest, is_named=bool(other_sites))
+            if is_foreign:
+                is_own_code = False
+
         # Another configuration, such as a tutorial's, does not make the code of the installed node's members a draft.
         installed = site.find_other_installed()
-        if installed is not None and require_consent(replace(job.code, is_from_node=False), installed, digest):
-            site = installed
-            is_own_code = False
+        if installed is not None:
+            local_code = replace(job.code, is_from_node=False)
+            is_foreign = require_consent(local_code, installed, digest)
+            if is_foreign:
+                site = installed
+                is_own_code = False
 
     try:
         with _start_worker(job, site, is_own_code=is_own_code) as worker, _progress_bar(job.activity) as bar:
@@ -57,11 +65,21 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites:
             with _open_output(job.output) as output:
                 return worker.execute(job, caller, output, bar.log)
     except OperatorError as error:
-        error.args = (_add_remedy(str(error), job, site),)
+        message = _add_remedy(str(error), job, site)
+        error.args = (message,)
         raise
 
 
+def _prefer_installed(sites: Sequence[LocalSite]) -> LocalSite:
+    """Return the first site that is installed, or else the first site."""
+    for site in sites:
+        if site.is_installed:
+            return site
+    return sites[0]
+
+
 def _require_consent_of(site: LocalSite, code: Code, digest: str, *, is_named: bool) -> bool:
+    """Call ``require_consent``. With ``is_named``, its error begins with the site's configuration file."""
     try:
         return require_consent(code, site, digest)
     except ConsentError as error:
@@ -71,15 +89,16 @@ def _require_consent_of(site: LocalSite, code: Code, digest: str, *, is_named: b
 
 
 def _start_worker(job: Job[Any], site: LocalSite, *, is_own_code: bool) -> AbstractContextManager[Connection | None]:
-    """The result yields None if the job runs in this process."""
+    """Return a context manager that yields the connection to a worker, or None if the job runs in this process."""
     if site.drops_root and transient_unit.is_available():
         user = find_service_user(TRAINER_USER)
         return transient_unit.unit_worker(job, user, is_own_code=is_own_code)
 
     python = trainer_python(site.config) if job.needs_site_python else ""
     # Without systemd, there is no sandbox into which root's files could be mounted.
-    if site.drops_root and (job.code is not None or job.needs_site_python):
-        return child_worker(python, find_service_user(TRAINER_USER))
+    if site.drops_root:
+        if job.code is not None or job.needs_site_python:
+            return child_worker(python, find_service_user(TRAINER_USER))
     if python:
         return child_worker(python)
     return contextlib.nullcontext()
@@ -88,7 +107,7 @@ def _start_worker(job: Job[Any], site: LocalSite, *, is_own_code: bool) -> Abstr
 def _progress_bar(activity: str) -> AbstractContextManager[ProgressReporter]:
     if activity:
         return show_progress(activity)
-    return contextlib.nullcontext(ProgressReporter(None, ""))
+    return contextlib.nullcontext(ProgressReporter(bar=None, text=""))
 
 
 @contextlib.contextmanager
@@ -96,30 +115,40 @@ def _open_output(target: Path | None) -> Iterator[IO[bytes] | None]:
     if target is None:
         yield None
         return
+
     require_trusted_output(target)
     try:
         with replacing(target) as path, path.open("wb") as file:
             yield file
     except OSError as error:
-        raise OperatorError(f"{target} can't be written ({error.strerror or error})") from None
+        reason = error.strerror or error
+        raise OperatorError(f"{target} can't be written ({reason})") from None
 
 
 def _add_remedy(message: str, job: Job[Any], site: LocalSite) -> str:
-    if site.is_installed and not site.drops_root and "Permission denied" in message:
+    lacks_root = site.is_installed and not site.drops_root
+    if lacks_root and "Permission denied" in message:
         return f"{message}; to read the trainer's files, run this command with sudo"
-    if not (site.drops_root and transient_unit.is_available()):
+
+    is_sandboxed = site.drops_root and transient_unit.is_available()
+    if not is_sandboxed:
         return message
 
     configured = [] if site.config is None else site.config.trainer_paths
-    explained = explain_hidden_paths(message, [path for path in configured if path not in job.inputs.paths])
-    if explained == message and job.code is not None and any(text in message for text in _ACCESS_ERRORS):
+    unmounted = [path for path in configured if path not in job.inputs.paths]
+    explained = explain_hidden_paths(message, unmounted)
+    if explained != message:
+        return explained
+
+    is_access_error = any(text in message for text in _ACCESS_ERRORS)
+    if job.code is not None and is_access_error:
         return f"{message}; the code runs as {TRAINER_USER}, in its sandbox (docs/reference/running-code.md)"
-    return explained
+    return message
 
 
 @dataclass(frozen=True, slots=True)
 class _Terminal:
-    """See ``Caller``."""
+    """The ``Caller`` in the command's own process, which uses the user's terminal."""
 
     bar: ProgressReporter
 

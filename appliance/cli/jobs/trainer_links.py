@@ -12,21 +12,24 @@ _MAX_LINKS = 40
 
 
 def resolve_trusted(path: Path, user: pwd.struct_passwd) -> Path:
-    """Return a path without links. Raises OperatorError if the trainer's user owns one of them."""
+    """Return a path with its links resolved. Raises OperatorError if ``user`` owns one of the links."""
     remaining = list(path.absolute().parts)
     resolved = Path("/")
     links = 0
     while remaining:
-        part = Path(os.path.normpath(resolved / remaining.pop(0)))
+        name = remaining.pop(0)
+        part = Path(os.path.normpath(resolved / name))
         if not part.is_symlink():
             resolved = part
             continue
+
         if part.lstat().st_uid == user.pw_uid:
             raise OperatorError(f"{part} is a link of the user {user.pw_name}, which root does not follow")
         links += 1
         if links > _MAX_LINKS:
             raise OperatorError(f"{path}: too many levels of symbolic links")
-        remaining[:0] = part.readlink().parts
+        remaining = [*part.readlink().parts, *remaining]
+
     return resolved
 
 

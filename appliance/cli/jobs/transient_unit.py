@@ -28,6 +28,7 @@ PACKAGED_UNIT = Path("/usr/lib/systemd/system/p2pfl-trainer.service")
 _RUNTIME_UNITS = Path("/run/systemd/system")
 _TIMEOUT_S = 60.0
 _EXIT_TIMEOUT_S = 5.0
+_POLL_INTERVAL_S = 0.1
 _OVERRIDES = """
 [Unit]
 Description=p2pfl-node, for a command that acts as the trainer
@@ -80,11 +81,12 @@ def is_available() -> bool:
 
 @contextlib.contextmanager
 def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) -> Iterator[Connection]:
-    """Start a worker, and afterwards end all of its processes. Only root can. Raises OperatorError."""
+    """Start a worker, and afterwards end all of its processes. This needs root. Raises OperatorError."""
     name = f"p2pfl-job-{secrets.token_hex(6)}"
     unit_file = _RUNTIME_UNITS / f"{name}.service"
     sockets = Path("/run", name)
     copies = Path("/var/cache", name)  # /run is in memory
+
     overrides = _OVERRIDES.format(
         option="--site-job" if job.needs_site_python else "--job",
         sockets=sockets,
@@ -100,10 +102,11 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
         if job.inputs != Inputs():
             directory = _working_directory()
             hides_homes = _hides_homes()
-            mounts = InputMounts(user, copies, hides_homes=hides_homes)
+            input_mounts = InputMounts(user, copies, hides_homes=hides_homes)
             with state_errors("copy the command's files to", copies):
                 copies.mkdir(mode=0o700)
-                overrides += _mount_settings(mounts.provide(job.inputs, directory, with_neighbours=is_own_code))
+                mounts = input_mounts.provide(job.inputs, directory, with_neighbours=is_own_code)
+                overrides += _mount_settings(mounts)
             if hides_homes:
                 overrides += "ProtectHome=tmpfs\n"  # as empty as with "yes", but it allows mounts
 
@@ -131,9 +134,11 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
 def _trainer_settings() -> str:
     """Return the ``[Service]`` sections of the trainer's unit and its drop-ins."""
     properties = _show(PACKAGED_UNIT.name, "LoadState", "FragmentPath", "DropInPaths")
-    # A site that runs its own programs may have masked the unit.
-    fragment = properties["FragmentPath"] if properties["LoadState"] == "loaded" else str(PACKAGED_UNIT)
-    drop_ins = filter(os.path.exists, properties["DropInPaths"].split())
+    if properties["LoadState"] == "loaded":
+        fragment = properties["FragmentPath"]
+    else:  # a site that runs its own programs may have masked the unit
+        fragment = str(PACKAGED_UNIT)
+    drop_ins = [file for file in properties["DropInPaths"].split() if os.path.exists(file)]
 
     lines = []
     for file in (fragment, *drop_ins):
@@ -147,6 +152,7 @@ def _trainer_settings() -> str:
 
 
 def _hides_homes() -> bool:
+    """Return whether the trainer's sandbox hides the home directories. That is assumed if its unit is not loaded."""
     properties = _show(PACKAGED_UNIT.name, "LoadState", "ProtectHome")
     return properties["LoadState"] != "loaded" or properties["ProtectHome"] in ("yes", "tmpfs")
 
@@ -163,12 +169,15 @@ def _mount_settings(mounts: list[Mount]) -> str:
 
 
 def _quote(path: Path) -> str:
+    """Return a path as a quoted value of a unit file."""
     text = str(path)
     if not text.isprintable():
         raise OperatorError(f"{path}: systemd can't mount a path with such characters; rename it")
+
     for character in ("\\", '"'):
         text = text.replace(character, f"\\{character}")
-    return '"' + text.replace("%", "%%") + '"'
+    text = text.replace("%", "%%")
+    return f'"{text}"'
 
 
 def _cleanup_process(unit: str, *paths: Path) -> subprocess.Popen[bytes]:
@@ -191,28 +200,37 @@ def _listen(path: Path) -> socket.socket:
 
 def _accept(server: socket.socket, unit: str) -> socket.socket:
     try:
-        return server.accept()[0]
+        connection, _ = server.accept()
     except TimeoutError:
         raise OperatorError(_describe_exit(unit)) from None
+    return connection
 
 
 def _describe_exit(unit: str) -> str:
     deadline = time.monotonic() + _EXIT_TIMEOUT_S
     while _show(unit, "MainPID")["MainPID"] != "0" and time.monotonic() < deadline:
-        time.sleep(0.1)
+        time.sleep(_POLL_INTERVAL_S)
 
     properties = _show(unit, "Result", "ExecMainStatus")
     result = properties["Result"]
     status = int(properties["ExecMainStatus"])
     if result in ("signal", "oom-kill") and status == signal.SIGKILL:
         return "the trainer's process was killed, perhaps for lack of memory; raise MemoryMax of p2pfl-trainer"
-    cause = signal.strsignal(status) if result in ("signal", "core-dump") else f"exit status {status}"
+
+    if result in ("signal", "core-dump"):
+        cause = signal.strsignal(status)
+    else:
+        cause = f"exit status {status}"
     return f"the trainer's process has ended without a result ({cause}); see journalctl -u {unit}"
 
 
 def _show(unit: str, *names: str) -> dict[str, str]:
+    """Return these properties of a unit, by name. A property that systemd does not print is empty."""
+    name_list = ",".join(names)
+    output = _systemctl("show", f"--property={name_list}", unit)
+
     properties = dict.fromkeys(names, "")
-    for line in _systemctl("show", f"--property={','.join(names)}", unit).splitlines():
+    for line in output.splitlines():
         name, _, value = line.partition("=")
         properties[name] = value
     return properties

@@ -22,9 +22,13 @@ from appliance.common.errors import ApplianceError, OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.trainer.programs.descendants import fork_under_subreaper
 
+_STDIN = 0
+_STDOUT = 1
+_STDERR = 2
+
 
 class _RemoteCaller:
-    """See ``Caller``."""
+    """The ``Caller`` in a worker, which forwards each call to the command."""
 
     def __init__(self, reader: IO[bytes], writer: IO[bytes]) -> None:
         self._reader = reader
@@ -45,7 +49,8 @@ class _RemoteCaller:
             try:
                 yield path
             except OperatorError as error:
-                raise OperatorError(str(error).replace(str(path), str(target))) from None
+                message = str(error).replace(str(path), str(target))
+                raise OperatorError(message) from None
 
             with path.open("rb") as file:
                 while chunk := file.read(messages.CHUNK_BYTES):
@@ -70,11 +75,12 @@ def main() -> NoReturn:
 
 def _take_standard_streams() -> tuple[IO[bytes], IO[bytes]]:
     """Return the connection to the command, and redirect what a task prints to standard error."""
-    reader = os.fdopen(os.dup(0), "rb")
-    writer = os.fdopen(os.dup(1), "wb")
+    reader = os.fdopen(os.dup(_STDIN), "rb")
+    writer = os.fdopen(os.dup(_STDOUT), "wb")
+
     with open(os.devnull, "rb") as null:
-        os.dup2(null.fileno(), 0)
-    os.dup2(2, 1)
+        os.dup2(null.fileno(), _STDIN)
+    os.dup2(_STDERR, _STDOUT)
     sys.stdout = sys.stderr
     os.environ["PYTHONUNBUFFERED"] = "1"  # child processes are killed at the end, and would lose their buffers
     return reader, writer
@@ -89,7 +95,7 @@ def _interrupt_on_hangup(reader: IO[bytes]) -> None:
 
 
 def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
-    """Return the last messages to send."""
+    """Receive and run a job. Return the last messages to send: ``Finished`` and the result, or ``Failed``."""
     try:
         request = messages.receive(reader, messages.Request)
         if request.version != __version__:
@@ -101,13 +107,16 @@ def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
             with contextlib.suppress(OSError):  # the job then fails only if it has a relative path
                 os.chdir(request.directory)
 
-        job_class = getattr(importlib.import_module(request.module), request.name)
+        module = importlib.import_module(request.module)
+        job_class = getattr(module, request.name)
         job = messages.receive(reader, job_class)
-        return [messages.Finished(), job.run(_RemoteCaller(reader, writer))]
+        result = job.run(_RemoteCaller(reader, writer))
+        return [messages.Finished(), result]
     except ApplianceError as error:
         reason = str(error)
     except ModuleNotFoundError as error:
-        reason = f"{sys.executable}: {describe_missing_module(error) or error}"
+        description = describe_missing_module(error) or error
+        reason = f"{sys.executable}: {description}"
     except (Exception, SystemExit) as error:  # a study's code may raise anything
         reason = f"{type(error).__name__}: {error}"
     return [messages.Failed(escape_unprintable(reason))]
