@@ -56,8 +56,10 @@ def _timeout_s(timeout: float | None, *, wait: bool, take_back: bool) -> float:
         raise click.UsageError("--wait and --take-back are mutually exclusive")
     if timeout is not None and not wait:
         raise click.UsageError("--timeout needs --wait")
-    default_s = WAIT_TIMEOUT_S if wait else COMMIT_TIMEOUT_S
-    return default_s if timeout is None else timeout
+
+    if timeout is not None:
+        return timeout
+    return WAIT_TIMEOUT_S if wait else COMMIT_TIMEOUT_S
 
 
 @click.command(short_help="Add a member, or replace its trust anchor.")
@@ -90,40 +92,70 @@ def add(
     cluster.join = true.
     """
     timeout_s = _timeout_s(timeout, wait=wait, take_back=take_back)
+
     if host is not None:
-        if fingerprint or replace or take_back or wait or node.endswith(".member.json"):
+        has_member_file_option = any((fingerprint, replace, take_back, wait))
+        if has_member_file_option or node.endswith(".member.json"):
             raise click.UsageError("--host is for a shared CA, and goes with a node's name and ports only")
-        _add_with_shared_ca(NodeApi(load(file).state), AddMember(node, host, mesh_port, consensus_port))
+        api = NodeApi(load(file).state)
+        _add_with_shared_ca(api, AddMember(node=node, host=host, mesh_port=mesh_port, consensus_port=consensus_port))
         return
-    has_ports = is_given("mesh_port") or is_given("consensus_port")
-    if has_ports or not (take_back or node.endswith(".json") or Path(node).is_file()):
-        raise click.UsageError("give a member file, which has the address; or, with a shared CA, NODE and --host")
+
+    _validate_member_file_usage(node, take_back=take_back)
     config = load(file)
     api = NodeApi(config.state)
+    path = Path(node)
     if take_back:
-        _withdraw(api, config.node, read_member_file(Path(node)).name if Path(node).is_file() else node)
+        name = read_member_file(path).name if path.is_file() else node
+        _withdraw(api, config.node, name)
         return
-    member = read_member_file(Path(node))
-    if _request_admission(api, member, fingerprint, replace=replace):
+
+    member = read_member_file(path)
+    is_submitted = _request_admission(api, member, fingerprint, replace=replace)
+    if is_submitted:
         request = _find_request(api.members(), member)
         if request is not None and request.missing:
-            arguments = ["member", "add", *(["--replace"] if replace else []), Path(node).name]
-            echo_step(f"{request.text}, with the same file:", *arguments, is_local=False)
+            options = ["--replace"] if replace else []
+            echo_step(f"{request.text}, with the same file:", "member", "add", *options, path.name, is_local=False)
             if not wait:
                 return
         _wait_for_admission(api, member, timeout_s)
-    if replace or member.name not in api.members().voters:
-        done = "has its new trust anchor" if replace else "is admitted, and becomes a voter once its node has caught up"
-        echo_step(f"{member.name} {done}. If it needs the cluster file, send it the result of:", "member", "export")
+
+    _echo_admitted(api, member.name, replace=replace)
+
+
+def _validate_member_file_usage(node: str, *, take_back: bool) -> None:
+    """Raise UsageError if the arguments of ``member add`` are those for a shared CA, although --host is missing."""
+    usage = "give a member file, which has the address; or, with a shared CA, NODE and --host"
+    if is_given("mesh_port") or is_given("consensus_port"):
+        raise click.UsageError(usage)
+    if take_back:
+        return  # a name is enough
+
+    is_file = node.endswith(".json") or Path(node).is_file()
+    if not is_file:
+        raise click.UsageError(usage)
+
+
+def _echo_admitted(api: NodeApi, name: NodeName, *, replace: bool) -> None:
+    if not replace and name in api.members().voters:
+        click.echo(f"{name} is a voter")
+        return
+
+    if replace:
+        outcome = "has its new trust anchor"
     else:
-        click.echo(f"{member.name} is a voter")
+        outcome = "is admitted, and becomes a voter once its node has caught up"
+    echo_step(f"{name} {outcome}. If it needs the cluster file, send it the result of:", "member", "export")
 
 
 def _request_admission(api: NodeApi, member: MemberFile, fingerprint: str | None, *, replace: bool) -> bool:
     """Submit this site's request. Return False if the other members have admitted the file already."""
-    members, name = api.members(), member.name
+    members = api.members()
+    name = member.name
     if members.fingerprints.get(name) == member.fingerprint:
         return False
+
     if members.voters and not members.fingerprints:
         raise OperatorError("this cluster has a shared CA: p2pfl-node member add NODE --host HOST")
     if name in members.fingerprints and not replace:
@@ -131,48 +163,76 @@ def _request_admission(api: NodeApi, member: MemberFile, fingerprint: str | None
     if replace and name not in members.fingerprints:
         raise OperatorError(f"{name} is not a member; leave out --replace")
     _check_address(members, name, parse_address(member.record.address))
+
     echo_members({name: member.record})
     for other in members.requests:
-        if other.node == name and other.fingerprint not in ("", member.fingerprint):
+        is_other_file = other.fingerprint not in ("", member.fingerprint)
+        if other.node == name and is_other_file:
             echo_wrapped(
                 f"Warning: {format_names(other.by)} asked with another file, which counts separately.", err=True
             )
     question = f"Has {name} confirmed this fingerprint, by another channel than the file's?"
     confirm_fingerprint(member.fingerprint, fingerprint, question)
+
     try:
-        api.submit_request(AdmitMember(name, member.record, replaces=replace))
+        api.submit_request(AdmitMember(node=name, record=member.record, replaces=replace))
     except OperatorError:
-        if api.members().fingerprints.get(name) != member.fingerprint:
+        is_admitted = api.members().fingerprints.get(name) == member.fingerprint
+        if not is_admitted:
             raise
     return True
 
 
+def _addresses(members: MembersView) -> dict[NodeName, Member]:
+    """Return the addresses of the voters and the learners."""
+    return {**members.voters, **members.learners}
+
+
 def _check_address(members: MembersView, name: NodeName, address: Member) -> None:
-    """Reject an address that does not fit the others. This site may reach those through tunnels on loopback."""
-    others = {other: each for other, each in {**members.voters, **members.learners}.items() if other != name}
-    listening = {other: each for other, each in others.items() if not each.is_outbound_only}
-    if (problem := find_address_error({**others, name: address})) and not find_address_error(listening):
+    """Raise OperatorError if a member's address does not fit the addresses of the other members."""
+    others = {node: member for node, member in _addresses(members).items() if node != name}
+    problem = find_address_error({**others, name: address})
+    if not problem:
+        return
+
+    # The other addresses may not fit each other either: this site may reach them through tunnels on loopback.
+    listening = {node: member for node, member in others.items() if not member.is_outbound_only}
+    if not find_address_error(listening):
         raise OperatorError(problem)
 
 
 def _find_request(members: MembersView, member: MemberFile) -> MemberRequestView | None:
-    return next((each for each in members.requests if each.fingerprint == member.fingerprint), None)
+    for request in members.requests:
+        if request.fingerprint == member.fingerprint:
+            return request
+    return None
 
 
 def _wait_for_admission(api: NodeApi, member: MemberFile, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
-    while (members := api.members()).fingerprints.get(member.name) != member.fingerprint:
+    members = api.members()
+    while members.fingerprints.get(member.name) != member.fingerprint:
         if time.monotonic() >= deadline:
-            request = _find_request(members, member)
-            reason = f"{request.text}; the request remains" if request and request.missing else "see p2pfl-node status"
+            reason = _explain_not_admitted(members, member)
             raise OperatorError(f"{member.name} was not admitted within {timeout_s:.0f} s: {reason}")
         time.sleep(POLL_INTERVAL_S)
+        members = api.members()
+
+
+def _explain_not_admitted(members: MembersView, member: MemberFile) -> str:
+    request = _find_request(members, member)
+    if request is not None and request.missing:
+        return f"{request.text}; the request remains"
+    return "see p2pfl-node status"
 
 
 def _withdraw(api: NodeApi, site: NodeName, name: str) -> None:
-    if not any(each.node == name and site in each.by and each.fingerprint for each in api.members().requests):
+    admissions = [request for request in api.members().requests if request.fingerprint]
+    has_asked = any(request.node == name and site in request.by for request in admissions)
+    if not has_asked:
         raise OperatorError(f"this site has no pending request to admit {name}; see p2pfl-node member list")
-    api.submit_request(AdmitMember(name, MemberRecord(""), wanted=False))
+
+    api.submit_request(AdmitMember(node=name, record=MemberRecord(address=""), wanted=False))
     click.echo(f"withdrew this site's request to admit {name}")
 
 
@@ -180,15 +240,17 @@ def _add_with_shared_ca(api: NodeApi, request: AddMember) -> None:
     node = request.node
     api.submit_request(request)
     click.echo(f"{node} was added as a learner; it becomes a voter once it has caught up")
+
     deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
     while time.monotonic() < deadline:
         if node in api.members().voters:
             click.echo(f"{node} is now a voter")
             return
         time.sleep(POLL_INTERVAL_S)
+
+    reason = _explain_not_caught_up(api.status(), node)
     raise OperatorError(
-        f"{node} is not a voter after {CATCH_UP_TIMEOUT_S:.0f} s: "
-        f"{_explain_not_caught_up(api.status(), node)}. It becomes one as "
+        f"{node} is not a voter after {CATCH_UP_TIMEOUT_S:.0f} s: {reason}. It becomes one as "
         f"soon as it has caught up; to cancel, run: p2pfl-node member remove {node}"
     )
 
@@ -200,10 +262,11 @@ def _explain_not_caught_up(status: Status, node: NodeName) -> str:
             "it is reachable but has not caught up; if this persists, compare cluster.members in its node.toml with "
             "p2pfl-node member list: it must list exactly these nodes and itself"
         )
+
     mesh_error = status.network.unreachable.get(node)
+    detail = f" (mesh: {mesh_error})" if mesh_error else ""
     return (
-        f"it does not respond{f' (mesh: {mesh_error})' if mesh_error else ''}; "
-        "check that it is running at this address, with "
+        f"it does not respond{detail}; check that it is running at this address, with "
         "cluster.join = true and a certificate for this cluster"
     )
 
@@ -223,12 +286,14 @@ def remove(file: Path, node: NodeName, take_back: bool, wait: bool, timeout: flo
     """
     timeout_s = _timeout_s(timeout, wait=wait, take_back=take_back)
     api = NodeApi(load(file).state)
-    if not take_back:
-        warn_of_second_sum(api, node)
-    api.submit_request(RemoveMember(node, wanted=not take_back))
     if take_back:
+        api.submit_request(RemoveMember(node=node, wanted=False))
         click.echo(f"withdrew this site's request to remove {node}")
         return
+
+    warn_of_second_sum(api, node)
+    api.submit_request(RemoveMember(node=node, wanted=True))
+
     members = api.members()
     requesters, missing = _removal_requests(members, node)
     if missing:
@@ -238,12 +303,12 @@ def remove(file: Path, node: NodeName, take_back: bool, wait: bool, timeout: flo
         )
         if not wait:
             return
+
     deadline = time.monotonic() + timeout_s
     while node in members.voters or node in members.learners:
         if time.monotonic() >= deadline:
-            raise OperatorError(
-                f"{node} was not removed within {timeout_s:.0f} s: {_explain_not_removed(members, node)}"
-            )
+            reason = _explain_not_removed(members, node)
+            raise OperatorError(f"{node} was not removed within {timeout_s:.0f} s: {reason}")
         time.sleep(POLL_INTERVAL_S)
         members = api.members()
     click.echo(f"{node} is not a member any more; stop it")
@@ -252,10 +317,12 @@ def remove(file: Path, node: NodeName, take_back: bool, wait: bool, timeout: flo
 def _removal_requests(members: MembersView, node: NodeName) -> tuple[list[NodeName], int]:
     """Return the voters that have requested a node's removal, and the number of requests still needed."""
     for request in members.requests:
-        if (request.kind, request.node) == ("remove", node):
+        if request.kind == "remove" and request.node == node:
             return request.by, request.missing
+
     # A node of release 0.2 lists no requests.
-    requesters = sorted(members.voters.keys() & set(members.removals.get(node, [])))
+    sites = set(members.removals.get(node, []))
+    requesters = sorted(members.voters.keys() & sites)
     if node not in members.voters or node in requesters:
         return requesters, 0
     return requesters, max(0, members.askers_needed - len(requesters))
@@ -265,6 +332,7 @@ def _explain_not_removed(members: MembersView, node: NodeName) -> str:
     requesters, missing = _removal_requests(members, node)
     if not missing:
         return "too few members have agreed; see p2pfl-node status"
+
     others = sorted(members.voters.keys() - {node, *requesters})
     return (
         "it is still a member, so keep it and its state directory. "
@@ -282,37 +350,36 @@ def _explain_not_removed(members: MembersView, node: NodeName) -> str:
 @reporting_file_errors()
 def update(*, file: Path, host: str | None, mesh_port: int | None, outbound_only: bool, new_key: bool) -> None:
     """Change this member's own address or consensus key. No other member has to act."""
-    if not (host or mesh_port or outbound_only or new_key):
+    if not any((host, mesh_port, outbound_only, new_key)):
         raise click.UsageError("give --host, --mesh-port, --outbound-only or --new-key")
     if outbound_only and (host or mesh_port):
         raise click.UsageError("--outbound-only excludes --host and --mesh-port")
+
     config = load(file)
     if outbound_only and _configured_listen(file) is not None:
         raise OperatorError(f"{file}: remove network.listen first; an outbound-only node does not listen")
-    api, name = NodeApi(config.state), config.node
-    identity = None if config.cluster.file is None else MemberIdentity(config.cluster.file.parent, name)
-    if new_key and identity is not None and not identity.consensus_key.exists():
-        identity.add_key()  # the node can't start without the file
-        raise OperatorError(f"{identity.consensus_key}: was missing; start the node, and run this command again")
-    members = api.members()
-    old = {**members.voters, **members.learners}.get(name)
-    if old is None:
-        raise OperatorError(f"{name} is not a member of the cluster")
-    if identity is not None and members.record is None:
-        raise OperatorError(
-            "the migration from the shared CA is pending; see p2pfl-node member list, and retry after it"
-        )
-    if new_key and members.record is None:
-        raise OperatorError("with a shared CA, the certificate's key signs the votes; replace it: p2pfl-node pki renew")
-    if mesh_port and not host and old.is_outbound_only:
-        raise OperatorError(f"{name} is outbound-only, so it needs --host too")
-    new_host = outbound_host(name) if outbound_only else host or old.host
-    new = Member(new_host, mesh_port or old.mesh_port, old.consensus_port)
+
+    name = config.node
+    identity = None
+    if config.cluster.file is not None:
+        identity = MemberIdentity(directory=config.cluster.file.parent, name=name)
+        if new_key and not identity.consensus_key.exists():
+            identity.add_key()  # the node can't start without the file
+            raise OperatorError(f"{identity.consensus_key}: was missing; start the node, and run this command again")
+
+    members = NodeApi(config.state).members()
+    _require_can_update(members, name, has_identity=identity is not None, new_key=new_key)
+    old = _addresses(members)[name]
+    new = _changed_address(name, old, host=host, mesh_port=mesh_port, outbound_only=outbound_only)
     _check_address(members, name, new)
-    record = msgspec.structs.replace(members.record or MemberRecord(""), address=new.address, accepts_shared_ca=False)
+
+    old_record = members.record or MemberRecord(address="")
+    record = msgspec.structs.replace(old_record, address=new.address, accepts_shared_ca=False)
     if new_key and identity is not None:
-        record = msgspec.structs.replace(record, consensus_key=identity.add_key())
+        consensus_key = identity.add_key()
+        record = msgspec.structs.replace(record, consensus_key=consensus_key)
     commit_own_record(config, record)
+
     click.echo(f"{name}  {format_address(new)}")
     if record.anchor is not None:
         click.echo(f"  fingerprint  {member_fingerprint(name, record)}")
@@ -320,11 +387,37 @@ def update(*, file: Path, host: str | None, mesh_port: int | None, outbound_only
         echo_wrapped(_address_steps(file, config, new))
 
 
+def _require_can_update(members: MembersView, name: NodeName, *, has_identity: bool, new_key: bool) -> None:
+    if name not in _addresses(members):
+        raise OperatorError(f"{name} is not a member of the cluster")
+
+    has_shared_ca = members.record is None
+    if has_shared_ca and has_identity:
+        raise OperatorError(
+            "the migration from the shared CA is pending; see p2pfl-node member list, and retry after it"
+        )
+    if has_shared_ca and new_key:
+        raise OperatorError("with a shared CA, the certificate's key signs the votes; replace it: p2pfl-node pki renew")
+
+
+def _changed_address(
+    name: NodeName, old: Member, *, host: str | None, mesh_port: int | None, outbound_only: bool
+) -> Member:
+    """Return a member's address with the options of ``member update`` applied."""
+    if old.is_outbound_only and mesh_port and not host:
+        raise OperatorError(f"{name} is outbound-only, so it needs --host too")
+
+    if outbound_only:
+        host = outbound_host(name)
+    return Member(host=host or old.host, mesh_port=mesh_port or old.mesh_port, consensus_port=old.consensus_port)
+
+
 def commit_own_record(config: Config, record: MemberRecord) -> None:
     """Have the cluster commit this member's new record, and then write it to its member file. Raises OperatorError."""
     api = NodeApi(config.state)
     if not _has_record(api.members(), config.node, record):
         api.submit_request(UpdateMember(record))
+
     deadline = time.monotonic() + COMMIT_TIMEOUT_S
     while not _has_record(api.members(), config.node, record):
         if time.monotonic() >= deadline:
@@ -333,27 +426,35 @@ def commit_own_record(config: Config, record: MemberRecord) -> None:
                 "and then run this command again"
             )
         time.sleep(POLL_INTERVAL_S)
+
     if record.anchor is not None and config.cluster.file is not None:
-        MemberIdentity(config.cluster.file.parent, config.node).save_record(record)
+        identity = MemberIdentity(directory=config.cluster.file.parent, name=config.node)
+        identity.save_record(record)
 
 
 def _has_record(members: MembersView, name: NodeName, record: MemberRecord) -> bool:
+    """Return whether the cluster has committed this record of the local member ``name``."""
     if record.anchor is not None:
         return members.record == record
+
     # The view has the address in node.toml until the member has a record, which only its first update gives it.
-    has_record = any((change.kind, change.node) == ("updated", name) for change in members.changes)
-    return has_record and {**members.voters, **members.learners}.get(name) == parse_address(record.address)
+    was_updated = any(change.kind == "updated" and change.node == name for change in members.changes)
+    if not was_updated:
+        return False
+    return _addresses(members).get(name) == parse_address(record.address)
 
 
 def _address_steps(file: Path, config: Config, new: Member) -> str:
     """Return what the operator must do so that the node listens at its new address."""
-    text, listen = "The other members use the new address from now on.", _configured_listen(file)
+    text = "The other members use the new address from now on."
+    listen = _configured_listen(file)
     if listen is not None:
-        is_same_port = split_host_port(listen)[1] == new.mesh_port
-        remedy = (
-            "" if is_same_port else f" Forward port {new.mesh_port} to it, or change that key and restart the node."
-        )
-        return f"{text} This node keeps listening on {listen} (network.listen).{remedy}"
+        text += f" This node keeps listening on {listen} (network.listen)."
+        _, listen_port = split_host_port(listen)
+        if listen_port != new.mesh_port:
+            text += f" Forward port {new.mesh_port} to it, or change that key and restart the node."
+        return text
+
     if load(file).me != new:
         text += f" Set cluster.members.{config.node} in {file} to the host {new.host} and port {new.mesh_port}."
     if new.is_outbound_only:

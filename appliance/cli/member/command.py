@@ -39,10 +39,13 @@ def list_(file: Path) -> None:
             click.echo(_format_member(name, address, state))
             if name in members.fingerprints:
                 click.echo(f"{'':15} {members.fingerprints[name]}")
+
     if members.cluster_fingerprint:
         click.echo(f"\nCluster fingerprint: {members.cluster_fingerprint}")
+
     # With a shared CA, scripts for release 0.2 expect nothing but the members on standard output.
-    _echo_changes(members, err=not members.fingerprints)
+    has_shared_ca = not members.fingerprints
+    _echo_changes(members, err=has_shared_ca)
 
 
 def _echo_changes(members: MembersView, *, err: bool) -> None:
@@ -53,20 +56,22 @@ def _echo_changes(members: MembersView, *, err: bool) -> None:
         echo_wrapped(text, "  ", err=err)
         for line in details:
             click.echo(f"    {line}", err=err)
+
     if members.changes:
         click.echo("\nPast changes", err=err)
     for change in members.changes:
-        click.echo(
-            textwrap.fill(format_member_change(change), 79, initial_indent="  ", subsequent_indent="    "), err=err
-        )
+        text = textwrap.fill(format_member_change(change), width=79, initial_indent="  ", subsequent_indent="    ")
+        click.echo(text, err=err)
+
     if members.trust_notice:
         click.echo(err=err)
         echo_wrapped(members.trust_notice, err=err)
 
 
 def _format_member(name: NodeName, address: Member, state: str) -> str:
-    place = "outbound only" if address.is_outbound_only else f"{address.host}  port {address.mesh_port}"
-    return f"{name:15} {place}  {state}"
+    if address.is_outbound_only:
+        return f"{name:15} outbound only  {state}"
+    return f"{name:15} {address.host}  port {address.mesh_port}  {state}"
 
 
 @member.command()
@@ -91,8 +96,10 @@ def guard(file: Path) -> None:
     """
     api = NodeApi(load(file).state)
     api.submit_request(EnableBft())
+
     status = api.status()
-    members, max_byzantine = len(status.voters), status.liars
+    members = len(status.voters)
+    max_byzantine = status.liars
     spare = members - quorum(members, max_byzantine)
     click.echo(
         f"BFT mode: {max_byzantine} of {members} members may be Byzantine, and {spare} may be down at the same time"

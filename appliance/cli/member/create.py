@@ -29,11 +29,17 @@ from appliance.node.membership.member_identity import MemberIdentity, find_own_n
 from appliance.protocol.settings import Member
 from appliance.system.files import unused_path
 
+_DEFAULT_MESH_PORT = 7000
 _MAX_COMMON_NAME = 64
+_QUOTED_VALUE = re.compile(r'=\s*"([^"]*)"')
+_SPECIAL_CHARACTER = re.compile(r"[,+;<>]")
 _ATTRIBUTE_ALIASES = {
-    **dict.fromkeys(("E", "emailAddress"), NameOID.EMAIL_ADDRESS),
-    **dict.fromkeys(("SERIALNUMBER", "serialNumber"), NameOID.SERIAL_NUMBER),
-    **dict.fromkeys(("PostalCode", "postalCode"), NameOID.POSTAL_CODE),
+    "E": NameOID.EMAIL_ADDRESS,
+    "emailAddress": NameOID.EMAIL_ADDRESS,
+    "SERIALNUMBER": NameOID.SERIAL_NUMBER,
+    "serialNumber": NameOID.SERIAL_NUMBER,
+    "PostalCode": NameOID.POSTAL_CODE,
+    "postalCode": NameOID.POSTAL_CODE,
     "S": NameOID.STATE_OR_PROVINCE_NAME,
     "street": NameOID.STREET_ADDRESS,
 }
@@ -76,27 +82,26 @@ def create(
     The member gets its own root CA. To use a corporate CA instead, run this with --csr, and again with --certificate.
     Before you join, you can run it again to correct the address.
     """
-    if outbound_only == (host is not None) or (outbound_only and mesh_port):
-        raise click.UsageError("give either --host, with or without --mesh-port, or --outbound-only")
-    if sum(map(bool, (ca, csr, certificates))) > 1:
+    _validate_address_options(host, mesh_port, outbound_only=outbound_only)
+    certificate_options = [option for option in (ca, csr, certificates) if option]
+    if len(certificate_options) > 1:
         raise click.UsageError("--ca, --csr and --certificate are mutually exclusive")
     if subject is not None and not csr:
         raise click.UsageError("--subject needs --csr")
     if problem := node_name_error(name):
         raise OperatorError(f"the name {name!r} {problem}")
-    identity = MemberIdentity(file.parent, name, replace)
-    address = Member(host or outbound_host(name), mesh_port or 7000)
-    _check_existing(file, identity, makes_certificate=bool(ca or csr or certificates))
+
+    identity = MemberIdentity(directory=file.parent, name=name, is_replacement=replace)
+    address = Member(host=host or outbound_host(name), mesh_port=mesh_port or _DEFAULT_MESH_PORT)
+    _check_existing(file, identity, makes_certificate=bool(certificate_options))
+
     if csr:
-        request = identity.request_certificate(_parse_subject(subject, host or name, name), host)
-        options = ["--host", host, *(["--mesh-port", mesh_port] if mesh_port else [])] if host else ["--outbound-only"]
-        options += [*(["--replace"] if replace else []), "--certificate", "CERTIFICATE", "--certificate", "CHAIN"]
+        subject_name = _parse_subject(subject, host or name, name)
+        request = identity.request_certificate(subject_name, host)
         click.echo(f"{request}: written")
-        text = (
-            "Have your CA issue it for TLS server and client authentication, with a subject that no other server gets."
-        )
-        echo_step(f"{text} Then run:", "member", "create", name, *options)
+        _print_signing_step(name, host, mesh_port, replace=replace)
         return
+
     if certificates:
         identity.install_chain(read_certificates(certificates))
     elif not identity.files.certificate.exists():
@@ -104,25 +109,43 @@ def create(
             raise OperatorError("a signing request is pending: add --certificate FILE, or --ca DIR for an own root CA")
         ca = ca or unused_path(file.parent / f"{name}-ca")
         identity.create_root(ca)
-    echo_members({name: identity.write_member_file(address).record})
+
+    member = identity.write_member_file(address)
+    echo_members({name: member.record})
     if host and is_loopback(host):
         click.echo(format_warning(f"only members on this machine can reach {host}."), err=True)
     _print_next_steps(identity, ca)
 
 
+def _validate_address_options(host: str | None, mesh_port: int | None, *, outbound_only: bool) -> None:
+    if outbound_only:
+        is_valid = host is None and not mesh_port
+    else:
+        is_valid = host is not None
+    if not is_valid:
+        raise click.UsageError("give either --host, with or without --mesh-port, or --outbound-only")
+
+
 def _check_existing(file: Path, identity: MemberIdentity, *, makes_certificate: bool) -> None:
-    content, name = parse_toml(read_config_text(file), file) if file.exists() else {}, identity.name
-    cluster, current = content.get("cluster"), find_own_name(identity.directory)
-    has_joined = isinstance(cluster, dict) and "file" in cluster
-    if current not in (None, name):
+    """Raise OperatorError if the new identity conflicts with the files in its directory."""
+    has_joined = False
+    if file.exists():
+        cluster = parse_toml(read_config_text(file), file).get("cluster")
+        has_joined = isinstance(cluster, dict) and "file" in cluster
+
+    current = find_own_name(identity.directory)
+    if current is not None and current != identity.name:
         raise OperatorError(f"{identity.directory} has the keys of {current}; use that name, or another --config")
-    if identity.is_replacement and current is None and not has_joined:
+
+    has_identity = current is not None or has_joined
+    if identity.is_replacement and not has_identity:
         raise OperatorError(f"{identity.directory} has no identity to replace; leave out --replace")
     if has_joined and not identity.is_replacement:
         raise OperatorError(
             "this node has joined a cluster, and nothing was changed. To change its address: p2pfl-node member update. "
             "For a new trust anchor, add --replace"
         )
+
     if not identity.files.certificate.exists() and identity.member_file.exists():
         raise OperatorError(f"{identity.member_file}: exists without its keys, and is never overwritten; move it away")
     if identity.files.certificate.exists() and makes_certificate:
@@ -133,12 +156,12 @@ def _check_existing(file: Path, identity: MemberIdentity, *, makes_certificate: 
 
 
 def _parse_subject(subject: str | None, host: str, name: NodeName) -> x509.Name:
+    """Return the subject that --subject gives. The default is the host, or the member's name if that is too long."""
     if subject is None:
-        return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, host if len(host) <= _MAX_COMMON_NAME else name)])
-    # OpenSSL and Windows print quotes and a space after each comma, which RFC 4514 does not allow.
-    subject = re.sub(r'=\s*"([^"]*)"', lambda found: "=" + re.sub(r"[,+;<>]", r"\\\g<0>", found[1]), subject)
-    parts = [part.strip().removeprefix("OID.") for part in subject.replace("\\,", "\\2C").split(",")]
-    text = ",".join("=".join(side.strip() for side in part.split("=", 1)) for part in parts)
+        common_name = host if len(host) <= _MAX_COMMON_NAME else name
+        return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+    text = _to_rfc4514(subject)
     try:
         parsed = x509.Name.from_rfc4514_string(text, _ATTRIBUTE_ALIASES)
     except ValueError:
@@ -148,15 +171,53 @@ def _parse_subject(subject: str | None, host: str, name: NodeName) -> x509.Name:
     return parsed
 
 
+def _to_rfc4514(subject: str) -> str:
+    """Remove the quotes and the spaces that OpenSSL and Windows print, which RFC 4514 does not allow."""
+    subject = _QUOTED_VALUE.sub(_escape_quoted_value, subject)
+    subject = subject.replace("\\,", "\\2C")  # so that each remaining comma separates two attributes
+
+    attributes = []
+    for part in subject.split(","):
+        attribute = part.strip().removeprefix("OID.")
+        key, equals_sign, value = attribute.partition("=")
+        attributes.append(key.strip() + equals_sign + value.strip())
+    return ",".join(attributes)
+
+
+def _escape_quoted_value(match: re.Match[str]) -> str:
+    """Return a match of ``_QUOTED_VALUE`` without the quotes, and with a backslash before each special character."""
+    value = match[1]
+    return "=" + _SPECIAL_CHARACTER.sub(r"\\\g<0>", value)
+
+
+def _print_signing_step(name: NodeName, host: str | None, mesh_port: int | None, *, replace: bool) -> None:
+    """Print how to continue once the corporate CA has answered the signing request."""
+    arguments: list[object] = ["member", "create", name]
+    if host:
+        arguments += ["--host", host]
+        if mesh_port:
+            arguments += ["--mesh-port", mesh_port]
+    else:
+        arguments.append("--outbound-only")
+    if replace:
+        arguments.append("--replace")
+    arguments += ["--certificate", "CERTIFICATE", "--certificate", "CHAIN"]
+
+    text = "Have your CA issue it for TLS server and client authentication, with a subject that no other server gets."
+    echo_step(f"{text} Then run:", *arguments)
+
+
 def _print_next_steps(identity: MemberIdentity, ca: Path | None) -> None:
     click.echo()
     if ca is not None:
         echo_wrapped(f"Move {ca} off this machine, and back it up. It renews and revokes this node's certificates.")
+
     path = identity.member_file
     if identity.is_replacement:
         text = f"Send {path} to the other members, and confirm its fingerprint by telephone. A majority must run:"
         echo_step(text, "member", "add", "--replace", path.name, is_local=False)
         echo_step("Then get a new export from one of them, and switch to this identity:", "member", "join", "EXPORT")
         return
+
     text = f"Send {path}, which has no secret, to whoever founds the cluster, or to the members of a running one."
     echo_step(f"{text} Then join with the cluster file that you get back:", "member", "join", "CLUSTER_FILE")

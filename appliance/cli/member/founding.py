@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -32,6 +33,9 @@ from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
 from appliance.system.files import write_atomically
 
+if TYPE_CHECKING:
+    from appliance.node.membership.joining import Join
+
 _out_option = click.option("--out", type=FILE, help="Output file.  [default: CLUSTER.cluster.json]")
 
 
@@ -47,6 +51,24 @@ def found(cluster: str, files: tuple[Path, ...], out: Path | None, file: Path) -
     Anybody can do this. It needs no key, and gives no rights. A FILE that is not in the current directory is taken
     from that of node.toml, where member create writes it.
     """
+    _validate_cluster_name(cluster)
+    records = _read_founders(files, config_dir=file.parent)
+
+    founded = ClusterFile(name=cluster, founders=records, protocol=PROTOCOL_VERSION)
+    verify_cluster_file(founded)
+    check_size(founded.latest)
+    addresses = {name: parse_address(record.address) for name, record in records.items()}
+    if problem := find_address_error(addresses):
+        raise OperatorError(f"{problem}. To correct an address, its owner runs p2pfl-node member create again")
+
+    out = _write_cluster_file(founded, out)
+    _echo_cluster(founded)
+    _warn_of_low_tolerance(founded.latest)
+    text = f"Send {out} to all members, and confirm the cluster's fingerprint with each by telephone. Each then runs:"
+    echo_step(text, "member", "join", out.name, is_local=False)
+
+
+def _validate_cluster_name(cluster: str) -> None:
     try:
         msgspec.convert(cluster, ClusterName)
     except msgspec.ValidationError:
@@ -55,25 +77,23 @@ def found(cluster: str, files: tuple[Path, ...], out: Path | None, file: Path) -
         ) from None
     if cluster.endswith(".json") or "\n" in cluster:
         raise click.UsageError(f"{cluster!r} is not a name: the cluster's name comes before the member files")
+
+
+def _read_founders(files: tuple[Path, ...], config_dir: Path) -> dict[NodeName, MemberRecord]:
+    """Read member files. A file that is not in the current directory is taken from ``config_dir``."""
     records: dict[NodeName, MemberRecord] = {}
     paths: dict[NodeName, Path] = {}
     for given in files:
-        path = file.parent / given if not given.exists() and os.path.exists(file.parent / given) else given
+        path = given
+        if not given.exists() and os.path.exists(config_dir / given):
+            path = config_dir / given
+
         member = read_member_file(path)
         if member.name in records:
             raise OperatorError(f"{paths[member.name]} and {path} are both for {member.name}; names must be unique")
         records[member.name] = msgspec.structs.replace(member.record, accepts_shared_ca=False)
         paths[member.name] = path
-    founded = ClusterFile(name=cluster, founders=records, protocol=PROTOCOL_VERSION)
-    verify_cluster_file(founded)
-    check_size(founded.latest)
-    if problem := find_address_error({name: parse_address(record.address) for name, record in records.items()}):
-        raise OperatorError(f"{problem}. To correct an address, its owner runs p2pfl-node member create again")
-    out = _write_cluster_file(founded, out)
-    _echo_cluster(founded)
-    _warn_of_low_tolerance(founded.latest)
-    text = f"Send {out} to all members, and confirm the cluster's fingerprint with each by telephone. Each then runs:"
-    echo_step(text, "member", "join", out.name, is_local=False)
+    return records
 
 
 def _warn_of_low_tolerance(membership: Membership) -> None:
@@ -82,25 +102,33 @@ def _warn_of_low_tolerance(membership: Membership) -> None:
         stops = "" if count > membership.quorum else " and stops if one is down"
         text = f"a cluster of {count} tolerates no Byzantine member{stops}. Four members tolerate one."
         click.echo(format_warning(text), err=True)
-    listening = [name for name in membership.voters if not parse_address(membership.address(name)).is_outbound_only]
-    if len(listening) == 1 < count:
+
+    addresses = {name: parse_address(membership.address(name)) for name in membership.voters}
+    listening = [name for name, address in addresses.items() if not address.is_outbound_only]
+    if count > 1 and len(listening) == 1:
         text = f"only {listening[0]} accepts connections, so the cluster stops whenever it is down."
         click.echo(format_warning(text), err=True)
 
 
 def _write_cluster_file(file: ClusterFile, out: Path | None) -> Path:
-    """Write a cluster file. It may replace only an earlier one of the same cluster."""
+    """Write a cluster file, and return its path. It may replace only an earlier file of the same cluster."""
     out = out or Path(f"{file.name}.cluster.json")
-    if out.exists():
-        try:
-            previous = read_cluster_file(out)
-            is_earlier = previous.fingerprint == file.fingerprint and previous.is_export <= file.is_export
-        except OperatorError:
-            is_earlier = False
-        if not is_earlier:
-            raise OperatorError(f"{out}: exists with other content, and is never overwritten; move it, or use --out")
+    if out.exists() and not _may_replace(out, file):
+        raise OperatorError(f"{out}: exists with other content, and is never overwritten; move it, or use --out")
+
     write_atomically(out, encode_file(file), PUBLIC_MODE)
     return out
+
+
+def _may_replace(path: Path, file: ClusterFile) -> bool:
+    """Return whether ``path`` is a file of the same cluster as ``file``. Only an export may replace an export."""
+    try:
+        previous = read_cluster_file(path)
+        if previous.fingerprint != file.fingerprint:
+            return False
+    except OperatorError:
+        return False
+    return file.is_export or not previous.is_export
 
 
 def _echo_cluster(file: ClusterFile, own: NodeName = "") -> None:
@@ -117,7 +145,9 @@ def export(file: Path, out: Path | None) -> None:
 
     New members join with it, as do nodes that have lost their state.
     """
-    exported = msgspec.json.decode(NodeApi(load(file).state).cluster_file(), type=ClusterFile)
+    api = NodeApi(load(file).state)
+    exported = msgspec.json.decode(api.cluster_file(), type=ClusterFile)
+
     out = _write_cluster_file(exported, out)
     _echo_cluster(exported)
     echo_step(f"{out} has no secret. A node joins with it:", "member", "join", out.name, is_local=False)
@@ -169,16 +199,28 @@ def join(
     except OperatorError as error:
         raise OperatorError(f"{cluster_file}: {error}; do not use it") from None
     _check_proxy(proxy, proxy_credentials)
-    options: dict[KeyPath, str | None] = {
-        ("state",): None if state is None else str(state.absolute()),
-        ("studies", "accept"): accept,
-        ("network", "proxy"): proxy,
-        ("network", "proxy_credentials"): None if proxy_credentials is None else str(proxy_credentials.absolute()),
-        ("network", "listen"): listen,
-    }
-    plan = Join(
-        file, cluster, {**{key: each for key, each in options.items() if each is not None}, **_parse_data(data)}
-    )
+
+    values: dict[KeyPath, Value] = {}
+    if state is not None:
+        values[("state",)] = str(state.absolute())
+    if accept is not None:
+        values["studies", "accept"] = accept
+    if proxy is not None:
+        values["network", "proxy"] = proxy
+    if proxy_credentials is not None:
+        values["network", "proxy_credentials"] = str(proxy_credentials.absolute())
+    if listen is not None:
+        values["network", "listen"] = listen
+    values.update(_parse_data(data))
+
+    plan = Join(file, cluster, values)
+    _confirm_join(plan, cluster, fingerprint)
+    for line in plan.apply():
+        click.echo(line)
+    _echo_steps_after_join(plan, cluster)
+
+
+def _confirm_join(plan: "Join", cluster: ClusterFile, fingerprint: str | None) -> None:
     _echo_cluster(cluster, plan.own.name)
     if plan.leaves_log:
         text = (
@@ -186,16 +228,19 @@ def join(
             "trial, or if its members have agreed on a recovery: this file's signatures do not prove that."
         )
         click.echo(format_warning(text), err=True)
+
     if fingerprint is not None or not plan.is_known:
         question = "Have the other members confirmed the cluster's fingerprint, by another channel than the file's?"
         confirm_fingerprint(cluster.fingerprint, fingerprint, question)
-    for line in plan.apply():
-        click.echo(line)
+
+
+def _echo_steps_after_join(plan: "Join", cluster: ClusterFile) -> None:
     if not plan.identity.is_replacement and find_own_name(plan.identity.directory, is_replacement=True):
         text = "this file does not have your new trust anchor, so the old one stays in use; ask for a newer export."
         click.echo(format_warning(text), err=True)
     if not plan.has_data:
         click.echo(format_warning("this site has no data yet; repeat this with --data, or edit node.toml."), err=True)
+
     click.echo()
     if plan.is_migration:
         text = (
@@ -205,10 +250,13 @@ def join(
     elif plan.is_new:
         echo_step("Test the path to the other members:", "check", "--peers")
         echo_step("Then start the node: systemctl enable --now p2pfl-node, or", "run")
+    elif plan.leaves_log:
+        click.echo("Start the node.")
     else:
-        click.echo("Start the node." if plan.leaves_log else "Restart the node.")
+        click.echo("Restart the node.")
+
     if plan.own.name not in cluster.latest.names:
-        echo_members({plan.own.name: plan.own.record}, plan.own.name)
+        echo_members({plan.own.name: plan.own.record}, own=plan.own.name)
         text = f"{plan.own.name} is not a member in this file. A majority must confirm its fingerprint, and run:"
         echo_step(text, "member", "add", f"{plan.own.name}.member.json", is_local=False)
 
@@ -217,22 +265,33 @@ def _check_proxy(proxy: str | None, credentials: Path | None) -> None:
     if proxy is not None and "@" in proxy:
         raise click.UsageError("other users can read node.toml: give the proxy's password with --proxy-credentials")
     if proxy not in (None, PROXY_FROM_ENVIRONMENT):
-        load_proxy(Network(proxy), {})
+        load_proxy(Network(proxy=proxy), variables={})
     if credentials is not None:
         read_proxy_credentials(credentials, "--proxy-credentials")
 
 
 def _parse_data(options: tuple[str, ...]) -> dict[KeyPath, Value]:
+    """Return the keys of node.toml that the --data options set."""
     values: dict[KeyPath, Value] = {}
     for option in options:
-        name, _, text = option.partition("=") if "=" in option.partition(":")[0] else ("", "", option)
-        source, path = DataSource().convert(text, None, None)
-        table = ("data", name or source)
-        if (*table, "source") in values:
-            raise click.UsageError(f"two datasets are called {table[1]}; name them: --data NAME={source}:PATH")
-        values[*table, "source"] = source
+        given_name, text = _split_data_option(option)
+        source, path = DataSource().convert(text, param=None, ctx=None)
+        name = given_name or source
+        if ("data", name, "source") in values:
+            raise click.UsageError(f"two datasets are called {name}; name them: --data NAME={source}:PATH")
+
+        values["data", name, "source"] = source
         if path is not None:
-            values[*table, "path"] = str(path.absolute())
+            values["data", name, "path"] = str(path.absolute())
             if not os.path.exists(path):  # in a container, only the trainer has the data
                 click.echo(format_warning(f"{path} was not found here; the trainer will need it."), err=True)
     return values
+
+
+def _split_data_option(option: str) -> tuple[str, str]:
+    """Split ``[NAME=]SOURCE`` into the name, which may be empty, and the source, whose path may contain "="."""
+    before_path, _, _ = option.partition(":")
+    if "=" not in before_path:
+        return "", option
+    name, _, source = option.partition("=")
+    return name, source

@@ -69,30 +69,39 @@ def recover(file: Path, yes: bool) -> None:
     from appliance.node.membership.joining import keep_copy  # noqa: PLC0415 - as above
 
     config = load(file)
+    node_name = config.node
     with open_for_recovery(config) as pending:
-        recovered, node_name = pending.recoverable, config.node
+        recovered = pending.recoverable
         term, index = recovered.end
         click.echo(f"{node_name} has the log up to term {term}, entry {index}")
         for name, study in recovered.studies.by_name.items():
             head = study.lineage.head
-            click.echo(f"  {name}: {'no model yet' if head is None else f'version {head.version}'}")
-        others = sorted(recovered.members.voters.keys() - {node_name})
+            model = "no model yet" if head is None else f"version {head.version}"
+            click.echo(f"  {name}: {model}")
+
         if not yes:
+            others = sorted(recovered.members.voters.keys() - {node_name})
+            other_names = format_names(others) or "no other node"
             lost = _LOST_ANCHORED_TEXT if recovered.members.is_anchored else _LOST_SHARED_TEXT
-            _echo_paragraphs(_DRY_RUN_TEXT.format(others=format_names(others) or "no other node") + lost)
+            _echo_paragraphs(_DRY_RUN_TEXT.format(others=other_names) + lost)
             return
+
         backup_dir = pending.force_new_cluster()
         new_term = pending.term
+
     record = recovered.members.anchored_records.get(node_name)
     if record is None or config.cluster.file is None:
-        _echo_paragraphs((_DONE_TEXT + _NEXT_SHARED_TEXT).format(me=node_name, former=backup_dir))
+        text = _DONE_TEXT + _NEXT_SHARED_TEXT
+        _echo_paragraphs(text.format(me=node_name, former=backup_dir))
         return
+
     founders = {node_name: msgspec.structs.replace(record, accepts_shared_ca=False)}
     cluster = ClusterFile(
         name=config.cluster.name, founders=founders, is_export=True, recovery=new_term // RECOVERY_TERM_STEP
     )
     previous = keep_copy(config.cluster.file)
     write_atomically(config.cluster.file, encode_file(cluster), PUBLIC_MODE)
+
     text = _DONE_TEXT + _NEXT_ANCHORED_TEXT
     _echo_paragraphs(text.format(me=node_name, former=backup_dir, fingerprint=cluster.fingerprint, previous=previous))
 
