@@ -13,20 +13,29 @@ def print_class_results(results: ClassResults, total: int, names: Sequence[str])
     """Print one row per class. ``total`` is the number of samples; without ``names``, the classes are numbered."""
     numbers = ("rows", "sensitivity", "specificity", "precision", "F1", "AUROC")
     listing = table("class", *numbers, right=numbers)
+    has_names = len(names) == len(results.samples)
+
     rows = zip(results.samples, results.predicted, results.correct, results.auroc, strict=True)
     for index, (samples, predicted, correct, auroc) in enumerate(rows):
         negatives = total - samples
-        listing.add_row(
-            Text(names[index] if len(names) == len(results.samples) else str(index)),
-            str(samples),
-            _percent(correct, samples),
-            _percent(negatives - (predicted - correct), negatives),
-            _percent(correct, predicted),
-            f"{2 * correct / (samples + predicted):.3f}" if samples else "-",
-            "-" if auroc is None else f"{auroc:.3f}",
-        )
+        false_positives = predicted - correct
+        true_negatives = negatives - false_positives
+
+        name = names[index] if has_names else str(index)
+        sensitivity = _percent(correct, samples)
+        specificity = _percent(true_negatives, negatives)
+        precision = _percent(correct, predicted)
+        f1 = 2 * correct / (samples + predicted) if samples else None
+        listing.add_row(Text(name), str(samples), sensitivity, specificity, precision, _score(f1), _score(auroc))
+
     console().print(listing)
 
 
 def _percent(part: int, whole: int) -> str:
-    return format_percent(part / whole) if 0 <= part <= whole and whole else "-"
+    if whole and 0 <= part <= whole:
+        return format_percent(part / whole)
+    return "-"
+
+
+def _score(value: float | None) -> str:
+    return "-" if value is None else f"{value:.3f}"

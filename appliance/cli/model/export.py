@@ -73,19 +73,25 @@ def export(
         raise OperatorError("--complete applies only to --format safetensors")
     if adapter_config and form != "peft":
         raise OperatorError("--adapter-config applies only to --format peft")
-    out = out if out.name not in ("", "..") else out.resolve()
-    config, metadata_file = load(file), out.with_name(out.name + ".json")
+
+    if out.name in ("", ".."):
+        out = out.resolve()  # the metadata file is named after it
+    config = load(file)
+    metadata_file = out.with_name(out.name + ".json")
     targets = [out / CONFIG_FILE, out / WEIGHTS_FILE] if form == "peft" else [out]
     check_overwrite(*targets, metadata_file, force=force)
+
     api = model_api(config, study)
     entry = api.lineage_entry(version, study)
     description = describe_version(version, entry)
     with show_progress(f"reading {description}"):
-        model, details = api.model(entry), api.study(entry.study, archived=True)
+        model = api.model(entry)
+        details = api.study(entry.study, archived=True)
     settings = details.study
     conversion = Export(config=config, study=settings, entry=entry, model=model, form=form, own=own)
 
     if conversion.needs_task(complete=complete, adapter_config=adapter_config):
+        bundle = api.bundle(settings.task.bundle) if settings.task.bundle else None
         job = ExportJob(
             config=config,
             study=settings,
@@ -95,9 +101,9 @@ def export(
             own=own,
             complete=complete,
             adapter_config=adapter_config,
-            bundle=api.bundle(settings.task.bundle) if settings.task.bundle else None,
+            bundle=bundle,
         )
-        converted = run_job(job, LocalSite(file, config), digest=digest)
+        converted = run_job(job, LocalSite(file=file, config=config), digest=digest)
     else:
         with show_progress(f"converting {description}"):
             content = conversion.convert(complete=complete, adapter_config=adapter_config)
@@ -110,19 +116,29 @@ def export(
         if form == "peft":
             with state_errors("create", out):
                 out.mkdir(exist_ok=True)
-        for path, written in {**files, metadata_file: metadata + b"\n"}.items():
-            write_atomically(path, written, 0o644, overwrite=force)
-            if path.read_bytes() != written:
-                raise OperatorError(f"{path} differs from what was written to it; check the disk")
-    click.echo(f"{out}: {description}, {form}, {sum(map(len, files.values()))} bytes; {metadata_file}: metadata")
+        for path, file_content in files.items():
+            _write_verified(path, file_content, overwrite=force)
+        _write_verified(metadata_file, metadata + b"\n", overwrite=force)
+
+    size = sum(len(file_content) for file_content in files.values())
+    click.echo(f"{out}: {description}, {form}, {size} bytes; {metadata_file}: metadata")
     for note in converted.notes:
-        click.echo(textwrap.fill(escape_unprintable(note), 80, break_on_hyphens=False), err=True)
+        text = textwrap.fill(escape_unprintable(note), width=80, break_on_hyphens=False)
+        click.echo(text, err=True)
+
+
+def _write_verified(path: Path, content: bytes, *, overwrite: bool) -> None:
+    write_atomically(path, content, mode=0o644, overwrite=overwrite)
+    if path.read_bytes() != content:
+        raise OperatorError(f"{path} differs from what was written to it; check the disk")
 
 
 def _assign_paths(content: bytes | dict[str, bytes], targets: list[Path]) -> dict[Path, bytes]:
     """Return the content of each target. Raises OperatorError if the study's code has returned other files."""
-    if len(targets) == 1 and not isinstance(content, dict):
+    if isinstance(content, dict):
+        expected_names = {path.name for path in targets}
+        if len(targets) > 1 and content.keys() == expected_names:
+            return {path: content[path.name] for path in targets}
+    elif len(targets) == 1:
         return {targets[0]: content}
-    if len(targets) > 1 and isinstance(content, dict) and content.keys() == {path.name for path in targets}:
-        return {path: content[path.name] for path in targets}
     raise OperatorError("the study's code has returned other files than this format has; nothing was written")

@@ -11,7 +11,7 @@ import msgspec
 
 from appliance.aggregation.model_description import read_description, read_layout_with_roles, role_of
 from appliance.aggregation.model_schema import Schema, find_schema_difference
-from appliance.aggregation.serialization import network_arrays, read_layout, read_metadata, serialize_arrays
+from appliance.aggregation.serialization import Arrays, network_arrays, read_layout, read_metadata, serialize_arrays
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.cli.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
@@ -44,8 +44,9 @@ class Export:
     """One export of a committed model. Its methods raise OperatorError.
 
     Attributes:
+        form: the value of ``--format``.
         own: whether to include this site's local model or local layers.
-        load_task: creates the study's task. Only an ``ExportJob`` can.
+        load_task: creates the study's task; None outside an ``ExportJob``.
         notes: what the operator must know to use the result.
     """
 
@@ -73,17 +74,21 @@ class Export:
     def convert(self, *, complete: bool, adapter_config: Path | None) -> bytes | dict[str, bytes]:
         """Return the file, or a directory's files by name."""
         task_type(self.study.task).validate_export(self.study, self.form)
-        if self.own and self._schema and self._schema.label and not self._schema.classes:
+        if self.own and self._is_regression:
             raise OperatorError("a regression has no personalized model; remove --own")
         if self.form in PROGRAM_FORMATS:
             return self._program()
-        if self.own and (self.form in ("committed", "lightgbm") or self._is_complete or not self._task.local_layers):
+        if self.own and not self._can_add_local_layers():
             raise OperatorError(_OWN_NEEDS_PROGRAM)
+
         if self.form == "lightgbm":
             return self._lightgbm()
         if self.form == "peft":
             return self._adapter(adapter_config)
-        content = self.model if self.form == "committed" else self._weights(complete=complete or self.own)
+        if self.form == "committed":
+            return self.model
+
+        content = self._weights(complete=complete or self.own)
         if content is not self.model:
             self.notes.append("For the evidence check, export the signed bytes with --format committed.")
         return content
@@ -97,64 +102,96 @@ class Export:
             return self._metadata(task=self.study.task)
         return self._metadata(file_digest=compute_digest(content))
 
+    def _can_add_local_layers(self) -> bool:
+        """Return whether the task has local layers, and the format can hold them."""
+        if self.form in ("committed", "lightgbm") or self._is_complete:
+            return False
+        return bool(self._task.local_layers)
+
     def _weights(self, *, complete: bool) -> bytes:
         """Return a file for ``load_state_dict``: the committed bytes, if they need no change."""
         arrays = network_arrays(self.model)
-        # As in ``Network.load``, which gave the metrics: quantization may have made a variance negative.
-        statistics = [each.name for each in read_layout_with_roles(self.model) if role_of(each) == "statistic"]
-        negative = [name for name in statistics if name.endswith("running_var") and (arrays[name] < 0).any()]
-        clamped = {} if task_type(self.study.task).runs_program else {name: arrays[name].clip(0) for name in negative}
+        clamped = self._clamped_variances(arrays)
         arrays |= clamped
-        metadata = {**(self._schema or Schema()).to_metadata(), **read_metadata(self.model)}
-        if complete and not self._is_complete:
-            from appliance.trainer.export.program import load_network
-            from appliance.trainer.export.state_dict import complete_state_dict, find_gaps
 
-            network = load_network(self._task, self.model, self.study.training.seed, self._layer_store).module
-            gaps = find_gaps(network, arrays)
-            arrays |= {alias: arrays[name] for alias, name in gaps.tied.items()}
-            metadata = converted_metadata(metadata, self.entry.digest, [*gaps.tied, *gaps.missing])
-            return complete_state_dict(self._task, network, arrays, gaps, metadata)
+        schema = self._schema or Schema()
+        metadata = {**schema.to_metadata(), **read_metadata(self.model)}
+        if complete and not self._is_complete:
+            return self._complete_weights(arrays, metadata)
+
         tied = self._tied_names()
-        if not tied and not clamped and len(arrays) == len(read_layout(self.model)):
+        is_changed = bool(tied or clamped)
+        if not is_changed and len(arrays) == len(read_layout(self.model)):
             return self.model
+
         arrays |= {alias: arrays[name] for alias, name in tied.items()}
         return serialize_arrays(arrays, converted_metadata(metadata, self.entry.digest, tied))
 
+    def _clamped_variances(self, arrays: Arrays) -> Arrays:
+        """Return the running variances that have negative values, clamped to 0. A program's model is not clamped."""
+        # As in ``Network.load``, which gave the metrics: quantization may have made a variance negative.
+        statistics = [tensor.name for tensor in read_layout_with_roles(self.model) if role_of(tensor) == "statistic"]
+        variances = [name for name in statistics if name.endswith("running_var")]
+        negative = [name for name in variances if (arrays[name] < 0).any()]
+        if task_type(self.study.task).runs_program:
+            return {}
+        return {name: arrays[name].clip(0) for name in negative}
+
+    def _complete_weights(self, arrays: Arrays, metadata: dict[str, str]) -> bytes:
+        """Return a file with ``arrays``, and with all other tensors of the task's network."""
+        from appliance.trainer.export.program import load_network
+        from appliance.trainer.export.state_dict import complete_state_dict, find_gaps
+
+        network = load_network(self._task, self.model, self.study.training.seed, self._layer_store).module
+        gaps = find_gaps(network, arrays)
+        arrays |= {alias: arrays[name] for alias, name in gaps.tied.items()}
+        metadata = converted_metadata(metadata, self.entry.digest, [*gaps.tied, *gaps.missing])
+        return complete_state_dict(self._task, network, arrays, gaps, metadata)
+
     def _tied_names(self) -> dict[str, str]:
-        """Return the further names of tied tensors, and note what else the model lacks."""
+        """Return the stored tensor's name for each alias of a tied tensor, and note what else the model lacks."""
         description = read_description(self.model)
         remedy = "Load it with load_state_dict(..., strict=False)"
         if not self._is_complete:
             remedy += ", or export it with --complete, or with --own if the task has local layers"
+
         if description is None and not self._is_complete:
             self.notes.append(f"The file lacks any frozen, tied or local tensors of the network. {remedy}.")
         elif description and description.omitted:
             lacking = f"{description.omitted} of the network's tensors"
             self.notes.append(f"The file lacks {lacking}, which sites don't exchange. {remedy}.")
+
         return description.tied if description else {}
 
     def _lightgbm(self) -> bytes:
         assert self._schema is not None, "see validate_export"  # noqa: S101 - otherwise a bug
-        if not (forest := parse_forest(self.model)).finished:
+        forest = parse_forest(self.model)
+        if not forest.finished:
             raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
         return to_lightgbm(forest, [*self._schema.numbers, *self._schema.categories])
 
     def _is_program_adapter(self, config_file: Path | None) -> bool:
+        """Return whether the sites' own programs have trained the adapter, rather than the built-in trainer."""
+        if self._is_complete:
+            return True
         # Programs may also train a study that names a task, at sites without the built-in trainer.
-        return self._is_complete or config_file is not None or CONFIG_KEY in read_metadata(self.model)
+        return config_file is not None or CONFIG_KEY in read_metadata(self.model)
 
     def _adapter(self, config_file: Path | None) -> dict[str, bytes]:
         if self._is_program_adapter(config_file):
-            return adapter_files(*program_adapter(self.model, config_file), self.study.task.options)
+            config, weights = program_adapter(self.model, config_file)
+            return adapter_files(config, weights, self.study.task.options)
+
         task = self._task
         from appliance.trainer.export.adapter import export_adapter
         from appliance.trainer.export.program import load_network
 
         network = load_network(task, self.model, self.study.training.seed, self._layer_store)
-        return adapter_files(*export_adapter(task, network), self.study.task.options)
+        config, weights = export_adapter(task, network)
+        return adapter_files(config, weights, self.study.task.options)
 
     def _program(self) -> bytes:
+        """Return a ``torch.export`` program or an ONNX model, with the metadata inside."""
         from appliance.trainer.export.onnx_model import export_onnx, require_onnx
         from appliance.trainer.export.program import TORCH_VERSION, export_program, load_predictor
         from appliance.trainer.personalization.ensemble import load_personalized
@@ -163,18 +200,34 @@ class Export:
 
         if self.form == "onnx":
             require_onnx()
-        study, task, layers = self.study, self._task, self._layer_store
-        metadata = self.metadata(b"", TORCH_VERSION)
+
+        study = self.study
+        task = self._task
+        layers = self._layer_store
+        metadata = self.metadata(content=b"", torch_version=TORCH_VERSION)
+
         personalized = None
         if self.own and not layers:
             personalized = load_personalized(trainer_dir(self.config), self.entry.study, self.entry.digest, task)
-        load = functools.partial(load_model, parse_options(study.task.options)) if study.kind.sums_histograms else None
-        model, files = recalibrate(self.model, self.entry.metrics), {METADATA_FILE: metadata.decode()}
+
+        load = None
+        if study.kind.sums_histograms:
+            load = functools.partial(load_model, parse_options(study.task.options))
+
+        model = recalibrate(self.model, self.entry.metrics)
+        files = {METADATA_FILE: metadata.decode()}
         seed = study.training.seed
         if self.form == "torch":
             return export_program(task, model, files, seed, personalized, layer_store=layers, load=load)
         predictor = load_predictor(task, model, seed, personalized, layer_store=layers, load=load)
         return export_onnx(task, predictor, files)
+
+    @property
+    def _is_regression(self) -> bool:
+        schema = self._schema
+        if not schema:
+            return False
+        return bool(schema.label) and not schema.classes
 
     @property
     def _is_complete(self) -> bool:
@@ -196,21 +249,28 @@ class Export:
     def _layer_store(self) -> "LocalLayerStore | None":
         from appliance.trainer.training.local_layer_store import LocalLayerStore
 
-        return LocalLayerStore(trainer_dir(self.config), self.study) if self.own and self._task.local_layers else None
+        if self.own and self._task.local_layers:
+            return LocalLayerStore(trainer_dir(self.config), self.study)
+        return None
 
     def _metadata(self, **extra: object) -> bytes:
         """Return the metadata as JSON. ``extra`` adds keys such as the task, which names the input columns."""
         entry = self.entry
         # An export may be passed on, and the sites share their results only with the members.
         omitted = ("here", "answer", "sites")
-        metadata = {
+        lineage = {name: value for name, value in msgspec.structs.asdict(entry).items() if name not in omitted}
+
+        metadata: dict[str, object] = {
             "cluster": self.config.cluster.name,
             "version": entry.version,
             "digest": entry.digest,
             "format": self.form,
-            "lineage": {name: getattr(entry, name) for name in entry.__struct_fields__ if name not in omitted},
-            **({"schema": self._schema} if self._schema else {}),
-            **extra,
-            **({"warning": _LOCAL_MODEL_WARNING} if self.own else {}),
+            "lineage": lineage,
         }
+        if self._schema:
+            metadata["schema"] = self._schema
+        metadata.update(extra)
+        if self.own:
+            metadata["warning"] = _LOCAL_MODEL_WARNING
+
         return msgspec.json.format(msgspec.json.encode(metadata), indent=2)

@@ -31,7 +31,7 @@ class Converted(Struct, frozen=True):
 
 
 class ExportJob(Job[Converted], frozen=True):
-    """Converts a model with its task. The fields are those of ``Export``, and the arguments of its ``convert``."""
+    """Converts a model with its task. For the fields, see ``Export`` and ``Export.convert``."""
 
     result_type: ClassVar[Any] = Converted
 
@@ -59,7 +59,9 @@ class ExportJob(Job[Converted], frozen=True):
 
     @property
     def inputs(self) -> Inputs:
-        return Inputs() if self.adapter_config is None else Inputs(paths=(self.adapter_config,))
+        if self.adapter_config is None:
+            return Inputs()
+        return Inputs(paths=(self.adapter_config,))
 
     def run(self, _: Caller) -> Converted:
         from appliance.trainer.export.program import TORCH_VERSION  # noqa: PLC0415 - imports PyTorch (slow)
@@ -84,6 +86,8 @@ class ExportJob(Job[Converted], frozen=True):
         if settings.data not in self.config.data:
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to create the task")
 
-        code = cleanup.enter_context(code_folder(self.bundle, settings, self.config.studies.code))
+        data = self.config.data[settings.data]
+        code_dir = cleanup.enter_context(code_folder(self.bundle, settings, self.config.studies.code))
         cache = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="p2pfl-node.export."))
-        return task_loader.load(settings, self.config.data[settings.data], Path(cache), code, read_mode(self.study))
+        mode = read_mode(self.study)
+        return task_loader.load(settings, data, Path(cache), code_dir, mode)

@@ -5,7 +5,6 @@ import shutil
 import textwrap
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import pairwise
 from typing import NamedTuple
 
 from appliance.common.absence_reasons import format_names
@@ -18,8 +17,9 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.models import LineageEntry
 
 BEST_MARK = "*"
-_COMMON_METRICS = (ACCURACY, MetricSpec("f1", "higher"), MetricSpec("auroc", "higher"))
+_COMMON_METRICS = (ACCURACY, MetricSpec(name="f1", better="higher"), MetricSpec(name="auroc", better="higher"))
 _NOTE_INDENT = " " * 9
+_DIGEST_DIGITS = 8
 
 
 class _Column(NamedTuple):
@@ -28,52 +28,77 @@ class _Column(NamedTuple):
 
     @property
     def width(self) -> int:
-        return max(map(len, (self.heading, *self.cells)))
+        return max(len(text) for text in (self.heading, *self.cells))
 
 
 def format_lineage(lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version | None) -> Iterator[str]:
     """Yield the table's lines. The first metric is the watched one, and the best version's value is marked."""
-    first, *others = _metric_columns(lineage, watched, best)
-    local = _Column("local", [_format_value(watched, entry.answer, entry.answer_margins) for entry in lineage])
-    time = _Column("time (UTC)", _format_times(lineage))
-    digest = _Column("digest", [entry.digest.removeprefix("sha256:")[:8] for entry in lineage])
-    columns = [
-        _Column("version", [str(entry.version) for entry in lineage]),
-        _Column("round", [str(entry.study_round or "-") for entry in lineage]),
-        first,
-        *others,
-        local,
-        _Column("sites", [f"{entry.updates}/{entry.members}" for entry in lineage]),
-        time,
-        digest,
-        _Column("disk", ["yes" if entry.here else "-" for entry in lineage]),
-    ]
     # Piped output has no limit, unless COLUMNS is set.
-    width = shutil.get_terminal_size((0, 0)).columns or math.inf
-    omitted: list[_Column] = []
-    for column in (digest, time, *reversed(others)):
-        if _table_width(columns, gap=1) > width:
-            columns = [each for each in columns if each is not column]
-            omitted.insert(0, column)
-    gap, widths = " " * (2 if _table_width(columns, gap=2) <= width else 1), [column.width for column in columns]
-    yield gap.join(column.heading.rjust(size) for column, size in zip(columns, widths, strict=True))
+    max_width = shutil.get_terminal_size(fallback=(0, 0)).columns or math.inf
+    columns, omitted = _fit_columns(lineage, watched, best, max_width)
+    gap = "  " if _table_width(columns, gap=2) <= max_width else " "
+    widths = [column.width for column in columns]
+
+    yield _format_row([column.heading for column in columns], widths, gap)
     for row, entry in enumerate(lineage):
-        yield gap.join(column.cells[row].rjust(size) for column, size in zip(columns, widths, strict=True))
-        yield from (escape_unprintable(_NOTE_INDENT + note) for note in _notes(entry))
+        yield _format_row([column.cells[row] for column in columns], widths, gap)
+        for note in _notes(entry):
+            yield escape_unprintable(_NOTE_INDENT + note)
+
     if note := describe_gaps(lineage):
-        yield from textwrap.wrap(note, 80)
+        yield from textwrap.wrap(note, width=80)
     if any(entry.margins for entry in lineage):
         yield MARGIN_NOTE
     if omitted:
-        yield f"A wider terminal also shows: {', '.join(column.heading for column in omitted)}."
+        headings = ", ".join(column.heading for column in omitted)
+        yield f"A wider terminal also shows: {headings}."
+
+
+def _fit_columns(
+    lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version | None, max_width: float
+) -> tuple[list[_Column], list[_Column]]:
+    """Return the columns to show, and the columns that are omitted for lack of space."""
+    watched_metric, *other_metrics = _metric_columns(lineage, watched, best)
+    local_values = [_format_value(watched, entry.answer, entry.answer_margins) for entry in lineage]
+    time = _Column(heading="time (UTC)", cells=_format_times(lineage))
+    short_digests = [entry.digest.removeprefix("sha256:")[:_DIGEST_DIGITS] for entry in lineage]
+    digest = _Column(heading="digest", cells=short_digests)
+    columns = [
+        _Column(heading="version", cells=[str(entry.version) for entry in lineage]),
+        _Column(heading="round", cells=[str(entry.study_round or "-") for entry in lineage]),
+        watched_metric,
+        *other_metrics,
+        _Column(heading="local", cells=local_values),
+        _Column(heading="sites", cells=[f"{entry.updates}/{entry.members}" for entry in lineage]),
+        time,
+        digest,
+        _Column(heading="disk", cells=["yes" if entry.here else "-" for entry in lineage]),
+    ]
+
+    omitted: list[_Column] = []
+    for optional in (digest, time, *reversed(other_metrics)):
+        if _table_width(columns, gap=1) > max_width:
+            columns = [column for column in columns if column is not optional]
+            omitted.insert(0, optional)
+    return columns, omitted
+
+
+def _format_row(cells: Sequence[str], widths: Sequence[int], gap: str) -> str:
+    return gap.join(cell.rjust(width) for cell, width in zip(cells, widths, strict=True))
 
 
 def describe_gaps(lineage: Sequence[LineageEntry]) -> str:
-    """Return a sentence on the versions that a long lineage no longer has; empty if it is complete."""
-    steps = pairwise((-1, *(entry.version for entry in lineage)))
-    complete_from = max((version for previous, version in steps if version > previous + 1), default=None)
-    if complete_from is None:
+    """Return a sentence on the versions that a long lineage no longer has; empty if the lineage is complete."""
+    versions_after_gaps = []
+    expected = 0
+    for entry in lineage:
+        if entry.version > expected:
+            versions_after_gaps.append(entry.version)
+        expected = entry.version + 1
+    if not versions_after_gaps:
         return ""
+
+    complete_from = max(versions_after_gaps)
     dropped = lineage[-1].version + 1 - len(lineage)
     return (
         f"The lineage of {lineage[-1].study} is complete from version {complete_from}. Of the versions before it, "
@@ -83,13 +108,17 @@ def describe_gaps(lineage: Sequence[LineageEntry]) -> str:
 
 def has_better_value(lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version) -> bool:
     """Return whether a trained version has a better value than the best model, which needs an explanation."""
-    values = {
-        entry.version: value
-        for entry in lineage
-        if entry.metrics and (entry.study_round or entry.version == best)
-        if (value := watched.get_value(entry.metrics)) is not None
-    }
-    return best in values and any(watched.improvement(value, values[best]) > 0 for value in values.values())
+    values = {}
+    for entry in lineage:
+        is_compared = bool(entry.study_round) or entry.version == best
+        if is_compared and entry.metrics:
+            value = watched.get_value(entry.metrics)
+            if value is not None:
+                values[entry.version] = value
+
+    if best not in values:
+        return False
+    return any(watched.improvement(value, values[best]) > 0 for value in values.values())
 
 
 def _table_width(columns: Sequence[_Column], *, gap: int) -> int:
@@ -97,19 +126,29 @@ def _table_width(columns: Sequence[_Column], *, gap: int) -> int:
 
 
 def _metric_columns(lineage: Sequence[LineageEntry], watched: MetricSpec, best: Version | None) -> Iterator[_Column]:
-    """Yield the watched metric, the loss, and every other metric that a version has."""
+    """Yield a column for the watched metric, the loss, and every other metric that a version has."""
+    metrics = {metric.name: metric for metric in (watched, LOSS, *_reported_metrics(lineage))}
+    for name, metric in metrics.items():
+        cells = []
+        for entry in lineage:
+            cell = _format_value(metric, entry.metrics, entry.margins)
+            if entry.version == best and name == watched.name:
+                cell = BEST_MARK + cell
+            cells.append(cell)
+        yield _Column(heading=escape_unprintable(metric_label(name)), cells=cells)
+
+
+def _reported_metrics(lineage: Sequence[LineageEntry]) -> Iterator[MetricSpec]:
+    """Yield the task's custom metrics, and then the common metrics, for which any version has a value."""
     evaluations = [entry.metrics for entry in lineage if entry.metrics is not None]
-    custom = [MetricSpec(name, "higher") for name in dict.fromkeys(name for each in evaluations for name in each.own)]
-    defined = [
-        metric for metric in (*custom, *_COMMON_METRICS) if any(metric.get_value(m) is not None for m in evaluations)
-    ]
-    for name, metric in {metric.name: metric for metric in (watched, LOSS, *defined)}.items():
-        cells = [
-            (BEST_MARK if entry.version == best and name == watched.name else "")
-            + _format_value(metric, entry.metrics, entry.margins)
-            for entry in lineage
-        ]
-        yield _Column(escape_unprintable(metric_label(name)), cells)
+    custom_names: list[str] = []
+    for evaluation in evaluations:
+        custom_names.extend(evaluation.own)
+    custom = [MetricSpec(name=name, better="higher") for name in dict.fromkeys(custom_names)]
+
+    for metric in (*custom, *_COMMON_METRICS):
+        if any(metric.get_value(evaluation) is not None for evaluation in evaluations):
+            yield metric
 
 
 def _format_value(metric: MetricSpec, metrics: Metrics | None, margins: Margins) -> str:
@@ -118,15 +157,19 @@ def _format_value(metric: MetricSpec, metrics: Metrics | None, margins: Margins)
         return "-"
     if margin := margins.get(metric.name):
         return format_interval(value, margin)
-    if value and not metric.is_proportion and not 1e-3 <= abs(value) < 1e9:
+
+    suits_fixed_point = value == 0 or 1e-3 <= abs(value) < 1e9
+    if not suits_fixed_point and not metric.is_proportion:
         return f"{value:.2e}"
     return f"{value:.4f}" if abs(value) < 100 else f"{value:.1f}"
 
 
 def _format_times(lineage: Sequence[LineageEntry]) -> list[str]:
     times = [datetime.fromtimestamp(entry.committed_at, UTC) for entry in lineage]
-    is_this_year = {time.year for time in times} == {datetime.now(UTC).year}
-    return [time.strftime("%m-%d %H:%M" if is_this_year else "%Y-%m-%d %H:%M") for time in times]
+    this_year = datetime.now(UTC).year
+    is_this_year = all(time.year == this_year for time in times)
+    pattern = "%m-%d %H:%M" if is_this_year else "%Y-%m-%d %H:%M"
+    return [time.strftime(pattern) for time in times]
 
 
 def _notes(entry: LineageEntry) -> Iterator[str]:

@@ -22,7 +22,8 @@ from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.report_lines import warning_line
 
-_MIN_COVERAGE, _MAX_COVERAGE = 0.75, 0.85
+_MIN_COVERAGE = 0.75
+_MAX_COVERAGE = 0.85
 
 
 @click.command(short_help="Predict the rows of a table, or a directory of images.")
@@ -66,20 +67,23 @@ def predict(
     from appliance.tables.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
 
     check_target(table, out)
+
     config = load(file)
     api = model_api(config, study)
     entry = api.lineage_entry(version, study)
     details = api.study(entry.study, archived=True)
-    if not task_type(details.study.task).supports_predict or not details.study.task.is_built_in:
+    task = details.study.task
+    if not task_type(task).supports_predict or not task.is_built_in:
         raise OperatorError(
             f"the study {entry.study} does not use tabular data or the built-in task for images; export its model "
             "instead"
         )
+
     description = describe_version(version, entry)
     with show_progress(f"reading {description}"):
         model = api.model(entry)
 
-    site = LocalSite(file, config)
+    site = LocalSite(file=file, config=config)
     if site.drops_root and table.is_relative_to("/dev") and table.is_file():
         table = table.resolve()  # the job has another /dev/stdin
     job = PredictJob(
@@ -95,7 +99,8 @@ def predict(
     )
     result = run_job(job, site)
 
-    click.echo(f"{out}: {result.rows} rows{f', by {description}' if isinstance(version, str) else ''}")
+    by_model = f", by {description}" if isinstance(version, str) else ""
+    click.echo(f"{out}: {result.rows} rows{by_model}")
     for name, value in result.summary.items():
         click.echo(f"{value:8.15g} {escape_unprintable(name)}")
     if warning := _interval_warning(details.study, entry):
@@ -110,13 +115,17 @@ def _interval_warning(study: Study, entry: LineageEntry) -> str:
     """Return a warning if a regression's prediction interval may not cover 80 %; otherwise an empty string."""
     options = study.task.options
     is_widened = task_type(study.task).widens_interval
-    is_calibrated = not is_widened or (options.get("calibrate") and study.privacy.epsilon is None)
-    if "classes" not in options and not is_calibrated:
+    needs_calibration = is_widened and "classes" not in options
+    is_calibrated = bool(options.get("calibrate")) and study.privacy.epsilon is None
+    if needs_calibration and not is_calibrated:
         return "the interval may be far from 80 %: its calibration needs task.options.calibrate, and no epsilon"
 
     coverage = entry.metrics.own.get("share in range") if entry.metrics else None
     if coverage is None:
         return ""
-    if coverage > _MAX_COVERAGE or (coverage < _MIN_COVERAGE and not is_widened):
+
+    is_too_wide = coverage > _MAX_COVERAGE
+    is_too_narrow = coverage < _MIN_COVERAGE and not is_widened
+    if is_too_wide or is_too_narrow:
         return f"the interval covers {100 * coverage:.0f} % of the validation rows, not 80 %"
     return ""

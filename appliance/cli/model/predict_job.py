@@ -4,7 +4,7 @@
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from msgspec import Struct
 
@@ -14,18 +14,37 @@ from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine, warning_line
 
 if TYPE_CHECKING:
+    from appliance.trainer.evaluation.sample_history import FindTrained
     from appliance.trainer.personalization.ensemble import PersonalizedModel
 
 _NO_ACCESS_WARNING = (
     "you can't read this site's local model, so these predictions may differ from the personalized ones. For those, "
     "run this command with sudo. With --common, every user gets the same predictions."
 )
+
+
+class _Predict(Protocol):
+    """Writes the predictions for ``source`` to ``target``. Returns the number of rows, and a summary of them."""
+
+    def __call__(
+        self,
+        model: bytes,
+        source: Path,
+        target: Path,
+        data: Data | None,
+        *,
+        personalized: "PersonalizedModel | None",
+        threshold: float | None,
+        report: Callable[[str], None],
+        find_trained: "FindTrained",
+    ) -> tuple[int, dict[str, float]]: ...
 
 
 class ReportLine(Struct, frozen=True):
@@ -85,10 +104,10 @@ class PredictJob(Job[Predictions], frozen=True):
         caller.progress(f"predicting the rows of {self.source.name}")
         with caller.writing(self.target) as target:
             rows, summary = predict(
-                recalibrate(self.model, self.entry.metrics),
-                self.source,
-                target,
-                self.config.data.get(self.study.task.data),
+                model=recalibrate(self.model, self.entry.metrics),
+                source=self.source,
+                target=target,
+                data=self.config.data.get(self.study.task.data),
                 personalized=personalized,
                 threshold=self.threshold,
                 report=lines.append,
@@ -98,11 +117,12 @@ class PredictJob(Job[Predictions], frozen=True):
         report = [ReportLine(text=wrap_warning(line), is_warning=isinstance(line, WarningLine)) for line in lines]
         return Predictions(rows=rows, summary=summary, lines=report, predictor=predictor)
 
-    def _find_function(self) -> Callable[..., tuple[int, dict[str, float]]]:
+    def _find_function(self) -> _Predict:
         if task_type(self.study.task).source == "images":
             from appliance.trainer.images.predict import predict_images
 
             return partial(predict_images, self.study, code_dir=self.config.studies.code)
+
         from appliance.trainer.tabular.predict import predict
 
         return partial(predict, self.study.task.options, mode=read_mode(self.study, strict=True))
