@@ -25,6 +25,9 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 
 _MAX_LISTED_FILES = 40
+_DIFF_HEADER_LINES = 2
+_SETTINGS_PATH = "/ the study's settings"
+"""Stands for the settings in a comparison. No path of a bundle begins with a slash."""
 
 
 @click.command(name="code", short_help="Print, write or compare the code that a study carries.")
@@ -39,11 +42,12 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
     study = details.study
     if not study.task.bundle:
         # That there is no code is a review too, but it shows too little to replace an earlier one.
-        if not has_changed(api, details) and (warning := record_review(api, name, details)):
-            click.echo(format_warning(warning), err=True)
+        if not has_changed(api, details):
+            if warning := record_review(api, name, details):
+                click.echo(format_warning(warning), err=True)
         raise OperatorError(f"the study {name} carries no code; see p2pfl-node study show {name}")
-    bundle = api.bundle(study.task.bundle)
 
+    bundle = api.bundle(study.task.bundle)
     earlier = None if other is None else _comparison_base(api, other, details)
 
     lines = []
@@ -51,17 +55,20 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
         write_bundle(bundle, out)
         lines.append(f"{out}: {len(bundle.files)} files, and their digests in SHA256SUMS")
     if earlier is not None:
-        files = api.bundle(earlier.task.bundle).files if earlier.task.bundle else {}
-        settings = ({"/ the study's settings": render_study(each)} for each in (earlier, study))  # no path begins so
-        lines += _diff(*settings)
-        lines += _diff({**files}, {**bundle.files})
+        earlier_files = api.bundle(earlier.task.bundle).files if earlier.task.bundle else {}
+        lines += _diff(old={_SETTINGS_PATH: render_study(earlier)}, new={_SETTINGS_PATH: render_study(study)})
+        lines += _diff(old=dict(earlier_files), new=dict(bundle.files))
     elif out is None:
         lines += _listing(bundle)
 
     review_warning = record_review(api, name, details)  # before the output, which a pager may close
     click.echo("\n".join(lines))
     click.echo(f"the study's digest: {short_digest(study.digest)}")
-    for warning in filter(None, [*hidden_text_warnings(bundle), review_warning]):
+
+    warnings = list(hidden_text_warnings(bundle))
+    if review_warning:
+        warnings.append(review_warning)
+    for warning in warnings:
         click.echo(format_warning(warning), err=True)
 
 
@@ -83,20 +90,22 @@ def _comparison_base(api: NodeApi, name: str, compared: StudyDetails) -> Study:
 
 
 def _lines(text: str) -> list[str]:
-    """Split a file where Python does."""
+    """Return a file's lines as Python reads them. ``str.splitlines`` would also split at other characters."""
     return [line.decode().expandtabs() for line in text.encode().splitlines()]
 
 
 def _listing(bundle: Bundle) -> Iterator[str]:
     for path in bundle.paths:
         yield f"==> {escape_invisible(path)}"
-        for number, line in enumerate(_lines(bundle.files[path]), 1):
+        for number, line in enumerate(_lines(bundle.files[path]), start=1):
             yield f"{number:5}  {escape_invisible(line)}".rstrip()
         yield ""
 
 
 def _diff(old: dict[str, str], new: dict[str, str]) -> Iterator[str]:
-    for path in sorted(path for path in old | new if old.get(path) != new.get(path)):
+    """Yield the lines of a unified diff between two sets of texts by path, with invisible characters escaped."""
+    changed_paths = [path for path in old | new if old.get(path) != new.get(path)]
+    for path in sorted(changed_paths):
         change = "changed"
         if path not in old:
             change = "added"
@@ -105,14 +114,23 @@ def _diff(old: dict[str, str], new: dict[str, str]) -> Iterator[str]:
         yield f"==> {escape_invisible(path)}: {change}"
 
         # Compare first: once escaped, a character equals its escape sequence.
-        hunks = [*difflib.unified_diff(_lines(old.get(path, "")), _lines(new.get(path, "")), lineterm="")][2:]
+        old_lines = _lines(old.get(path, ""))
+        new_lines = _lines(new.get(path, ""))
+        diff_lines = list(difflib.unified_diff(old_lines, new_lines, lineterm=""))
+        hunks = diff_lines[_DIFF_HEADER_LINES:]
         yield from map(escape_invisible, hunks)
         if change == "changed" and not hunks:
             yield "only in line endings or tabs"
 
 
 class CodeReview(NamedTuple):
-    """The headings and texts of a review that describe a study's code, and its bundle or why that is missing."""
+    """The part of ``study show`` that describes a study's code.
+
+    Attributes:
+        rows: each heading, with its texts.
+        bundle: the study's bundle; None if the study has none, or after an error.
+        error: why the bundle is unavailable or invalid; otherwise empty.
+    """
 
     rows: list[tuple[str, list[str]]]
     bundle: Bundle | None = None
@@ -122,31 +140,43 @@ class CodeReview(NamedTuple):
 def review_code(study: Study, config: Config) -> CodeReview:
     task = study.task
     if task.is_built_in:
-        return CodeReview([("task", [f"{task.name}, built in"])])
+        return CodeReview(rows=[("task", [f"{task.name}, built in"])])
     if not task.bundle:
-        return CodeReview([*_unbundled_rows(study), *_risk_rows(study, config)])
+        return CodeReview(rows=[*_unbundled_rows(study), *_risk_rows(study, config)])
+
     rows = [("task", [f"{task_type(task).entry_point}, in the study's bundle"])]
     try:
         bundle = NodeApi(config.state).bundle(task.bundle)
         task_type(task).validate_bundle(bundle)
     except OperatorError as error:
-        return CodeReview([*rows, *_risk_rows(study, config)], error=str(error))
-    more = [f"and {len(bundle.paths) - _MAX_LISTED_FILES} more files"] * (len(bundle.paths) > _MAX_LISTED_FILES)
-    failure = "the exception's type and the line of the bundle, but never its message"
-    rows += [
-        ("code", [*bundle.paths[:_MAX_LISTED_FILES], *more]),
-        *_risk_rows(study, config),
-        ("if it fails", [f"members see {'only that the task failed' if study.privacy.epsilon else failure}"]),
-    ]
+        return CodeReview(rows=[*rows, *_risk_rows(study, config)], error=str(error))
+
+    paths = list(bundle.paths[:_MAX_LISTED_FILES])
+    unlisted = len(bundle.paths) - len(paths)
+    if unlisted:
+        paths.append(f"and {unlisted} more files")
+    rows.append(("code", paths))
+    rows.extend(_risk_rows(study, config))
+
+    if study.privacy.epsilon:
+        failure = "only that the task failed"
+    else:
+        failure = "the exception's type and the line of the bundle, but never its message"
+    rows.append(("if it fails", [f"members see {failure}"]))
+
     if warnings := list(hidden_text_warnings(bundle)):
         rows.append(("warning", warnings))
-    return CodeReview(rows, bundle=bundle)
+    return CodeReview(rows=rows, bundle=bundle)
 
 
 def _risk_rows(study: Study, config: Config) -> Iterator[tuple[str, list[str]]]:
     """Yield what code that is not built in can do at this site."""
     task = study.task
-    user = "the user who starts it" if task_type(task).is_started_by_site else "this site's trainer"
+    if task_type(task).is_started_by_site:
+        user = "the user who starts it"
+    else:
+        user = "this site's trainer"
+
     risks = [
         f"it can read all data of {user}, and put rows into what it shares",
         "it can change or delete every dataset and privacy ledger that this user can write",
@@ -159,14 +189,18 @@ def _risk_rows(study: Study, config: Config) -> Iterator[tuple[str, list[str]]]:
         risks.append("all members read its result, and the text of an AnalysisError that it raises")
     yield "code risks", risks
 
-    others = []
-    for name, data in config.data.items():
-        if name != task.data:
-            budget = find_budget(name, config.data)
-            limit = "no privacy budget" if budget is None else f"privacy budget: epsilon {budget.epsilon:g}"
-            others.append(f"{name} ({limit}): {data.path or data.source}")
+    others = [_describe_dataset(name, config) for name in config.data if name != task.data]
     if others:
         yield "other data", ["the code can also use these datasets, whatever their budgets:", *others]
+
+
+def _describe_dataset(name: str, config: Config) -> str:
+    data = config.data[name]
+    location = data.path or data.source
+    budget = find_budget(name, config.data)
+    if budget is None:
+        return f"{name} (no privacy budget): {location}"
+    return f"{name} (privacy budget: epsilon {budget.epsilon:g}): {location}"
 
 
 def read_command(study: Study) -> str:
@@ -175,15 +209,17 @@ def read_command(study: Study) -> str:
 
 def _unbundled_rows(study: Study) -> Iterator[tuple[str, list[str]]]:
     task = study.task
-    if task.code and not task_type(task).runs_program:
-        yield "task", [f"{task.name}, code {short_digest(task.code)}"]
-        yield "not verified", ["anything but the .py files of its module or package: other imports, and data files"]
-    elif not task_type(task).runs_program:
-        yield "task", [f"{task.name}, as installed at each site"]
-        yield "not verified", ["any of its code, because the study has no task.code"]
+    if task_type(task).runs_program:
+        description = f"{task.name}: each site starts its own program"
+        unverified = "that program's code"
+        if task.code:
+            unverified += "; only the program itself can check task.code"
+    elif task.code:
+        description = f"{task.name}, code {short_digest(task.code)}"
+        unverified = "anything but the .py files of its module or package: other imports, and data files"
     else:
-        yield "task", [f"{task.name}: each site starts its own program"]
-        yield (
-            "not verified",
-            ["that program's code" + "; only the program itself can check task.code" * bool(task.code)],
-        )
+        description = f"{task.name}, as installed at each site"
+        unverified = "any of its code, because the study has no task.code"
+
+    yield "task", [description]
+    yield "not verified", [unverified]

@@ -49,15 +49,30 @@ class CodeOptions:
 
     @classmethod
     def take(cls, options: dict[str, Any], *, has_code: bool) -> "CodeOptions":
-        """Remove them from a command's arguments. ``has_code``: whether its other options name any code."""
-        self = cls(**{name: options.pop(name) for name in cls.__dataclass_fields__})
-        if self.flower is None and (self.run_config or self.accept or self.python or self.digest):
+        """Remove the values of ``code_options`` from a command's arguments, and return them. Raises UsageError.
+
+        Args:
+            has_code: whether the command's other options name any code.
+        """
+        code = cls(
+            bundle=options.pop("bundle"),
+            flower=options.pop("flower"),
+            include=options.pop("include"),
+            run_config=options.pop("run_config"),
+            accept=options.pop("accept"),
+            python=options.pop("python"),
+            digest=options.pop("digest"),
+        )
+
+        has_flower_option = any((code.run_config, code.accept, code.python, code.digest))
+        if has_flower_option and code.flower is None:
             raise click.UsageError("--run-config, --accept, --python and --digest need --flower")
-        if self.include and not (self.bundle or self.flower):
+        sends_code = code.bundle is not None or code.flower is not None
+        if code.include and not sends_code:
             raise click.UsageError("--include needs --bundle or --flower")
-        if self.bundle and not has_code:
+        if code.bundle and not has_code:
             raise click.UsageError("--bundle needs --task MODULE:FACTORY, --task SCRIPT.py, --template or --from")
-        return self
+        return code
 
     def draft(
         self,
@@ -74,18 +89,35 @@ class CodeOptions:
             from appliance.cli.scaffold.from_flower import FlowerChoices, draft_from_flower  # noqa: PLC0415 - imports NumPy (slow)
 
             run_config = parse_flower_config("--run-config", self.run_config)
-            choices = FlowerChoices(self.include, run_config, self.accept, self.python, self.digest)
+            choices = FlowerChoices(
+                include=self.include,
+                run_config=run_config,
+                accepted=self.accept,
+                python=self.python,
+                digest=self.digest,
+            )
             return draft_from_flower(out, self.flower, choices, site, target)
+
         code_dir = site.config.studies.code if site.config else None
         if template is not None:
-            folder = self.bundle or (template != "script" and code_dir) or Path()
-            return draft_from_template(out.stem, template, folder, target, classes)
+            directory = self._template_directory(template, code_dir)
+            return draft_from_template(out.stem, template, directory, target, classes)
         if self.bundle is not None:
             return draft_from_entry(out.stem, task, target)
         return draft_from_task(out.stem, task, code_dir or Path.cwd(), target)
 
+    def _template_directory(self, template: str, code_dir: Path | None) -> Path:
+        """Return the directory into which a template's code is written."""
+        if self.bundle is not None:
+            return self.bundle
+        if template == "script" or code_dir is None:
+            return Path()
+        return code_dir
+
     def attach(self, draft: Draft, out: Path, source: Path | None) -> Draft:
-        """Give a draft the bundle of ``--bundle``, or that of the study file ``source``."""
+        """Give a draft the bundle of ``--bundle``, or else the bundle of the study file ``source``, if any."""
         if self.bundle is not None:
             return bundle_draft(draft, out, self.bundle, self.include)
-        return draft if source is None else inherit_bundle(draft, out, source)
+        if source is not None:
+            return inherit_bundle(draft, out, source)
+        return draft

@@ -5,6 +5,7 @@ import textwrap
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Literal
 
 import click
 import msgspec
@@ -95,24 +96,34 @@ def study() -> None:
 def start(file: Path, study_file: Path, *, follows: bool) -> None:
     """Start the study in FILE on the cluster. This approves it for this site; the other sites decide for themselves."""
     config = load(file)
-    api, (new_study, notice) = NodeApi(config.state), load_study_with_warning(study_file, len(config.cluster.members))
-    initial, bundle = read_initial_model(new_study, study_file.parent), find_local_bundle(new_study, study_file)
+    api = NodeApi(config.state)
+    new_study, notice = load_study_with_warning(study_file, len(config.cluster.members))
+    initial = read_initial_model(new_study, study_file.parent)
+    bundle = find_local_bundle(new_study, study_file)
     name = new_study.name
+
     if notice:
         click.echo(notice, err=True)
     print_key_notices(new_study)
+
     submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
     with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
         if follows:
             start_when_ready(api, new_study, submit, skips_first=_first_is_trial(config))
         else:
             submit()
+
     if follows:
         click.echo(f"started the study {name}")
         follow_study(api, name)
         return
-    is_automatic = Approvals.of_node(file, config.studies).is_automatic(new_study)
-    view = await_automatic_approvals(api, name) if is_automatic else api.study(name).view
+
+    approvals = Approvals.of_node(file, config.studies)
+    if approvals.is_automatic(new_study):
+        view = await_automatic_approvals(api, name)
+    else:
+        view = api.study(name).view
+
     click.echo(f"started the study {name}; it {view.text}")
     if view.lacks and view.command:
         click.echo(with_config(describe_command(view)))
@@ -121,8 +132,11 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
 
 
 def _first_is_trial(config: Config) -> bool:
+    """Return whether the study in ``studies.first`` is a trial study."""
+    if config.studies.first is None:
+        return False
     try:
-        return config.studies.first is not None and load_study(config.studies.first).is_trial
+        return load_study(config.studies.first).is_trial
     except OperatorError:
         return False  # the node reports it
 
@@ -135,20 +149,27 @@ def _describe_wait(view: StudyView) -> Iterator[str]:
         yield with_config(describe_result(view))
     if view.lacks and view.behind:
         yield f"once approved, it is queued behind {format_names(view.behind)}"
-        yield f"to train {view.name} first: {with_config(pause_command(view.behind))}"
+        command = with_config(pause_command(view.behind))
+        yield f"to train {view.name} first: {command}"
 
 
 def _submit_study(
     file: Path, api: NodeApi, new_study: Study, initial: bytes | None, bundle: Bundle | None, *, gives_up: bool
 ) -> None:
     # Searching all lineages is needed only for a file that has no schema itself.
-    origin = find_origin(api, initial) if initial and missing_schema_warning(new_study, initial, None) else None
+    origin = None
+    if initial and missing_schema_warning(new_study, initial, origin=None):
+        origin = find_origin(api, initial)
     if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
-    suffix = " and creating the initial model" if new_study.kind.has_model and not new_study.is_evaluation_only else ""
+
     if bundle is not None:
         click.echo(f"sending {len(bundle.files)} files of code to all members", err=True)
-    click.echo(f"testing the study on this site's trainer{suffix}", err=True)
+    activity = "testing the study on this site's trainer"
+    if new_study.kind.has_model and not new_study.is_evaluation_only:
+        activity += " and creating the initial model"
+    click.echo(activity, err=True)
+
     run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial, bundle), gives_up=gives_up)
 
 
@@ -161,24 +182,36 @@ def list_(file: Path, *, as_json: bool) -> None:
     if as_json:
         click.echo(api.get("/v1/studies"))
         return
-    studies = api.studies(archived=True)
-    if not studies:
+
+    views = [details.view for details in api.studies(archived=True)]
+    if not views:
         click.echo("no studies yet; start one with p2pfl-node study start FILE")
         return
+
     listing = table("study", "best", "metric", "state", right=("best",))
-    for view in (details.view for details in studies):
+    for view in views:
         best = "-" if view.best is None else str(view.best.version)
-        state = "; ".join(filter(None, (describe_study(view), view.approvals)))
+        parts = (describe_study(view), view.approvals)
+        state = "; ".join(part for part in parts if part)
         listing.add_row(view.name, best, Text(format_study_metric(view)), Text(state))
     console().print(listing)
+
     # Outside the table, whose cells wrap, so that the commands can be copied.
-    if commands := [
-        describe_command(each.view) for each in studies if each.view.command and not each.view.is_preempted
-    ]:
-        click.echo(with_config("\n".join(["", *commands])))
-    if finished := [each.view for each in studies if each.view.has_result]:
-        click.echo(("" if commands else "\n") + with_config(describe_result(finished[-1])))
-    if any(each.view.is_archived for each in studies):
+    _print_commands(views)
+
+
+def _print_commands(views: list[StudyView]) -> None:
+    """Print the commands that end the studies' waits, show the latest result, and remove an archived study."""
+    commands = [describe_command(view) for view in views if view.command and not view.is_preempted]
+    finished = [view for view in views if view.has_result]
+    if commands or finished:
+        click.echo()
+    if commands:
+        click.echo(with_config("\n".join(commands)))
+    if finished:
+        click.echo(with_config(describe_result(finished[-1])))
+
+    if any(view.is_archived for view in views):
         click.echo(with_config("\nto remove an archived study from this site: p2pfl-node study delete NAME"))
 
 
@@ -190,9 +223,11 @@ def show(file: Path, name: str) -> None:
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name, archived=True)
-    grid = _render_rows(_review_rows(details, file, config, api.studies()))
+    rows = _review_rows(details, file, config, api.studies())
+    grid = _render_rows(rows)
     if warning := approval.record_review(api, name, details):
         click.echo(format_warning(warning), err=True)
+
     view = details.view
     console().print(Text(f"{name} {describe_study(view)}"))
     for line in _describe_wait(view):
@@ -200,44 +235,59 @@ def show(file: Path, name: str) -> None:
     console().print("", grid, "", sep="\n")
     if details.study.task.bundle:
         click.echo(read_command(details.study))
+
     here = view.sites.get(config.node)
-    if view.state != "finished" and here is not None and here.absence in disclosure.NOT_APPROVED:
+    is_unapproved_here = here is not None and here.absence in disclosure.NOT_APPROVED
+    if is_unapproved_here and view.state != "finished":
         # Outside the table, whose cells wrap, so that the command can be copied.
         click.echo(f"to approve:\n  p2pfl-node study approve {name}{config_argument()} \\")
         click.echo(f"    --digest {short_digest(details.study.digest)}\n")
+
     if view.site_results and view.site_results_version is not None:
-        print_site_results({view.site_results_version: view.site_results}, MetricSpec(view.watch, view.better))
+        metric = MetricSpec(name=view.watch, better=view.better)
+        print_site_results({view.site_results_version: view.site_results}, metric)
         click.echo()
-    text = f"# {details.study.digest}\n{render_study(details.study)}"
+
     # The digest is computed locally, so that a compromised node cannot display one study and get another approved.
-    click.echo(f"An approval applies to exactly these settings:\n\n{textwrap.indent(text, '  ')}", nl=False)
+    settings = f"# {details.study.digest}\n{render_study(details.study)}"
+    indented = textwrap.indent(settings, "  ")
+    click.echo(f"An approval applies to exactly these settings:\n\n{indented}", nl=False)
 
 
 def _render_rows(rows: Iterable[tuple[str, str]]) -> Table:
     grid = details_grid()
     for heading, text in rows:
-        escaped = "\n".join(map(escape_invisible, text.split("\n")))
+        escaped = "\n".join(escape_invisible(line) for line in text.split("\n"))
         grid.add_row(heading, Text(escaped))  # so that strings from a peer are not interpreted as markup
     return grid
 
 
+def _section_rows(heading: str, texts: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield a (heading, text) row for each text. Only the first row shows the heading."""
+    for index, text in enumerate(texts):
+        shown_heading = heading if index == 0 else ""
+        yield shown_heading, text
+
+
 def _analysis_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
     for heading, texts in disclosure_sections(details, studies, site).items():
-        lines = (
-            line
-            for text in texts
-            for line in textwrap.wrap(escape_invisible(text), _TEXT_WIDTH, subsequent_indent="  ")
-        )
+        lines = []
+        for text in texts:
+            lines += textwrap.wrap(escape_invisible(text), _TEXT_WIDTH, subsequent_indent="  ")
         yield heading, "\n".join(lines)
 
 
 def _summary_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
     if details.study.description:
         yield "description", details.study.description
-    yield "started", f"by {details.by}, {datetime.fromtimestamp(details.at, UTC):%Y-%m-%d %H:%M} UTC"
+
+    started_at = datetime.fromtimestamp(details.at, UTC)
+    yield "started", f"by {details.by}, {started_at:%Y-%m-%d %H:%M} UTC"
     if details.study.is_trial:
         yield "trial", "it is paused as soon as another study can train, until it is resumed"
-    if (best := details.view.best) is not None:
+
+    best = details.view.best
+    if best is not None:
         yield "best model", f"version {best.version}, {format_study_metric(details.view)}"
 
 
@@ -245,40 +295,72 @@ def _review_rows(
     details: StudyDetails, file: Path, config: Config, studies: list[StudyDetails]
 ) -> Iterator[tuple[str, str]]:
     """Yield (heading, text) rows with everything an operator should know before approving a study."""
-    task = details.study.task
     yield from _summary_rows(details)
-    data_config = config.data.get(task.data)
-    yield (
-        "data",
-        f"{task.data}{'' if data_config is None else f', at this site: {data_config.path or data_config.source}'}",
-    )
+    yield "data", _describe_data(details.study.task.data, config)
+
     code_review = review_code(details.study, config)
-    readiness = _find_readiness(ReviewJob(config=config, study=details.study, bundle=code_review.bundle), file)
-    for index, line in enumerate(readiness.columns):
-        yield "" if index else "columns", line
+    job = ReviewJob(config=config, study=details.study, bundle=code_review.bundle)
+    readiness = _find_readiness(job, file)
+    yield from _section_rows("columns", readiness.columns)
     for heading, texts in code_review.rows:
-        yield heading, "\n".join(map(_fill, texts))
-    yield from (_training_rows if details.study.kind.has_model else _analysis_rows)(details, config.node, studies)
+        yield heading, "\n".join(_fill(text) for text in texts)
+
+    if details.study.kind.has_model:
+        yield from _training_rows(details, config.node, studies)
+    else:
+        yield from _analysis_rows(details, config.node, studies)
     for notice in find_key_notices(details.study):
-        yield "warning" if notice.rule.is_warning else "note", _fill(notice.text)
-    unmet = [*readiness.mismatches, *map(_fill, readiness.missing_packages)]
-    if code_review.error:
-        unmet.append(_fill(code_review.error))
+        heading = "warning" if notice.rule.is_warning else "note"
+        yield heading, _fill(notice.text)
+
+    yield from _requirement_rows(details, file, config, readiness, code_error=code_review.error)
+    yield from _participation_rows(details)
+
+
+def _describe_data(dataset: str, config: Config) -> str:
+    data = config.data.get(dataset)
+    if data is None:
+        return dataset
+    location = data.path or data.source
+    return f"{dataset}, at this site: {location}"
+
+
+def _requirement_rows(
+    details: StudyDetails, file: Path, config: Config, readiness: Readiness, *, code_error: str
+) -> Iterator[tuple[str, str]]:
+    """Yield the rows on what this site lacks to take part in a study."""
+    unmet = list(readiness.mismatches)
+    unmet += [_fill(text) for text in readiness.missing_packages]
+    if code_error:
+        unmet.append(_fill(code_error))
+
     exemption = describe_exemption(details.study, config.data)
     if exemption and Approvals.of_node(file, config.studies).predates_shared_budgets(details.study):
         yield "warning", _fill(exemption)
     elif conflict := find_budget_conflict(details.study, config.data):
         unmet.append(conflict)
-    if data_config is None:
-        unmet.append(f"the dataset {task.data}: configure it in node.toml under [data.{task.data}]")
-    for index, text in enumerate(unmet if unmet and details.view.includes(config.node) else ["nothing"]):
-        yield "" if index else "missing here", text
-    sites = [f"{site}: {_describe_site(details, site)}" for site in details.view.sites]
-    past = details.view.participation
-    sites += [f"{site}: has left; {each.text}" for site, each in past.items() if site not in details.view.sites]
-    for heading, texts in (("sites", sites), ("notes", details.view.notes)):
-        for index, text in enumerate(texts):
-            yield "" if index else heading, textwrap.fill(text, _TEXT_WIDTH, subsequent_indent="  ")
+
+    dataset = details.study.task.data
+    if dataset not in config.data:
+        unmet.append(f"the dataset {dataset}: configure it in node.toml under [data.{dataset}]")
+
+    if unmet and details.view.includes(config.node):
+        yield from _section_rows("missing here", unmet)
+    else:
+        yield "missing here", "nothing"
+
+
+def _participation_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
+    """Yield a row for each current and each former site of a study, and then the study's notes."""
+    view = details.view
+    sites = [f"{site}: {_describe_site(details, site)}" for site in view.sites]
+    for site, participation in view.participation.items():
+        if site not in view.sites:
+            sites.append(f"{site}: has left; {participation.text}")
+
+    wrapper = textwrap.TextWrapper(width=_TEXT_WIDTH, subsequent_indent="  ")
+    yield from _section_rows("sites", [wrapper.fill(text) for text in sites])
+    yield from _section_rows("notes", [wrapper.fill(text) for text in view.notes])
 
 
 def _fill(text: str) -> str:
@@ -287,45 +369,67 @@ def _fill(text: str) -> str:
 
 def _describe_site(details: StudyDetails, site: NodeName) -> str:
     """Return a site's current state, if it has one, and its participation so far."""
-    view, past = details.view.sites[site], details.view.participation.get(site)
-    trains = details.study.trains_at(site) and not details.study.is_evaluation_only
-    state_texts = _TRAINING_STATE_TEXTS if trains else _EVALUATION_STATE_TEXTS
-    state_texts = state_texts if details.study.kind.has_model else _ANALYSIS_STATE_TEXTS
+    view = details.view.sites[site]
+    past = details.view.participation.get(site)
     is_finished = details.view.state == "finished"
-    if past is None:
-        return view.reason or ("approved" if is_finished else state_texts[view.state])
+
     if view.reason:
-        return past.text if is_finished and view.absence in past.absences else f"{view.reason}; {past.text}"
-    return past.text if is_finished or view.state == "waiting" else f"{state_texts[view.state]}; {past.text}"
+        if past is None:
+            return view.reason
+        if is_finished and view.absence in past.absences:
+            return past.text  # which has the reason already
+        return f"{view.reason}; {past.text}"
+
+    state = _state_texts(details.study, site)[view.state]
+    if past is None:
+        return "approved" if is_finished else state
+    if is_finished or view.state == "waiting":
+        return past.text
+    return f"{state}; {past.text}"
+
+
+def _state_texts(settings: Study, site: NodeName) -> dict[str, str]:
+    """Return the text for each ``SiteView.state``, in the words for a site's work in this study."""
+    if not settings.kind.has_model:
+        return _ANALYSIS_STATE_TEXTS
+    if settings.trains_at(site) and not settings.is_evaluation_only:
+        return _TRAINING_STATE_TEXTS
+    return _EVALUATION_STATE_TEXTS
+
+
+def _describe_rounds(settings: Study) -> str:
+    if settings.is_evaluation_only:
+        return "none: the sites only evaluate an existing model"
+
+    rounds = settings.rounds
+    text = "until stopped" if rounds.last is None else f"at most {rounds.last}"
+    if rounds.patience:
+        text += f"; early stopping on {rounds.watch}, patience {rounds.patience}"
+    return text
 
 
 def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[tuple[str, str]]:
-    rounds = details.study.rounds
-    round_limit = "until stopped" if rounds.last is None else f"at most {rounds.last}"
-    early_stopping = f"; early stopping on {rounds.watch}, patience {rounds.patience}" if rounds.patience else ""
-    evaluation_only = "none: the sites only evaluate an existing model" if details.study.is_evaluation_only else ""
-    yield "rounds", evaluation_only or round_limit + early_stopping
-    if details.study.validation_sites:
-        yield (
-            "validation only",
-            f"{format_names(details.study.validation_sites)}: evaluating each model, never training",
-        )
-    yield "exchange", _EXCHANGE_TEXTS[details.study.privacy.exchange]
-    if (
-        not evaluation_only and details.study.updates_needed(members=2) < MIN_UPDATES
-    ):  # a larger cluster may lose members
+    settings = details.study
+    yield "rounds", _describe_rounds(settings)
+    if settings.validation_sites:
+        names = format_names(settings.validation_sites)
+        yield "validation only", f"{names}: evaluating each model, never training"
+
+    yield "exchange", _EXCHANGE_TEXTS[settings.privacy.exchange]
+    # This concerns a larger cluster too, because it may lose members.
+    if not settings.is_evaluation_only and settings.updates_needed(members=2) < MIN_UPDATES:
         yield "", "trusted_sites: in a round with two sites, the other site can compute this site's update"
-    for index, text in enumerate(disclosure.shared_data(details, site)):
-        yield "" if index else "data shared", text
-    for index, text in enumerate(disclosure.remaining_risks(details.study)):
-        yield "" if index else "risks", text
-    if repetition := disclosure.repetition_warning(details.study, [each.study for each in studies]):
+
+    yield from _section_rows("data shared", disclosure.shared_data(details, site))
+    yield from _section_rows("risks", disclosure.remaining_risks(settings))
+    all_settings = [other.study for other in studies]
+    if repetition := disclosure.repetition_warning(settings, all_settings):
         yield "warning", repetition
 
 
 def _find_readiness(job: ReviewJob, file: Path) -> Readiness:
     try:
-        return run_job(job, LocalSite(file, job.config))
+        return run_job(job, LocalSite(file=file, config=job.config))
     except OperatorError as error:  # the rest of the review does not depend on the trainer
         return Readiness(mismatches=[_fill(f"unknown: {error}")])
 
@@ -343,12 +447,15 @@ def approve(file: Path, name: str, digest: str) -> None:
         click.echo(format_warning("--digest is empty, so the study is approved without comparing it."), err=True)
     if warning := approval.short_prefix_warning(digest):
         click.echo(format_warning(warning), err=True)
+
     approval.approve(file, name, digest)
+
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name)
     if not details.study.kind.has_model and not digest:  # the digest comes from study show, which has printed this
-        console().print(_render_rows(_analysis_rows(details, config.node, api.studies())))
+        rows = _analysis_rows(details, config.node, api.studies())
+        console().print(_render_rows(rows))
     click.echo(escape_invisible(f"this site approved {name}; it {details.view.text}"))
     if details.view.state == "finished":
         text = "an approval of a finished study is stored at this site, but gives it no control of the study."
@@ -363,34 +470,47 @@ def refuse(file: Path, name: str) -> None:
     config = load(file)
     api = NodeApi(config.state)
     disclosure.warn_of_second_sum(api, config.node, name)
+
     refusal = approval.refuse(file, name)
     if refusal.warning:
         click.echo(format_warning(refusal.warning), err=True)
     if refusal.study is None:
         click.echo(f"this site has revoked its approval of the deleted study {name}")
         return
-    has_model = refusal.study.kind.has_model
-    kept = "updates already sent remain in the models" if has_model else "the members keep any totals so far"
+
+    if refusal.study.kind.has_model:
+        kept = "updates already sent remain in the models"
+    else:
+        kept = "the members keep any totals so far"
     click.echo(f"this site does not participate in {name}; {kept}")
 
 
-def _add_state_command(action: str, help_text: str, confirmation: str) -> None:
+def _add_state_command(action: Literal["pause", "resume", "stop"], help_text: str, confirmation: str) -> None:
     """Register a command that pauses, resumes or stops a study."""
 
     @study.command(name=action, help=help_text)
     @config_option
     @name_argument
-    def steer(file: Path, name: str) -> None:
+    def set_state(file: Path, name: str) -> None:
         api = NodeApi(load(file).state)
-        api.submit_request(msgspec.convert({"type": "Steer", "study": name, "to": action}, SetStudyState))
+        request = msgspec.convert({"type": "Steer", "study": name, "to": action}, SetStudyState)
+        api.submit_request(request)
         click.echo(confirmation.format(name))
 
 
-_add_state_command("pause", "Pause a study; the next one in the queue trains meanwhile.", "the study {} is paused")
 _add_state_command(
-    "resume", "Return a paused study to the queue.", "the study {} is resumed and continues when its turn comes"
+    "pause",
+    help_text="Pause a study; the next one in the queue trains meanwhile.",
+    confirmation="the study {} is paused",
 )
-_add_state_command("stop", "Stop a study permanently. Its models are kept.", "the study {} is finished")
+_add_state_command(
+    "resume",
+    help_text="Return a paused study to the queue.",
+    confirmation="the study {} is resumed and continues when its turn comes",
+)
+_add_state_command(
+    "stop", help_text="Stop a study permanently. Its models are kept.", confirmation="the study {} is finished"
+)
 
 
 @study.command(short_help="Delete a study, or this site's archived copy of one.")
@@ -403,16 +523,23 @@ def delete(file: Path, name: str, *, yes: bool) -> None:
     In a consortium, each other site archives the best model and the evidence until its own operator deletes them.
     """
     api = NodeApi(load(file).state)
-    if any(each.view.is_archived and each.view.name == name for each in api.studies(archived=True)):
+    archived = [details.view.name for details in api.studies(archived=True) if details.view.is_archived]
+    if name in archived:
         if not yes:
             click.confirm("This removes the archived model and evidence from this site. Continue?", abort=True)
         api.remove_archived(name)
         click.echo(f"the archived study {name} is removed from this site")
         return
+
     if "@" in name:
         raise OperatorError(f"there is no archived study {name}; see p2pfl-node study list")
-    note = "\nThe other sites archive its best model and evidence; this site does not." * bool(api.members().record)
+
+    is_consortium = api.members().record is not None
+    note = ""
+    if is_consortium:
+        note = "\nThe other sites archive its best model and evidence; this site does not."
     if not yes:
         click.confirm(f"This deletes the study and its models on every node.{note}\nContinue?", abort=True)
-    api.submit_request(SetStudyState(name, "delete"))
+
+    api.submit_request(SetStudyState(study=name, to="delete"))
     click.echo(f"the study {name} is deleted")

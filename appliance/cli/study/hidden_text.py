@@ -12,12 +12,13 @@ from appliance.protocol.bundle import Bundle, is_read_as_utf8
 
 _MAX_LISTED_NAMES = 5
 _MAX_NAME_LENGTH = 40
+_BYTE_ORDER_MARK = "\ufeff"
 _WORD = re.compile(r"[\w\x80-\U0010ffff]+")
 _F_STRING_START = re.compile(r"r?f", re.IGNORECASE)
 
 
 def hidden_text_warnings(bundle: Bundle) -> Iterator[str]:
-    """Yield the warnings about all files. They contain only visible characters."""
+    """Yield the warnings about all files of a bundle. The warnings contain only visible characters."""
     for path in bundle.paths:
         for problem in _find_problems(path, bundle.files[path]):
             yield escape_invisible(f"{path} {problem}")
@@ -29,8 +30,8 @@ def _find_problems(path: str, content: str) -> Iterator[str]:
     elif path.endswith(".py") and not path.isascii():
         yield f"has a path that is not ASCII, and may look like another: {path!a}"
 
-    text = content.removeprefix("\ufeff").replace("\r\n", "\n")
-    for number, line in enumerate(text.split("\n"), 1):
+    text = content.removeprefix(_BYTE_ORDER_MARK).replace("\r\n", "\n")
+    for number, line in enumerate(text.split("\n"), start=1):
         if not is_visible(line.expandtabs()):
             yield f"has invisible characters, first in line {number}; an editor may not show what runs"
             break
@@ -39,15 +40,24 @@ def _find_problems(path: str, content: str) -> Iterator[str]:
     if not is_read_as_utf8(content):
         yield "declares another encoding than UTF-8; if Python runs it, a comment may be code"
 
-    if path.endswith(".py") and (names := _non_ascii_names(text)):
-        listed = names[:_MAX_LISTED_NAMES]
-        if len(names) > len(listed):
-            listed.append(f"and {len(names) - len(listed)} more")
-        yield f"has identifiers that are not ASCII, and may look like others: {'; '.join(listed)}"
+    if path.endswith(".py"):
+        if names := _non_ascii_names(text):
+            yield f"has identifiers that are not ASCII, and may look like others: {_list_first(names)}"
+
+
+def _list_first(names: list[str]) -> str:
+    listed = names[:_MAX_LISTED_NAMES]
+    unlisted = len(names) - len(listed)
+    if unlisted:
+        listed.append(f"and {unlisted} more")
+    return "; ".join(listed)
 
 
 def _non_ascii_names(source: str) -> list[str]:
-    """Describe each such identifier. Two that look alike may differ, and two with the same NFKC form are one."""
+    """Describe each identifier that is not ASCII.
+
+    Identifiers that look alike may differ, and Python treats identifiers with the same NFKC form as equal.
+    """
     if source.isascii():
         return []
 
@@ -68,21 +78,24 @@ def _non_ascii_names(source: str) -> list[str]:
 
 
 def _code_fragments(source: str) -> list[tuple[int, str]]:
-    """Return the text outside comments and string literals, with line numbers."""
+    """Return the text outside comments and string literals, as pairs of a line number and a fragment."""
     try:
         with warnings.catch_warnings(action="ignore"):  # a SyntaxWarning would quote the source
-            tokens = list(tokenize.generate_tokens(io.StringIO(source, newline=None).readline))
+            stream = io.StringIO(source, newline=None)
+            tokens = list(tokenize.generate_tokens(stream.readline))
     except (tokenize.TokenError, SyntaxError, ValueError):
-        return list(enumerate(source.split("\n"), 1))  # the trainer's Python may be newer, and accept it
+        return list(enumerate(source.split("\n"), start=1))  # the trainer's Python may be newer, and accept it
 
     fragments = []
     for token in tokens:
         text = token.string
+        line_number, _ = token.start
         if token.type == tokenize.NAME:
-            fragments.append((token.start[0], text))
+            fragments.append((line_number, text))
         elif token.type in (tokenize.ERRORTOKEN, tokenize.OP) and not text.isascii():
-            fragments.append((token.start[0], token.line))  # Python 3.11 splits a name at a combining mark
+            fragments.append((line_number, token.line))  # Python 3.11 splits a name at a combining mark
         elif token.type == tokenize.STRING and _F_STRING_START.match(text):  # one token in Python 3.11
-            fields = text.partition("{")[2].rpartition("}")[0]
-            fragments.append((token.start[0], fields))
+            _, _, after_first_brace = text.partition("{")
+            between_braces, _, _ = after_first_brace.rpartition("}")
+            fragments.append((line_number, between_braces))
     return fragments

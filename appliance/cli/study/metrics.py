@@ -1,11 +1,9 @@
 """``p2pfl-node study metrics``: exports studies' metrics by round as CSV, to TensorBoard or to MLflow."""
 
 import contextlib
-import importlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from types import ModuleType
 from typing import Protocol
 
 import click
@@ -49,10 +47,12 @@ def metrics(
     Repeating an export to TensorBoard or MLflow adds only what is new.
     """
     is_csv = log_dir is None and uri is None
-    if follow and (is_csv or len(names) != 1):
+    can_follow = len(names) == 1 and not is_csv
+    if follow and not can_follow:
         raise click.UsageError("--follow needs one study, and --tensorboard or --mlflow")
     if uri == "":
         raise click.UsageError("--mlflow is empty; give a URI, such as http://localhost:5000")
+
     config = load(file)
     api = NodeApi(config.state)
     studies = _select_studies(api, names)
@@ -61,11 +61,11 @@ def metrics(
             click.echo(f'{details.study.name}: results by site need privacy.site_metrics = "shared"', err=True)
         if note := describe_gaps(api.lineage(details.study.name)):
             click.echo(note, err=True)
+
     if is_csv:
-        results = [each for found in studies for each in study_results(api.lineage(found.study.name), by_site=by_site)]
-        best = {each.study.name: each.view.best.version for each in studies if each.view.best}
-        click.echo(render_csv(results, best), nl=False)
+        _print_csv(api, studies, by_site=by_site)
         return
+
     for details in studies:
         trackers = _open_trackers(details, config.cluster.name, log_dir, uri)
         newest = _export(api, details, trackers, by_site=by_site)
@@ -75,27 +75,47 @@ def metrics(
             _follow(Node(file), api, details, trackers, newest, by_site=by_site)
 
 
+def _print_csv(api: NodeApi, studies: list[StudyDetails], *, by_site: bool) -> None:
+    results: list[Result] = []
+    best_versions = {}
+    for details in studies:
+        name = details.study.name
+        results.extend(study_results(api.lineage(name), by_site=by_site))
+        if details.view.best:
+            best_versions[name] = details.view.best.version
+
+    click.echo(render_csv(results, best_versions), nl=False)
+
+
 def _follow(
     node: Node, api: NodeApi, details: StudyDetails, trackers: list[_Tracker], newest: int, *, by_site: bool
 ) -> None:
     """Export each version from ``newest`` on. Only a failure of the last export is an error."""
     for model in node.watch(details.study.name):
-        if model["version"] >= newest:
-            with contextlib.suppress(NodeGoneError):  # ``watch`` waits for the node; the next export catches up
-                try:
-                    newest = _export(api, details, trackers, by_site=by_site)
-                except TrackerError as error:
-                    click.echo(f"Warning: {error}; retrying at the next round", err=True)
-                    newest = 1 + max((each.version for each in api.lineage(details.study.name)), default=0)
+        if model["version"] < newest:
+            continue
+        with contextlib.suppress(NodeGoneError):  # ``watch`` waits for the node; the next export catches up
+            try:
+                newest = _export(api, details, trackers, by_site=by_site)
+            except TrackerError as error:
+                click.echo(f"Warning: {error}; retrying at the next round", err=True)
+                versions = [entry.version for entry in api.lineage(details.study.name)]
+                newest = max(versions, default=0) + 1
+
     _export(api, details, trackers, by_site=by_site)
 
 
 def _select_studies(api: NodeApi, names: Iterable[str]) -> list[StudyDetails]:
-    """Return the named studies, or else all that are not analyses. Raises OperatorError."""
-    if not (studies := [api.study(name) for name in dict.fromkeys(names)]):
-        if not (every := api.studies()):
+    """Return the named studies, or else all studies that are not analyses. Raises OperatorError."""
+    studies = [api.study(name) for name in dict.fromkeys(names)]
+    if not studies:
+        all_studies = api.studies()
+        if not all_studies:
             raise OperatorError("no studies yet; start one with p2pfl-node study start FILE")
-        studies = [each for each in every if not each.view.is_analysis] or every[-1:]
+        studies = [details for details in all_studies if not details.view.is_analysis]
+        if not studies:
+            require_training(all_studies[-1].view)  # raises, and names the latest analysis
+
     for details in studies:
         require_training(details.view)
     return studies
@@ -104,16 +124,24 @@ def _select_studies(api: NodeApi, names: Iterable[str]) -> list[StudyDetails]:
 def _open_trackers(details: StudyDetails, cluster: str, log_dir: Path | None, uri: str | None) -> list[_Tracker]:
     trackers: list[_Tracker] = []
     if log_dir is not None:
-        trackers.append(_import_export("tensorboard", "tensorboard_runs").TensorBoardRuns(log_dir, details))
+        with _requiring_extra("tensorboard"):
+            from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns  # noqa: PLC0415 - an optional extra
+        trackers.append(TensorBoardRuns(log_dir, details))
+
     if uri is not None:
-        os.environ.update(_MLFLOW_DEFAULTS | dict(os.environ))
-        trackers.append(_import_export("mlflow", "mlflow_run").MlflowRun(uri, cluster, details))
+        for variable, default in _MLFLOW_DEFAULTS.items():
+            os.environ.setdefault(variable, default)
+        with _requiring_extra("mlflow"):
+            from appliance.sdk.tracking.mlflow_run import MlflowRun  # noqa: PLC0415 - an optional extra
+        trackers.append(MlflowRun(uri, cluster, details))
     return trackers
 
 
-def _import_export(extra: str, module: str) -> ModuleType:
+@contextlib.contextmanager
+def _requiring_extra(extra: str) -> Iterator[None]:
+    """Turn a missing module into an OperatorError that says how to install this extra."""
     try:
-        return importlib.import_module(f"appliance.sdk.tracking.{module}")
+        yield
     except ModuleNotFoundError as error:
         raise OperatorError(
             f'--{extra} needs the module {error.name}: in the repository, run pip install ".[{extra}]"'
@@ -121,11 +149,13 @@ def _import_export(extra: str, module: str) -> ModuleType:
 
 
 def _export(api: NodeApi, started: StudyDetails, trackers: list[_Tracker], *, by_site: bool) -> int:
-    """Update the trackers, and return the study's latest version."""
+    """Update the trackers, and return the study's latest version, or 0 if the study has no model."""
     name = started.study.name
-    details, lineage = api.study(name), api.lineage(name)
+    details = api.study(name)
+    lineage = api.lineage(name)
     if details.at != started.at:
         raise OperatorError(f"the study {name} was deleted, and another has its name")
+
     for tracker in trackers:
         tracker.update(details, study_results(lineage, by_site=by_site))
     return lineage[-1].version if lineage else 0

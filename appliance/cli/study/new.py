@@ -4,7 +4,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +40,7 @@ from appliance.site.client import SOCKET
 
 _TABLE_OPTIONS = ("is_regression", "hash_categories")
 _NETWORK_OPTIONS = ("architecture", "weights", "freeze")
+_IMAGE_OPTIONS = (*_NETWORK_OPTIONS, "size", "group")
 _ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
 """The values of --template and --task with which a dataset of images gives the classes."""
@@ -135,53 +136,158 @@ def new(
     """
     data = datasets[0] if datasets else None
     name = _validate_name(name.removesuffix(".toml"))
-    config, sites = _load_config(file), tuple(dict.fromkeys(sites))
-    code = CodeOptions.take(options, has_code=bool(source or task or template not in (None, "statistics")))
-    statistics, asks = {key: options.pop(key) for key in _STATISTICS_OPTIONS}, not yes and sys.stdin.isatty()
-    is_for_images = not (label or source or code.flower) and (template, task) in _FOR_IMAGES
-    images = _find_images(config, name, data) if is_for_images else None
-    others: list[Data] = []
+    config = _load_config(file)
+    sites = tuple(dict.fromkeys(sites))
+
+    # What remains in ``options`` afterwards is for images.
+    has_code_template = template not in (None, "statistics")
+    code = CodeOptions.take(options, has_code=any((source, task, has_code_template)))
+    statistics = {key: options.pop(key) for key in _STATISTICS_OPTIONS}
+    asks = not yes and sys.stdin.isatty()
+
+    images = None
+    excludes_images = any((label, source, code.flower))
+    if not excludes_images and (template, task) in _FOR_IMAGES:
+        images = _find_images(config, name, data)
+
     if images is None:
         _validate_options_without_images(datasets, label=label, template=template, task=task)
     _validate_statistics_options(template, label=label, time=statistics["time"])
-    sources = [None if template == "statistics" else label, template, task, source, code.flower]
-    _validate_options([images] if images else sources, label=label, task=task, has_data=bool(source and data))
+    if images is None:
+        _require_one_source(label=label, template=template, task=task, source=source, flower=code.flower)
+    _validate_options(label=label, task=task, source=source, data=data)
+
     out = _output_path(name, source, force=force)
-    code_dir = code.bundle or (config.studies.code if config else None)
-    target_for = partial(_target, _observe_cluster(config, sites), sites)
-    site = LocalSite(file, config)
+    site_code_dir = config.studies.code if config else None
+    code_dir = code.bundle or site_code_dir
+    site = LocalSite(file=file, config=config)
+    drafter = _Drafter(
+        name=name,
+        site=site,
+        cluster=_observe_cluster(config, sites),
+        sites=sites,
+        data=data,
+        other_paths=datasets[1:],
+        sheet=sheet,
+        classes=classes,
+        is_regression=is_regression,
+        code_dir=code_dir,
+    )
+
+    others: list[Data] = []
     if source is not None:
         draft = draft_from_study(name, source, code_dir or source.absolute().parent)
     elif images is not None:
-        from appliance.cli.scaffold.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
-
         dataset, own = images
-        others = _other_data(own, datasets[1:], _local_data(config, file, dataset, own, sites))
-        wanted = ImageChoices(classes, has_code=template is not None, **options)
-        folder = code_dir if config or code.bundle else Path()
-        draft = _draft(ImageDraftJob(name, [own, *others], target_for(dataset), choices=wanted, code_dir=folder), site)
-    elif template in _ANALYSIS_TEMPLATES:
-        from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, PluginDraftJob, StatisticsDraftJob  # noqa: PLC0415 - needs PyArrow
-
-        dataset, table = _with_sheet(*_find_table(config, name, data), sheet)
-        if template == "statistics":
-            chosen = AnalysisChoices(label, classes, is_regression, **statistics)
-            draft = _draft(StatisticsDraftJob(name, [table], target_for(dataset), choices=chosen, asks=asks), site)
-        else:
-            draft = _draft(PluginDraftJob(name, [table], target_for(dataset), code_dir=code_dir or Path()), site)
+        draft, others = drafter.from_images(dataset, own, options, has_code=template is not None)
+    elif template == "statistics":
+        draft = drafter.statistics(label, statistics, asks=asks)
+    elif template == "analysis":
+        draft = drafter.analysis_plugin()
     elif label is not None:
-        from appliance.cli.scaffold.from_table import TableChoices, TableDraftJob  # noqa: PLC0415 - needs PyArrow
-
-        dataset, table = _with_sheet(*_find_table(config, name, data), sheet)
-        choices = TableChoices(label, classes, is_regression, hash_categories, has_trees=model == "trees")
-        others = _other_data(table, datasets[1:], _local_data(config, file, dataset, table, sites))
-        draft = _draft(TableDraftJob(name, [table, *others], target_for(dataset), choices=choices), site)
+        draft, others = drafter.from_table(label, hash_categories=hash_categories, has_trees=model == "trees")
     else:
-        target = target_for(_find_dataset(config, name, data, task))
-        draft = code.draft(out, site, target, template=template, task=str(task), classes=classes)
+        dataset = _find_dataset(config, name, data, task)
+        draft = code.draft(out, site, drafter.target(dataset), template=template, task=str(task), classes=classes)
+
     draft = code.attach(draft, out, source)
     draft = choose_sites(draft, sites, out)
     _review_and_write(draft, out, site, has_images=images is not None, has_others=bool(others), asks=asks)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Drafter:
+    """Drafts a study from this site's data.
+
+    Attributes:
+        cluster: the cluster that the study must suit; None without a node's configuration.
+        sites, sheet, classes, is_regression: the values of the command's options.
+        data: the first value of --data, which is this site's data.
+        other_paths: the further values of --data, which are other sites' data.
+        code_dir: the directory of --bundle, or else ``studies.code``.
+    """
+
+    name: StudyName
+    site: LocalSite
+    cluster: StartCheck | None
+    sites: tuple[str, ...]
+    data: str | None
+    other_paths: tuple[str, ...]
+    sheet: str | None
+    classes: tuple[str, ...]
+    is_regression: bool | None
+    code_dir: Path | None
+
+    def from_images(
+        self, dataset: str, own: Data, options: Mapping[str, Any], *, has_code: bool
+    ) -> tuple[Draft, list[Data]]:
+        """Return the draft of an image classifier, and the other sites' data that was read for it."""
+        from appliance.cli.scaffold.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
+
+        others = self._find_others(dataset, own)
+        code_dir = self.code_dir
+        if code_dir is None and self.site.config is None:
+            code_dir = Path()
+
+        choices = ImageChoices(classes=self.classes, has_code=has_code, **options)
+        job = ImageDraftJob(
+            name=self.name, datasets=[own, *others], target=self.target(dataset), choices=choices, code_dir=code_dir
+        )
+        return _draft(job, self.site), others
+
+    def from_table(self, label: str, *, hash_categories: bool, has_trees: bool) -> tuple[Draft, list[Data]]:
+        """Return the draft of a tabular model, and the other sites' data that was read for it."""
+        from appliance.cli.scaffold.from_table import TableChoices, TableDraftJob  # noqa: PLC0415 - needs PyArrow
+
+        dataset, table = self._find_own_table()
+        choices = TableChoices(
+            label=label,
+            classes=self.classes,
+            is_regression=self.is_regression,
+            hash_categories=hash_categories,
+            has_trees=has_trees,
+        )
+        others = self._find_others(dataset, table)
+        job = TableDraftJob(name=self.name, datasets=[table, *others], target=self.target(dataset), choices=choices)
+        return _draft(job, self.site), others
+
+    def statistics(self, label: str | None, options: Mapping[str, Any], *, asks: bool) -> Draft:
+        from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, StatisticsDraftJob  # noqa: PLC0415 - needs PyArrow
+
+        dataset, table = self._find_own_table()
+        choices = AnalysisChoices(label=label, classes=self.classes, is_regression=self.is_regression, **options)
+        job = StatisticsDraftJob(
+            name=self.name, datasets=[table], target=self.target(dataset), choices=choices, asks=asks
+        )
+        return _draft(job, self.site)
+
+    def analysis_plugin(self) -> Draft:
+        from appliance.cli.scaffold.analysis_from_table import PluginDraftJob  # noqa: PLC0415 - needs PyArrow
+
+        dataset, table = self._find_own_table()
+        code_dir = self.code_dir or Path()
+        job = PluginDraftJob(name=self.name, datasets=[table], target=self.target(dataset), code_dir=code_dir)
+        return _draft(job, self.site)
+
+    def target(self, dataset: str) -> Target:
+        cluster = self.cluster
+        if cluster is None:
+            return Target(data=dataset, members=len(self.sites) or MIN_UPDATES)
+
+        protocol = cluster.protocol
+        if cluster.studies is None:  # the node is not running
+            protocol = cluster.config.cluster.protocol
+        sites = self.sites or cluster.members
+        return Target(data=dataset, members=len(sites), protocol=protocol)
+
+    def _find_own_table(self) -> tuple[str, Data]:
+        """Return the name by which the study refers to its table, and the table with the sheet of --sheet."""
+        dataset, table = _find_table(self.site.config, self.name, self.data)
+        return dataset, _with_sheet(table, self.sheet)
+
+    def _find_others(self, dataset: str, own: Data) -> list[Data]:
+        local = _local_data(self.site, dataset, own, self.sites)
+        return _other_data(own, self.other_paths, local)
 
 
 def _review_and_write(
@@ -189,8 +295,12 @@ def _review_and_write(
 ) -> None:
     study = parse_valid_study(draft.text, out)
     _require_no_other_code(draft.code)
-    _print_report(draft, [*draft.warnings, *_setup_warnings(study, site.config, site.file)])
-    _confirm_copy(out, draft.copied, *_copy_origin(study, has_images=has_images, has_others=has_others), asks=asks)
+
+    setup_warnings = _setup_warnings(study, site.config, site.file)
+    _print_report(draft, [*draft.warnings, *setup_warnings])
+    origin, remedy = _copy_origin(study, has_images=has_images, has_others=has_others)
+    _confirm_copy(out, draft.copied, origin, remedy, asks=asks)
+
     _write_draft(draft, study, out, asks=asks)
     _print_next_steps(study, out, site.config)
 
@@ -212,20 +322,30 @@ def _write_draft(draft: Draft, study: Study, out: Path, *, asks: bool) -> None:
         task_type(study.task).validate_bundle(draft.bundle)
         if asks and not click.confirm("Put these files into the study?", err=True):
             raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
-        folder = write_copy(draft.bundle, draft.source, out, replaces=is_given("force") or out.exists())
-        click.echo(f"Copied them to {folder}, which study start sends.")
-    for path, content in {**draft.code, out: draft.text}.items():
+        replaces = is_given("force") or out.exists()
+        directory = write_copy(draft.bundle, draft.source, out, replaces=replaces)
+        click.echo(f"Copied them to {directory}, which study start sends.")
+
+    files = {**draft.code, out: draft.text}
+    for path, content in files.items():
         _write(path, content)
 
 
+def _is_any_given(options: Sequence[str]) -> bool:
+    return any(is_given(option) for option in options)
+
+
 def _validate_statistics_options(template: str | None, *, label: str | None, time: str | None) -> None:
-    if template != "statistics" and any(map(is_given, _STATISTICS_OPTIONS)):
+    if template != "statistics" and _is_any_given(_STATISTICS_OPTIONS):
         raise click.UsageError(
             "--time, --term, --event, --reference, --category and --number need --template statistics"
         )
-    if is_given("event") and (label is None or is_given("classes")):
-        raise click.UsageError("--event needs --label, and no --class")
-    if is_given("sheet") and label is None and template not in _ANALYSIS_TEMPLATES:
+    if is_given("event"):
+        if label is None or is_given("classes"):
+            raise click.UsageError("--event needs --label, and no --class")
+
+    reads_table = label is not None or template in _ANALYSIS_TEMPLATES
+    if is_given("sheet") and not reads_table:
         raise click.UsageError("--sheet needs --label, or an analysis")
     if time is not None and label is None:
         raise click.UsageError("--time needs the column of the event: add --label COLUMN")
@@ -236,79 +356,121 @@ def _validate_statistics_options(template: str | None, *, label: str | None, tim
 def _validate_options_without_images(
     datasets: Sequence[str], *, label: str | None, template: str | None, task: str | None
 ) -> None:
-    if datasets[1:] and (label is None or template):
+    is_tabular_model = label is not None and not template
+    if len(datasets) > 1 and not is_tabular_model:
         raise click.UsageError("--data can be repeated only for images, or with --label and no --template")
-    if is_given("classes") and label is None and template != "pytorch":
+
+    takes_classes = label is not None or template == "pytorch"
+    if is_given("classes") and not takes_classes:
         raise click.UsageError("--class needs --label, images, or --template pytorch")
-    if task == IMAGE_TASK or any(map(is_given, (*_NETWORK_OPTIONS, "size", "group"))):
+
+    if task == IMAGE_TASK or _is_any_given(_IMAGE_OPTIONS):
         raise click.UsageError(
             f"--task {IMAGE_TASK}, --architecture, --weights, --freeze, --size and --group are for a new study of "
             "images: give --data images:DIR, or the --config of a node that has images"
         )
 
 
-def _validate_options(sources: Sequence[object], *, label: str | None, task: str | None, has_data: bool) -> None:
-    if sum(source is not None for source in sources) != 1:
+def _require_one_source(
+    *, label: str | None, template: str | None, task: str | None, source: Path | None, flower: Path | None
+) -> None:
+    """Raise UsageError unless exactly one option says what the study is made from."""
+    alternatives = [template, task, source, flower]
+    if template != "statistics":  # that template takes --label as its outcome
+        alternatives.append(label)
+
+    given = [value for value in alternatives if value is not None]
+    if len(given) != 1:
         raise click.UsageError("give one of --label COLUMN (for a table), --template, --task, --from and --flower")
+
+
+def _validate_options(*, label: str | None, task: str | None, source: Path | None, data: str | None) -> None:
     if task == "tabular":
         raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
-    if label is None and any(map(is_given, _TABLE_OPTIONS)):
+    if label is None and _is_any_given(_TABLE_OPTIONS):
         raise click.UsageError("--regression, --classification and --hash-categories need --label")
-    if is_given("model") and (label is None or is_given("template")):
+
+    is_tabular_model = label is not None and not is_given("template")
+    if is_given("model") and not is_tabular_model:
         raise click.UsageError("--model needs --label, and no --template")
-    if is_given("classes") and click.get_current_context().params["is_regression"]:
+
+    is_regression = click.get_current_context().params["is_regression"]
+    if is_given("classes") and is_regression:
         raise click.UsageError("regression has no classes; remove --class or --regression")
-    if is_given("template") and any(map(is_given, _NETWORK_OPTIONS)):
+    if is_given("template") and _is_any_given(_NETWORK_OPTIONS):
         raise click.UsageError("a template's code defines its network; remove --architecture, --weights and --freeze")
-    if has_data:
+    if source and data:
         raise click.UsageError("--from keeps the study's dataset; remove --data")
 
 
 def _validate_name(name: str) -> StudyName:
+    message = (
+        f"the name {name!r} must be 1 to 63 lowercase letters, digits, dots, hyphens or underscores, and begin "
+        "with a letter or a digit"
+    )
+    if not name.isprintable():
+        raise OperatorError(message)
+
     try:
-        return msgspec.convert(name if name.isprintable() else "", StudyName)
+        return msgspec.convert(name, StudyName)
     except msgspec.ValidationError:
-        raise OperatorError(
-            f"the name {name!r} must be 1 to 63 lowercase letters, digits, dots, hyphens or underscores, and begin "
-            "with a letter or a digit"
-        ) from None
+        raise OperatorError(message) from None
 
 
 def _output_path(name: str, source: Path | None, *, force: bool) -> Path:
     out = Path(f"{name}.toml")
-    if os.path.lexists(out) and not force and not (source and source.resolve() == out.resolve()):
+    if force or not os.path.lexists(out):
+        return out
+
+    updates_source = source is not None and source.resolve() == out.resolve()
+    if not updates_source:
         raise OperatorError(f"{out} exists; choose another name, or overwrite it with --force")
     return out
 
 
 def _load_config(file: Path) -> Config | None:
+    """Return the node's configuration; None if the user has named no file, and the default file does not exist."""
     is_default = click.get_current_context().get_parameter_source("file") is ParameterSource.DEFAULT
-    return None if is_default and not os.path.exists(file) else load(file)
+    if is_default and not os.path.exists(file):
+        return None
+    return load(file)
 
 
 def _observe_cluster(config: Config | None, sites: Sequence[str]) -> StartCheck | None:
-    cluster = None if config is None else StartCheck.observe(config)
-    if cluster is not None and (unknown := set(sites).difference(cluster.members)):
+    if config is None:
+        return None
+
+    cluster = StartCheck.observe(config)
+    unknown = set(sites).difference(cluster.members)
+    if unknown:
         raise OperatorError(f"--site: {min(unknown)} is not a member; the members are {format_names(cluster.members)}")
     return cluster
 
 
-def _target(cluster: StartCheck | None, sites: Sequence[str], dataset: str) -> Target:
-    if cluster is None:
-        return Target(dataset, len(sites) or MIN_UPDATES)
-    protocol = cluster.config.cluster.protocol if cluster.studies is None else cluster.protocol
-    return Target(dataset, len(sites or cluster.members), protocol)
-
-
 def _choose(datasets: Mapping[str, Data], study: str) -> str:
-    if len(datasets) > 1 and study not in datasets:
-        raise OperatorError(f"this site has the datasets {', '.join(sorted(datasets))}; choose one with --data NAME")
-    return study if study in datasets else next(iter(datasets))
+    """Return the name of the dataset that is called like the study, or else of the only dataset."""
+    if study in datasets:
+        return study
+    if len(datasets) > 1:
+        names = ", ".join(sorted(datasets))
+        raise OperatorError(f"this site has the datasets {names}; choose one with --data NAME")
+    return next(iter(datasets))
+
+
+def _given_path(given: str, source: str) -> Path:
+    """Return the path in a value of --data, which may begin with ``SOURCE:``."""
+    text = given.removeprefix(f"{source}:")
+    return Path(os.path.expanduser(text))
+
+
+def _names_with_path(datasets: Mapping[str, Data], path: Path) -> list[str]:
+    return [name for name, data in datasets.items() if data.path and data.path.resolve() == path.resolve()]
 
 
 def _find_table(config: Config | None, study: str, given: str | None) -> tuple[str, Data]:
     """Return the name by which the study refers to a table, and the table to read."""
-    tables = {key: data for key, data in (config.data if config else {}).items() if data.source == "table"}
+    datasets = config.data if config else {}
+    tables = {name: data for name, data in datasets.items() if data.source == "table"}
     if given in tables:
         return given, tables[given]
     if given is None:
@@ -316,85 +478,129 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
             raise OperatorError("no table was found; give --data FILE, or the --config of a node that has a table")
         dataset = _choose(tables, study)
         return dataset, tables[dataset]
-    path = Path(os.path.expanduser(given.removeprefix("table:")))
+
+    path = _given_path(given, "table")
     if not os.path.exists(path):
-        raise OperatorError(
-            f"{given} is neither a file nor a table of this site ({', '.join(tables) or 'it has none'})"
-        )
-    if same := {key: data for key, data in tables.items() if data.path and data.path.resolve() == path.resolve()}:
-        dataset = study if study in same else next(iter(same))
-        return dataset, same[dataset]
+        names = ", ".join(tables) or "it has none"
+        raise OperatorError(f"{given} is neither a file nor a table of this site ({names})")
+
+    if matches := _names_with_path(tables, path):
+        dataset = study if study in matches else matches[0]
+        return dataset, tables[dataset]
     if not tables:
-        return study if config else "table", Data("table", path)  # init names its dataset "table"
+        dataset = study if config else "table"  # init names its dataset "table"
+        return dataset, Data(source="table", path=path)
+
     dataset = _choose(tables, study)
     return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
 
 
-def _with_sheet(dataset: str, table: Data, sheet: str | None) -> tuple[str, Data]:
+def _with_sheet(table: Data, sheet: str | None) -> Data:
     if sheet is None or sheet == table.sheet:
-        return dataset, table
-    click.echo(
-        format_warning(f'training and analyses read the sheet of node.toml: set sheet = "{sheet}" there.'), err=True
-    )
-    return dataset, msgspec.structs.replace(table, sheet=sheet)
+        return table
+
+    warning = f'training and analyses read the sheet of node.toml: set sheet = "{sheet}" there.'
+    click.echo(format_warning(warning), err=True)
+    return msgspec.structs.replace(table, sheet=sheet)
 
 
 def _find_images(config: Config | None, study: str, given: str | None) -> tuple[str, Data] | None:
     """Return the name by which the study refers to its images, and their source; None if its data is not images."""
     datasets = config.data if config else {}
-    images = {key: data for key, data in datasets.items() if data.source == "images"}
+    images = {name: data for name, data in datasets.items() if data.source == "images"}
     if not given or given in datasets:
-        dataset = given or (_choose(datasets, study) if images else "")
-        return (dataset, images[dataset]) if dataset in images else None
-    path = Path(os.path.expanduser(given.removeprefix("images:")))
-    if not given.startswith("images:") and not (path.is_dir() and (images or not is_given("template"))):
-        return None
-    if same := {key: data for key, data in images.items() if data.path and data.path.resolve() == path.resolve()}:
-        return next(iter(same.items()))
-    return _choose(images, study) if images else study if config else "images", Data("images", path)
+        if not images:
+            return None
+        dataset = given or _choose(datasets, study)
+        if dataset not in images:
+            return None
+        return dataset, images[dataset]
+
+    path = _given_path(given, "images")
+    if not given.startswith("images:"):
+        if not path.is_dir():
+            return None
+        if is_given("template") and not images:
+            return None
+
+    if matches := _names_with_path(images, path):
+        dataset = matches[0]
+        return dataset, images[dataset]
+
+    if images:
+        dataset = _choose(images, study)
+    elif config:
+        dataset = study
+    else:
+        dataset = "images"
+    return dataset, Data(source="images", path=path)
 
 
-def _local_data(config: Config | None, file: Path, dataset: str, own: Data, sites: Sequence[str]) -> list[Data]:
-    """Return a dataset's sources at the other nodes that ``init`` created here, if ``own`` is this node's."""
-    found = []
-    for path in read_local_sites(file) if config and config.data.get(dataset) == own else ():
+def _local_data(site: LocalSite, dataset: str, own: Data, sites: Sequence[str]) -> list[Data]:
+    """Return a dataset's sources at the other nodes that ``init`` created on this machine.
+
+    The result is empty unless ``own`` is this node's source. If there are ``sites``, only these nodes count.
+    """
+    if site.config is None or site.config.data.get(dataset) != own:
+        return []
+
+    sources = []
+    for path in read_local_sites(site.file):
         try:
             other = load(path)
-            found.append(other.data.get(dataset) if not sites or other.node in sites else None)
         except OperatorError as error:
             click.echo(format_warning(f"the study may not suit another site: {error}"), err=True)
-    return [data for data in found if data and data.source == own.source]
+            continue
+
+        if sites and other.node not in sites:
+            continue
+        data = other.data.get(dataset)
+        if data is not None and data.source == own.source:
+            sources.append(data)
+    return sources
 
 
 def _other_data(own: Data, given: Sequence[str], local: Sequence[Data]) -> list[Data]:
-    """Return the data of other sites, each once. That of a local node keeps the mapping of its node.toml."""
-    paths = [Path(os.path.expanduser(each.removeprefix(f"{own.source}:"))) for each in given]
-    if missing := [path for path in paths if not os.path.exists(path)]:
-        raise OperatorError(f"{missing[0]}: does not exist")
-    tables = [*(Data(own.source, path, sheet=own.sheet) for path in paths), *local, own]
-    return [data for data in {each.path and each.path.resolve(): each for each in tables}.values() if data is not own]
+    """Return the data of other sites, each path once. A local node's data keeps the mapping of its node.toml."""
+    paths = [_given_path(value, own.source) for value in given]
+    for path in paths:
+        if not os.path.exists(path):
+            raise OperatorError(f"{path}: does not exist")
+    given_data = [Data(source=own.source, path=path, sheet=own.sheet) for path in paths]
+
+    # For each path, the last source replaces the earlier ones.
+    by_path: dict[Path | None, Data] = {}
+    for data in (*given_data, *local, own):
+        resolved = None if data.path is None else data.path.resolve()
+        by_path[resolved] = data
+    return [data for data in by_path.values() if data is not own]
 
 
 def _find_dataset(config: Config | None, study: str, given: str | None, task: str | None) -> str:
+    """Return the name of the dataset for the study of a task, a template or an app."""
     datasets = config.data if config else {}
     if task in {"ann", "cnn"}:
-        datasets = {key: data for key, data in datasets.items() if data.source in {"digits", "mnist"}}
+        datasets = {name: data for name, data in datasets.items() if data.source in {"digits", "mnist"}}
+
     if given is None:
         return _choose(datasets, study) if datasets else "digits"
     if datasets and given not in datasets:
-        raise OperatorError(
-            f"--data must name a dataset of this site that suits the task: {', '.join(sorted(datasets))}"
-        )
+        names = ", ".join(sorted(datasets))
+        raise OperatorError(f"--data must name a dataset of this site that suits the task: {names}")
     return given
 
 
 def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str]:
     """Return what keeps this node from starting the study, or from keeping its update private."""
-    warnings, task = [], study.task
+    task = study.task
     is_plugin = ":" in task.name and not task.bundle
     if config is None:
-        code = ", and this directory as studies.code (init --task-folder .)" if is_plugin else ""
-        return [f"without --config, the study assumes {MIN_UPDATES} or more sites with the dataset {task.data}{code}."]
+        assumption = f"{MIN_UPDATES} or more sites with the dataset {task.data}"
+        if is_plugin:
+            assumption += ", and this directory as studies.code (init --task-folder .)"
+        return [f"without --config, the study assumes {assumption}."]
+
+    warnings = []
     if task.data not in config.data and not task_type(task).is_started_by_site:
         warnings.append(f"{file} has no dataset {task.data}: add [data.{task.data}] with its source and path.")
     if is_plugin and config.studies.code is None:
@@ -402,6 +608,7 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
             f'to find the code, each node.toml needs code = "{Path.cwd()}" under [studies], and a restart. '
             "init --task-folder sets it."
         )
+
     if study.privacy.exchange != "sum":
         warnings.append(
             f'the leader reads each update: secure aggregation needs {MIN_UPDATES} sites, and exchange = "sum".'
@@ -412,15 +619,20 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
 
 
 def _require_no_other_code(code: Mapping[Path, str]) -> None:
+    """Raise OperatorError if a template's code would overwrite a file with other content."""
     for path, text in code.items():
-        if os.path.lexists(path) and not (
-            os.access(path, os.R_OK) and path.is_file() and path.read_bytes() == text.encode()
-        ):
+        if os.path.lexists(path) and not _has_content(path, text):
             raise OperatorError(f"{path} exists; choose another name, or keep this code with --from or --task")
 
 
+def _has_content(path: Path, text: str) -> bool:
+    is_readable = os.access(path, os.R_OK) and path.is_file()
+    return is_readable and path.read_bytes() == text.encode()
+
+
 def _wrap(heading: str, text: str) -> str:
-    return wrap(escape_unprintable(text), f"{escape_unprintable(heading):11} ", indent=12)
+    prefix = f"{escape_unprintable(heading):11} "
+    return wrap(escape_unprintable(text), prefix, indent=12)
 
 
 def _print_report(draft: Draft, warnings: list[str]) -> None:
@@ -434,19 +646,26 @@ def _copy_origin(study: Study, *, has_images: bool, has_others: bool) -> tuple[s
     """Return where the copied values come from, and how to copy none."""
     if has_images:
         return "the directories above", "name the classes with --class"
-    remedy = "use --hash-categories and --class" if study.kind.has_model else "choose other columns with --term"
-    return "the tables above" if has_others else "this site's table", remedy
+
+    origin = "the tables above" if has_others else "this site's table"
+    if study.kind.has_model:
+        return origin, "use --hash-categories and --class"
+    return origin, "choose other columns with --term"
 
 
 def _confirm_copy(out: Path, copied: Mapping[str, list[str]], origin: str, remedy: str, *, asks: bool) -> None:
     if not copied:
         return
+
     text = f"{out} will contain these values from {origin}. All members can read them once the study starts."
     click.echo(format_warning(text), err=True)
     for column, values in copied.items():
+        shown = ", ".join(values[:_MAX_SHOWN_VALUES])
         more = len(values) - _MAX_SHOWN_VALUES
-        shown = ", ".join(values[:_MAX_SHOWN_VALUES]) + (f" and {more} more" if more > 0 else "")
+        if more > 0:
+            shown += f" and {more} more"
         click.echo(_wrap(f"  {column}:", shown), err=True)
+
     if asks and not click.confirm("Copy them?", err=True):
         raise OperatorError(f"nothing was written; to copy no values, {remedy}")
 
@@ -461,14 +680,21 @@ def _write(path: Path, text: str) -> None:
 
 
 def _print_next_steps(study: Study, out: Path, config: Config | None) -> None:
-    program, option = program_command(), config_argument()
+    program = program_command()
+    option = config_argument()
     click.echo(f"Wrote {out}. Review it, and then:")
     click.echo(f"  {program} check {out}{option}")
+
     if task_type(study.task).is_started_by_site:
-        socket = shlex.quote(os.path.relpath(config.state / SOCKET)) if config else "STATE/site/site.sock"
-        script = shlex.quote(str(study.task.options.get("script", "SCRIPT")))
+        if config:
+            socket = shlex.quote(os.path.relpath(config.state / SOCKET))
+        else:
+            socket = "STATE/site/site.sock"
+        script_name = study.task.options.get("script", "SCRIPT")
+        script = shlex.quote(str(script_name))
         click.echo(f"  {program} run --no-trainer{option} &  # at each site")
         click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site")
+
     click.echo(f"  {program} study start {out} --wait{option}")
     if not study.kind.has_model:
         click.echo(f"  {program} study result {study.name}{option}")

@@ -26,17 +26,23 @@ def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None
     covariances. With matplotlib, it adds survival curves and forest plots as PDF, SVG and PNG.
     """
     try:
-        found = NodeApi(load(file).state).result(name)
+        api = NodeApi(load(file).state)
+        analysis = api.result(name)
     except OperatorError as error:
         raise OperatorError(with_config(str(error))) from None
+
     if folder is not None:  # first, because printing may end the process with a closed pipe
-        write_result(found, folder)
+        write_result(analysis, folder)
     if as_json:
-        click.echo(msgspec.json.encode(found))
+        click.echo(msgspec.json.encode(analysis))
     else:
-        click.echo(click.wrap_text(f"{found.study}: the result of {format_names(found.sites)}") + "\n")
-        print_tables(found.tables, found.sites)
-    if failed := [name for name, table in found.tables.items() if table.error]:
-        raise OperatorError(f"{len(failed)} of {len(found.tables)} tables failed: {', '.join(failed)}")
-    if found.error:
-        raise OperatorError(f"the analysis {found.study} has failed: {found.error}")
+        title = f"{analysis.study}: the result of {format_names(analysis.sites)}"
+        click.echo(click.wrap_text(title) + "\n")
+        print_tables(analysis.tables, analysis.sites)
+
+    failed = [table_name for table_name, table in analysis.tables.items() if table.error]
+    if failed:
+        failed_names = ", ".join(failed)
+        raise OperatorError(f"{len(failed)} of {len(analysis.tables)} tables failed: {failed_names}")
+    if analysis.error:
+        raise OperatorError(f"the analysis {analysis.study} has failed: {analysis.error}")

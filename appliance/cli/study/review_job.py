@@ -31,7 +31,7 @@ class ReviewJob(Job[Readiness], frozen=True):
 
     @property
     def code(self) -> None:
-        return None  # it is only hashed and parsed
+        return None  # the study's code is only hashed and parsed
 
     @property
     def needs_site_python(self) -> bool:
@@ -48,10 +48,12 @@ class ReviewJob(Job[Readiness], frozen=True):
         task = self.study.task
         if task_type(task).source != "table":
             return []
+
         try:
             from appliance.trainer.tabular.schema_check import match_report
         except ModuleNotFoundError:  # no trainer is installed
             return []
+
         return match_report(task, self.config.data.get(task.data), read_mode(self.study, strict=True))
 
     def _find_missing_packages(self) -> list[str]:
@@ -59,6 +61,8 @@ class ReviewJob(Job[Readiness], frozen=True):
             return []
         from appliance.trainer.programs.program import find_missing_packages
 
-        python = self.config.trainer.python if task_type(self.study.task).runs_program else None
-        missing = find_missing_packages(str(python or ""), self.study.task, self.bundle)
+        python = ""
+        if task_type(self.study.task).runs_program and self.config.trainer.python:
+            python = str(self.config.trainer.python)
+        missing = find_missing_packages(python, self.study.task, self.bundle)
         return [*missing.errors, *missing.warnings]

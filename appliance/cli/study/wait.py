@@ -1,7 +1,6 @@
 """``p2pfl-node study wait`` and ``study start --wait``: waits for a node to be ready, and for a study to finish."""
 
 import contextlib
-import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -56,7 +55,8 @@ def wait(file: Path, name: str) -> None:
     """
     api = NodeApi(load(file).state)
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
-        _wait_for_node(api, time.monotonic() + READY_TIMEOUT_S, lambda status: _why_unknown(status, name))
+        deadline = time.monotonic() + READY_TIMEOUT_S
+        _wait_for_node(api, deadline, lambda status: _why_unknown(status, name))
     follow_study(api, name)
 
 
@@ -73,32 +73,42 @@ def explain_interrupt(message: str) -> Iterator[None]:
 def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None], *, skips_first: bool = False) -> None:
     """Call ``start`` once the node can start a study, and again if it failed because the node no longer could.
 
-    ``skips_first``: do not wait for the cluster's first study to start.
+    Args:
+        skips_first: do not wait for the cluster's first study to start.
     """
     why_not_ready = _why_no_trainer if skips_first else _why_not_ready
-    deadline, is_retry = time.monotonic() + READY_TIMEOUT_S, False
-    existed: bool | None = None
+    deadline = time.monotonic() + READY_TIMEOUT_S
+    status = _wait_for_node(api, deadline, why_not_ready)
+    is_new_name = _find_study(status, study.name) is None
+
     while True:
-        status = _wait_for_node(api, deadline, why_not_ready)
-        exists = _find_study(status, study.name) is not None
-        existed = exists if existed is None else existed
-        if is_retry and exists and not existed and api.study(study.name).digest == study.digest:
-            return  # only the reply was lost
         try:
             start()
         except OperatorError as error:
-            is_retry = isinstance(error, NodeGoneError) or bool(_poll(api, why_not_ready)[1])
-            if not is_retry or time.monotonic() >= deadline:
+            if not _is_transient(error, api, why_not_ready) or time.monotonic() >= deadline:
                 raise
         else:
             return
+
+        status = _wait_for_node(api, deadline, why_not_ready)
+        has_appeared = is_new_name and _find_study(status, study.name) is not None
+        if has_appeared and api.study(study.name).digest == study.digest:
+            return  # only the reply was lost
+
+
+def _is_transient(error: OperatorError, api: NodeApi, why_not_ready: Callable[[Status], str]) -> bool:
+    """Return whether a request has failed because the node is gone, or is no longer ready."""
+    if isinstance(error, NodeGoneError):
+        return True
+    _, missing = _poll(api, why_not_ready)
+    return bool(missing)
 
 
 def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool) -> None:
     """Run a request that blocks until this site's trainer has answered, and report if no trainer is running.
 
     Args:
-        gives_up: raise OperatorError if none runs for ``READY_TIMEOUT_S``. The node keeps the request.
+        gives_up: raise OperatorError if no trainer runs for ``READY_TIMEOUT_S``. The node keeps the request.
     """
     result: futures.Future[None] = futures.Future()
 
@@ -112,13 +122,14 @@ def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool)
 
     # A daemon thread, because an executor would make Ctrl-C wait for the request.
     thread = threading.Thread(target=run, daemon=True)
-    deadline = math.inf
+    deadline: float | None = None  # set while no trainer runs
     with show_progress("waiting for the trainer") as progress:
         thread.start()
-        while not futures.wait([result], TRAINER_POLL_INTERVAL_S).done:
-            if _poll(api, _why_no_trainer)[1] != _TRAINER:
-                deadline = math.inf
-            elif deadline == math.inf:
+        while not futures.wait([result], timeout=TRAINER_POLL_INTERVAL_S).done:
+            _, missing = _poll(api, _why_no_trainer)
+            if missing != _TRAINER:
+                deadline = None
+            elif deadline is None:
                 deadline = time.monotonic() + READY_TIMEOUT_S
                 progress.log(f"waiting for {_TRAINER}, which is not running; see p2pfl-node status")
             elif gives_up and time.monotonic() >= deadline:
@@ -126,14 +137,17 @@ def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool)
                     f"gave up waiting for {_TRAINER}: start p2pfl-node trainer, or your training script; the study may "
                     "then still start, so check p2pfl-node study list"
                 )
-    result.result()
+
+    result.result()  # raises the request's error
 
 
 def await_automatic_approvals(api: NodeApi, name: StudyName) -> StudyView:
     """Return a new study's view, once it has enough approvals or the automatic ones have had time to arrive."""
     deadline = time.monotonic() + AUTOMATIC_APPROVAL_S
-    while (view := api.study(name).view).lacks and time.monotonic() < deadline:
+    view = api.study(name).view
+    while view.lacks and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL_S / 5)
+        view = api.study(name).view
     return view
 
 
@@ -143,27 +157,45 @@ def _why_no_trainer(status: Status) -> str:
         return ""
     if status.leader is None:
         return "a leader"
-    return _TRAINER if status.node in status.nodes and status.nodes[status.node].lacks == "trainer" else ""
+
+    node = status.nodes.get(status.node)
+    if node is not None and node.lacks == "trainer":
+        return _TRAINER
+    return ""
 
 
 def _why_not_ready(status: Status) -> str:
-    """Like ``_why_no_trainer``, but also wait for the first study, which is skipped if another precedes it."""
-    is_pending = status.is_member and status.is_beginning and "study" not in status.fault_areas
-    return _why_no_trainer(status) or ("the cluster to start its first study" if is_pending else "")
+    """Return what a node lacks to start a study, which may be the cluster's first study; empty if nothing.
+
+    The cluster would skip its first study if another study preceded it.
+    """
+    if missing := _why_no_trainer(status):
+        return missing
+    if not status.is_member or "study" in status.fault_areas:
+        return ""  # waiting would not help
+    if status.is_beginning:
+        return "the cluster to start its first study"
+    return ""
 
 
 def _why_unknown(status: Status, name: StudyName) -> str:
     """Return what a node lacks to tell whether a study exists; empty if it can."""
     if _find_study(status, name) is not None or not status.is_member:
         return ""
-    return _why_not_ready(status) if status.leader is None or status.is_beginning else _why_outdated(status)
+    if status.leader is None or status.is_beginning:
+        return _why_not_ready(status)
+    return _why_outdated(status)
 
 
 def _why_outdated(status: Status) -> str:
-    return "" if status.ready and status.leader_since_s >= CATCH_UP_S else "the node to catch up"
+    """Return what to wait for if a node's studies may be outdated; otherwise an empty string."""
+    if status.ready and status.leader_since_s >= CATCH_UP_S:
+        return ""
+    return "the node to catch up"
 
 
 def _poll(api: NodeApi, lacks: Callable[[Status], str]) -> tuple[Status | NodeGoneError, str]:
+    """Return the node's status, or the error if it does not respond, and what to wait for, which may be empty."""
     try:
         status = api.status()
     except NodeGoneError as error:
@@ -179,9 +211,11 @@ def _wait_for_node(api: NodeApi, deadline: float, lacks: Callable[[Status], str]
             status, missing = _poll(api, lacks)
             if isinstance(status, Status) and not missing:
                 return status
+
             if time.monotonic() >= deadline:
                 remedy = "see p2pfl-node status" if isinstance(status, Status) else status
                 raise OperatorError(f"gave up waiting for {missing} after {format_duration(READY_TIMEOUT_S)}: {remedy}")
+
             if missing != reported:
                 progress.log(f"waiting for {missing}")
                 progress.update(f"giving up after {format_duration(READY_TIMEOUT_S)}")
@@ -197,25 +231,39 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
         view = _poll_until_finished(api, name, progress)
         if api.study(name).at != started_at:
             raise OperatorError(f"the study {name} was deleted, and another one with its name was started")
-    if not view.kind.has_model and (view.has_failed or not view.has_result):
-        hint = f"; {with_config(describe_result(view))}" if view.has_result else ""
-        raise OperatorError(
-            f"the analysis {name} {'has failed' if view.has_failed else 'has no result'}: {view.cause}{hint}"
-        )
-    click.echo(escape_unprintable(f"{name} {view.text}"))
+
+    if not view.kind.has_model:
+        _require_analysis_result(view)
+    _print_outcome(view)
+    if view.server_app == "failed":
+        raise OperatorError(f"the ServerApp of {name} did not follow it to its end")
+
+
+def _require_analysis_result(view: StudyView) -> None:
+    """Raise OperatorError if a finished analysis has failed, or has no result."""
+    if view.has_result and not view.has_failed:
+        return
+
+    outcome = "has failed" if view.has_failed else "has no result"
+    message = f"the analysis {view.name} {outcome}: {view.cause}"
+    if view.has_result:
+        message += "; " + with_config(describe_result(view))
+    raise OperatorError(message)
+
+
+def _print_outcome(view: StudyView) -> None:
+    click.echo(escape_unprintable(f"{view.name} {view.text}"))
     if view.has_result:
         click.echo(with_config(describe_result(view)))
     elif view.best is not None:
         samples = f"on {view.best.metrics.samples:,} validation rows"
-        click.echo(
-            escape_unprintable(f"best model: version {view.best.version}, {format_study_metric(view)} {samples}")
-        )
+        summary = f"best model: version {view.best.version}, {format_study_metric(view)} {samples}"
+        click.echo(escape_unprintable(summary))
     elif view.model is not None:
         click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")
+
     for note in view.notes:
         click.echo(escape_unprintable(note), err=True)
-    if view.server_app == "failed":
-        raise OperatorError(f"the ServerApp of {name} did not follow it to its end")
 
 
 def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReporter) -> StudyView:
@@ -230,34 +278,57 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
             notices: dict[object, list[str]] = {"node": ["the node does not respond; waiting for it to restart"]}
             progress.update(f"waiting for the node, for at most {format_duration(RESTART_TIMEOUT_S)}")
         else:
-            responded_at, view = time.monotonic(), _find_study(status, name)
+            responded_at = time.monotonic()
+            view = _find_study(status, name)
             _require_known_classes(status, name)
-            if view is not None and view.state == "finished" and not _awaits_server_app(status, view):
+            if view is not None and _is_over(status, view):
                 return view
             _require_can_finish(status, name, view)
-            notices = {} if view is None else dict(_notices(status, view))
+
+            notices = {}
             if view is not None:
+                notices = dict(_notices(status, view))
                 _update_bar(progress, view)
-        for line in (line for key, lines in notices.items() if key not in reported for line in lines):
-            progress.log(with_config(line))
+
+        for key, lines in notices.items():
+            if key not in reported:
+                for line in lines:
+                    progress.log(with_config(line))
         reported = notices
         time.sleep(POLL_INTERVAL_S)
 
 
-def _awaits_server_app(status: Status, view: StudyView) -> bool:
-    return view.server_app == "running" and _why_no_trainer(status) != _TRAINER
+def _is_over(status: Status, view: StudyView) -> bool:
+    """Return whether a study is finished, and no ServerApp remains to be waited for."""
+    if view.state != "finished":
+        return False
+    if view.server_app != "running":
+        return True
+    return _why_no_trainer(status) == _TRAINER  # without a trainer, the ServerApp can't continue
 
 
 def _find_study(status: Status, name: StudyName) -> StudyView | None:
-    return next((view for view in status.studies if view.name == name), None)
+    for view in status.studies:
+        if view.name == name:
+            return view
+    return None
 
 
 def _require_known_classes(status: Status, name: StudyName) -> None:
-    """Raise OperatorError even if the other sites could finish: their model would never predict that class."""
-    if found := [each for each in data_problems(name, status.nodes) if each.kind == "unknown-class"]:
-        view = _find_study(status, name)
-        stop = [with_config(f"To stop it: p2pfl-node study stop {name}")] if view and view.state != "finished" else []
-        raise OperatorError(" ".join([*(each.what for each in found), found[0].todo, *stop]))
+    """Raise OperatorError if a site's data has a class that the study lacks.
+
+    The other sites may be able to finish, but their model would never predict that class.
+    """
+    problems = [problem for problem in data_problems(name, status.nodes) if problem.kind == "unknown-class"]
+    if not problems:
+        return
+
+    sentences = [problem.what for problem in problems]
+    sentences.append(problems[0].todo)
+    view = _find_study(status, name)
+    if view is not None and view.state != "finished":
+        sentences.append(with_config(f"To stop it: p2pfl-node study stop {name}"))
+    raise OperatorError(" ".join(sentences))
 
 
 def _require_can_finish(status: Status, name: StudyName, view: StudyView | None) -> None:
@@ -265,6 +336,7 @@ def _require_can_finish(status: Status, name: StudyName, view: StudyView | None)
         raise OperatorError(f"{status.node} is not a member of the cluster; follow the study on another node")
     if _why_outdated(status):
         return
+
     if view is None:
         raise OperatorError(f"the study {name} was deleted")
     if view.is_preempted:
@@ -275,16 +347,21 @@ def _require_can_finish(status: Status, name: StudyName, view: StudyView | None)
 
 
 def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str]]]:
-    """Yield what the study waits for, and the problems that concern it. Each is printed once, when its key appears."""
-    problems = [each for each in status.problems if each.study in (None, view.name) or each.stops]
-    problems = [each for each in problems if each.kind not in ("approvals", "queue-blocked")]  # the state has these
-    # The leader's round may still list this node as absent after its restart.
-    problems = [each for each in problems if (each.kind, each.node) != ("site-stopped", status.node)]
-    yield from ((problem.key, _describe_problem(problem)) for problem in problems)
+    """Yield a key and the lines of each notice: a problem that concerns the study, or what the study waits for.
+
+    A notice is printed once, when its key appears.
+    """
+    for problem in status.problems:
+        if _needs_notice(problem, status, view):
+            yield problem.key, _describe_problem(problem)
+
     if view.lacks and view.age_s < APPROVAL_GRACE_S:
         return  # the bar shows it, and automatic approvals are about to arrive
     if view.command:
-        state = "; ".join(filter(None, (view.text, view.approvals if view.lacks else "")))
+        parts = [view.text]
+        if view.lacks:
+            parts.append(view.approvals)
+        state = "; ".join(part for part in parts if part)
         commands = [f"  {line}" for line in describe_command(view).splitlines()]
         yield state, [f"{view.name} {state}", *commands]
     elif view.kind.needs_all_sites and view.absent_sites("hours"):
@@ -293,8 +370,19 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
         yield "endless", [f"{view.name} has no last round; to end it: p2pfl-node study stop {view.name}"]
 
 
+def _needs_notice(problem: ProblemView, status: Status, view: StudyView) -> bool:
+    if problem.kind in ("approvals", "queue-blocked"):
+        return False  # the study's state has these
+    if problem.kind == "site-stopped" and problem.node == status.node:
+        return False  # the leader's round may still list this node as absent after its restart
+    return problem.study in (None, view.name) or problem.stops
+
+
 def _describe_problem(problem: ProblemView) -> list[str]:
-    return [problem.what, f"  {problem.todo}", *([f"  On {problem.on}: {problem.command}"] if problem.command else [])]
+    lines = [problem.what, f"  {problem.todo}"]
+    if problem.command:
+        lines.append(f"  On {problem.on}: {problem.command}")
+    return lines
 
 
 def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
@@ -304,6 +392,11 @@ def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
     if view.state != "training" or not view.kind.has_model:
         progress.update(view.step or with_privacy(view.phrase, view.privacy))
         return
-    step = "the final evaluation" if view.is_ending else view.step or view.phrase
-    text = ", ".join(filter(None, (step, format_time_left(view), format_study_metric(view))))
+
+    if view.is_ending:
+        step = "the final evaluation"
+    else:
+        step = view.step or view.phrase
+    parts = (step, format_time_left(view), format_study_metric(view))
+    text = ", ".join(part for part in parts if part)
     progress.update(text, view.trained_rounds, view.max_rounds or None)
