@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 TIMEOUT_S = 5.0
 LONG_TIMEOUT_S = 600.0
 """Timeout for requests that wait for the cluster or for this site's trainer."""
+_CHUNK_BYTES = 2**20
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
 _status_decoder = msgspec.json.Decoder(Status)
@@ -57,7 +58,7 @@ class NodeApi:
 
     def get(self, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
         """Send a GET request and return the response body."""
-        with self._open("GET", path, None, timeout_s) as response:
+        with self._open("GET", path, timeout_s=timeout_s) as response:
             _require_ok(response)
             return response.read()
 
@@ -79,11 +80,15 @@ class NodeApi:
 
     def lineage(self, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's models, oldest first. The default is the most recently trained study."""
-        return _lineage_decoder.decode(self.get(f"/v1/lineage{_study_query(study)}"))
+        content = self.get("/v1/lineage" + _study_query(study))
+        return _lineage_decoder.decode(content)
 
     def studies(self, *, archived: bool = False) -> list[StudyDetails]:
-        """Fetch and decode ``/v1/studies``. ``archived``: also return this site's archived studies."""
-        return _studies_decoder.decode(self.get(f"/v1/studies{'?archived=true' * archived}"))
+        """Fetch and decode ``/v1/studies``. With ``archived``, also return this site's archived studies."""
+        path = "/v1/studies"
+        if archived:
+            path += "?archived=true"
+        return _studies_decoder.decode(self.get(path))
 
     def study(self, name: StudyName, *, archived: bool = False) -> StudyDetails:
         """Return a study by name. Raises OperatorError if the node does not know it."""
@@ -95,8 +100,11 @@ class NodeApi:
     def lineage_entry(self, version: Version | str, study: StudyName | None = None) -> LineageEntry:
         """Return the lineage entry of a version, ``best`` or ``latest``. Raises OperatorError if there is none."""
         if isinstance(version, str):
-            study = default_study(self.lineage()) if study is None else study
-            version = resolve_alias(version, self.study(study, archived=True).view)
+            if study is None:
+                study = default_study(self.lineage())
+            view = self.study(study, archived=True).view
+            version = resolve_alias(version, view)
+
         for entry in self.lineage(study):
             if entry.version == version:
                 return entry
@@ -113,16 +121,22 @@ class NodeApi:
         """Return the result of an analysis. Raises OperatorError if there is none."""
         from appliance.analysis.result_view import decode_result  # noqa: PLC0415 - most commands need no NumPy
 
-        name = urllib.parse.quote(self.study(study, archived=True).view.name, safe="")
-        return decode_result(self.get(f"/v1/studies/{name}/result", LONG_TIMEOUT_S))
+        view = self.study(study, archived=True).view
+        name = urllib.parse.quote(view.name, safe="")
+        content = self.get(f"/v1/studies/{name}/result", LONG_TIMEOUT_S)
+        return decode_result(content)
 
     def evidence_chunks(self, study: StudyName, *, totals: bool = False) -> Iterator[bytes]:
-        """Yield a study's audit evidence, which may be too large for memory. Raises if it ends prematurely."""
-        path = f"/v1/evidence{_study_query(study)}{'&totals=true' * totals}"
-        with self._open("GET", path, None, LONG_TIMEOUT_S) as response:
+        """Yield a study's audit evidence, which may be too large for memory. Raises OperatorError if it is cut off."""
+        path = "/v1/evidence" + _study_query(study)
+        if totals:
+            path += "&totals=true"
+
+        with self._open("GET", path, timeout_s=LONG_TIMEOUT_S) as response:
             _require_ok(response)
             try:
-                yield from iter(lambda: response.read(2**20), b"")
+                while chunk := response.read(_CHUNK_BYTES):
+                    yield chunk
             except http.client.IncompleteRead:
                 raise OperatorError("the node did not send all of the evidence; see its log") from None
 
@@ -132,13 +146,15 @@ class NodeApi:
 
     def start_study(self, study: Study, initial: bytes | None, bundle: Bundle | None = None) -> None:
         """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
-        uploads = {"initial": initial, "bundle": None if bundle is None else bundle.encode()}
-        digests = {
-            key: self._post("/v1/models", content, LONG_TIMEOUT_S).decode()
-            for key, content in uploads.items()
-            if content is not None
-        }
-        self._post(f"/v1/studies?{urllib.parse.urlencode(digests)}", msgspec.json.encode(study), LONG_TIMEOUT_S)
+        code = None if bundle is None else bundle.encode()
+        digests = {}
+        if initial is not None:
+            digests["initial"] = self._upload(initial)
+        if code is not None:
+            digests["bundle"] = self._upload(code)
+
+        query = urllib.parse.urlencode(digests)
+        self._post(f"/v1/studies?{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
 
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""
@@ -146,7 +162,7 @@ class NodeApi:
 
     def reviews(self) -> dict[StudyName, Review]:
         """Return what this site last viewed under each name."""
-        with self._open("GET", "/v1/reviews", None, TIMEOUT_S) as response:
+        with self._open("GET", "/v1/reviews", timeout_s=TIMEOUT_S) as response:
             if response.status == http.client.NOT_FOUND:
                 return {}  # a node of release 0.4 records none
             _require_ok(response)
@@ -159,7 +175,7 @@ class NodeApi:
             fields["initial_model"] = details.initial_model
 
         query = urllib.parse.urlencode(fields)
-        with self._open("POST", f"/v1/reviews?{query}", None, TIMEOUT_S) as response:
+        with self._open("POST", f"/v1/reviews?{query}", timeout_s=TIMEOUT_S) as response:
             if response.status == http.client.NOT_FOUND:
                 raise OperatorError("the node runs an older version than this command: restart the node")
             if response.status != http.client.NO_CONTENT:
@@ -167,9 +183,8 @@ class NodeApi:
 
     def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site."""
-        with self._open(
-            "DELETE", f"/v1/archive/{urllib.parse.quote(study, safe='')}", None, LONG_TIMEOUT_S
-        ) as response:
+        name = urllib.parse.quote(study, safe="")
+        with self._open("DELETE", f"/v1/archive/{name}", timeout_s=LONG_TIMEOUT_S) as response:
             if response.status != http.client.NO_CONTENT:
                 raise OperatorError(_error_message(response))
 
@@ -177,15 +192,19 @@ class NodeApi:
         """Upload a CRL to the node."""
         self._post("/v1/revocations", content)
 
+    def _upload(self, content: bytes) -> str:
+        """Store an initial model or a bundle at the node, and return its digest."""
+        return self._post("/v1/models", content, LONG_TIMEOUT_S).decode()
+
     def _post(self, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S) -> bytes:
-        with self._open("POST", path, content, timeout_s) as response:
+        with self._open("POST", path, content, timeout_s=timeout_s) as response:
             if response.status >= http.client.BAD_REQUEST:
                 raise OperatorError(_error_message(response))
             return response.read()
 
     @contextlib.contextmanager
     def _open(
-        self, method: str, path: str, content: bytes | None, timeout_s: float
+        self, method: str, path: str, content: bytes | None = None, *, timeout_s: float
     ) -> Iterator[http.client.HTTPResponse]:
         connection = UnixConnection(self.state / SOCKET_NAME, timeout_s)
         try:
@@ -197,7 +216,7 @@ class NodeApi:
                 f"permission denied for the node at {self.state}: {permission_hint(self.state)}"
             ) from None
         except (OSError, http.client.HTTPException) as error:
-            reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+            reason = _describe_failure(error)
             raise NodeGoneError(
                 f"the node at {self.state} does not respond ({reason}); is it running, and is this its configuration?"
             ) from None
@@ -205,15 +224,25 @@ class NodeApi:
             connection.close()
 
 
+def _describe_failure(error: OSError | http.client.HTTPException) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return str(error) or type(error).__name__
+
+
 def _study_query(study: StudyName | None) -> str:
-    return "" if study is None else f"?study={urllib.parse.quote(study, safe='')}"
+    if study is None:
+        return ""
+    return "?study=" + urllib.parse.quote(study, safe="")
 
 
 def _require_ok(response: http.client.HTTPResponse) -> None:
+    if response.status == http.client.SERVICE_UNAVAILABLE:
+        raise NodeGoneError(_error_message(response))
     if response.status != http.client.OK:
-        error = NodeGoneError if response.status == http.client.SERVICE_UNAVAILABLE else OperatorError
-        raise error(_error_message(response))
+        raise OperatorError(_error_message(response))
 
 
 def _error_message(response: http.client.HTTPResponse) -> str:
-    return response.read().decode(errors="replace").strip() or f"the node responded with status {response.status}"
+    body = response.read().decode(errors="replace").strip()
+    return body or f"the node responded with status {response.status}"

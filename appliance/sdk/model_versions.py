@@ -12,7 +12,7 @@ VERSION_ALIASES: tuple[str, ...] = get_args(VersionAlias)
 
 
 def default_study(lineage: list[LineageEntry]) -> StudyName:
-    """Return the study of the default lineage, which is the most recently trained one. Raises OperatorError."""
+    """Return the study of the default lineage: the most recently trained study. Raises OperatorError."""
     if not lineage:
         raise OperatorError("no study has trained yet, or the last one to train was deleted; see p2pfl-node study list")
     return lineage[-1].study
@@ -34,13 +34,18 @@ def resolve_alias(alias: str, study: StudyView) -> Version:
     require_training(study)
     if study.model is None:
         raise OperatorError(f"the study {study.name} has no model yet: it {study.text}")
+
     if alias == "latest":
         return study.model.version
     if study.best is not None:
         return study.best.version
+
     if study.state == "finished":
         raise OperatorError(f"the study {study.name} has no best model: no trained model was evaluated; use latest")
-    remedy = study.command if study.state == "paused" else f"p2pfl-node study wait {study.name}"
+    if study.state == "paused":
+        remedy = study.command
+    else:
+        remedy = f"p2pfl-node study wait {study.name}"
     raise OperatorError(
         f"the study {study.name} has no best model yet: no trained model was evaluated; use latest, or run {remedy}"
     )
@@ -48,4 +53,6 @@ def resolve_alias(alias: str, study: StudyView) -> Version:
 
 def describe_version(requested: Version | str, entry: LineageEntry) -> str:
     """Return a text such as "version 7", or "version 7 (the best of loans)" if it was requested by name."""
-    return f"version {entry.version}" + (f" (the {requested} of {entry.study})" if isinstance(requested, str) else "")
+    if isinstance(requested, str):
+        return f"version {entry.version} (the {requested} of {entry.study})"
+    return f"version {entry.version}"

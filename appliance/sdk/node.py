@@ -45,10 +45,13 @@ Row = dict[str, Any]
 def model_row(entry: LineageEntry) -> Row:
     """Convert a lineage entry to a row."""
     fields = msgspec.structs.asdict(entry)
-    del fields["metrics"], fields["sites"], fields["guarantee"], fields["margins"], fields["answer_margins"]
+    for nested in ("metrics", "sites", "guarantee", "margins", "answer_margins"):
+        del fields[nested]
+
+    # A key that occurs twice keeps its first position, and gets its last value.
     return {
-        "study": fields.pop("study"),
-        "version": fields.pop("version"),
+        "study": entry.study,
+        "version": entry.version,
         **_metric_columns(entry.metrics),
         **margin_columns(entry.margins),
         **fields,
@@ -60,8 +63,9 @@ def model_row(entry: LineageEntry) -> Row:
 
 def site_rows(entry: LineageEntry) -> list[Row]:
     """Convert the sites' results for a model to one row per site."""
-    return [
-        {
+    rows = []
+    for site, result in sorted(entry.sites.items()):
+        row = {
             "study": entry.study,
             "version": entry.version,
             "site": site,
@@ -72,28 +76,33 @@ def site_rows(entry: LineageEntry) -> list[Row]:
             "norm": result.norm,
             "limited": result.limited,
         }
-        for site, result in sorted(entry.sites.items())
-    ]
+        rows.append(row)
+    return rows
 
 
-def study_row(found: StudyDetails) -> Row:
+def study_row(details: StudyDetails) -> Row:
     """Convert a study's state and the metrics of its best model to a row."""
-    view, best = found.view, found.view.best
+    view = details.view
+    best = view.best
+    metrics = None if best is None else best.metrics
+    margins = {} if best is None else best.margins
+    text = "; ".join(part for part in (view.text, view.approvals) if part)
+
     return {
         "study": view.name,
         "state": view.state,
         "newest": None if view.model is None else view.model.version,
         "best": None if best is None else best.version,
-        **_metric_columns(None if best is None else best.metrics),
-        **margin_columns({} if best is None else best.margins),
+        **_metric_columns(metrics),
+        **margin_columns(margins),
         "epsilon": view.epsilon,
         "epsilon_note": view.epsilon_note,
         **_guarantee_columns(view.guarantee),
-        "text": "; ".join(filter(None, (view.text, view.approvals))),
-        "description": found.study.description,
-        "started_by": found.by,
-        "started_at": datetime.fromtimestamp(found.at, UTC),
-        "digest": found.study.digest,
+        "text": text,
+        "description": details.study.description,
+        "started_by": details.by,
+        "started_at": datetime.fromtimestamp(details.at, UTC),
+        "digest": details.study.digest,
         "trained_rounds": view.trained_rounds,
         "max_rounds": view.max_rounds,
         "left_s": view.left_s,
@@ -108,20 +117,35 @@ def study_row(found: StudyDetails) -> Row:
 
 def _guarantee_columns(guarantee: Guarantee | None) -> Row:
     if guarantee is None:
-        return dict.fromkeys(("guarantee", "model_epsilon", "model_delta"))
+        return {"guarantee": None, "model_epsilon": None, "model_delta": None}
     return {"guarantee": guarantee.kind, "model_epsilon": guarantee.epsilon, "model_delta": guarantee.delta}
 
 
 def _metric_columns(metrics: Metrics | None) -> Row:
     """Return the built-in metrics, then the task's custom metrics, prefixed with ``own.`` to avoid name clashes."""
-    built_in = {
-        name: None if metrics is None else MetricSpec(name, better).get_value(metrics)
-        for name, better in BUILTIN_METRICS.items()
-    }
-    custom = {} if metrics is None else {f"own.{name}": value for name, value in metrics.own.items()}
-    rates = {name: getattr(metrics, name, UNSET) for name in ("sensitivity", "specificity")}
-    built_in |= {name: None if value is UNSET else value for name, value in rates.items()}
-    return {**built_in, **custom, "held_out": None if metrics is None else metrics.samples}
+    if metrics is None:
+        return dict.fromkeys((*BUILTIN_METRICS, "sensitivity", "specificity", "held_out"), None)
+
+    row: Row = {}
+    for name, better in BUILTIN_METRICS.items():
+        row[name] = MetricSpec(name=name, better=better).get_value(metrics)
+    row["sensitivity"] = None if metrics.sensitivity is UNSET else metrics.sensitivity
+    row["specificity"] = None if metrics.specificity is UNSET else metrics.specificity
+
+    for name, value in metrics.own.items():
+        row[f"own.{name}"] = value
+    row["held_out"] = metrics.samples
+    return row
+
+
+def _settled_entries(view: StudyView, lineage: list[LineageEntry]) -> list[LineageEntry]:
+    """Return the models that have been evaluated, or never will be. An analysis has no models."""
+    if view.is_analysis or not lineage:
+        return []
+    if view.state == "finished" or lineage[-1].metrics:
+        return lineage
+    # Only the latest model can still be evaluated.
+    return lineage[:-1]
 
 
 def _describe_remedy(view: StudyView) -> str:
@@ -143,7 +167,10 @@ class Node:
     """
 
     def __init__(self, config: Path | str | None = None) -> None:
-        """``config`` is the node's configuration file. It defaults to P2PFL_CONFIG, then to the installed node's."""
+        """Create a client for the node with the configuration file ``config``.
+
+        The default is the file in the environment variable P2PFL_CONFIG, or else the installed node's file.
+        """
         self._file = Path(config or os.environ.get("P2PFL_CONFIG") or DEFAULT_PATH)
         self._api = NodeApi(load(self._file).state)
 
@@ -154,42 +181,59 @@ class Node:
     def members(self) -> list[Row]:
         """Return one row per member, with its address and, if it has its own trust anchor, its fingerprint."""
         view = self._api.members()
-        return [
-            {
+        addresses = {**view.voters, **view.learners}
+
+        rows = []
+        for name, address in sorted(addresses.items()):
+            row = {
                 "node": name,
                 "host": None if address.is_outbound_only else address.host,
                 "port": None if address.is_outbound_only else address.mesh_port,
                 "votes": name in view.voters,
                 "fingerprint": view.fingerprints.get(name),
             }
-            for name, address in sorted({**view.voters, **view.learners}.items())
-        ]
+            rows.append(row)
+        return rows
 
     def member_requests(self) -> list[Row]:
-        """Return one row per pending membership change: who asked, how many more must, and the command."""
-        return [{**msgspec.structs.asdict(each), "by": ", ".join(each.by)} for each in self._api.members().requests]
+        """Return one row per pending membership change: who asked, how many more must ask, and with which command."""
+        rows = []
+        for request in self._api.members().requests:
+            row = msgspec.structs.asdict(request)
+            row["by"] = ", ".join(request.by)
+            rows.append(row)
+        return rows
 
     def member_changes(self) -> list[Row]:
         """Return one row per past membership change, oldest first, with the members that asked for it."""
-        return [
-            {**msgspec.structs.asdict(each), "by": ", ".join(each.by), "at": datetime.fromtimestamp(each.at, UTC)}
-            for each in self._api.members().changes
-        ]
+        rows = []
+        for change in self._api.members().changes:
+            row = msgspec.structs.asdict(change)
+            row["by"] = ", ".join(change.by)
+            row["at"] = datetime.fromtimestamp(change.at, UTC)
+            rows.append(row)
+        return rows
 
     def models(self, study: str) -> list[Row]:
-        """Return one row per model version of a study, oldest first. An analysis has none."""
-        if any(each.view.is_analysis for each in self._api.studies(archived=True) if each.view.name == study):
-            return []
+        """Return one row per model version of a study, oldest first. For an analysis, the list is empty."""
+        for details in self._api.studies(archived=True):
+            if details.view.name == study and details.view.is_analysis:
+                return []
         return [model_row(entry) for entry in self._api.lineage(study)]
 
     def site_results(self, study: str, version: int | VersionAlias | None = None) -> list[Row]:
         """Return one row per site and model version, if the study sets ``privacy.site_metrics = "shared"``.
 
-        The cluster retains these results for the best model and for recent ones. ``version`` selects one of them:
-        a number, ``"best"`` or ``"latest"``.
+        The cluster retains these results for the best model and for recent models. ``version`` selects one model:
+        a number, ``"best"`` or ``"latest"``. By default, all retained results are returned.
         """
-        entries = self._api.lineage(study) if version is None else [self._api.lineage_entry(version, study)]
-        return [row for entry in entries for row in site_rows(entry)]
+        if version is not None:
+            return site_rows(self._api.lineage_entry(version, study))
+
+        rows = []
+        for entry in self._api.lineage(study):
+            rows.extend(site_rows(entry))
+        return rows
 
     def result(self, study: str) -> dict[str, dict[str, list[Any]]]:
         """Return the tables of a finished analysis by name, each as columns that ``pandas.DataFrame`` accepts.
@@ -204,7 +248,11 @@ class Node:
             raise OperatorError(f"the analysis {study} has failed: {reasons}")
         for name, error in errors.items():
             log.warning("the table %s of %s has failed: %s", name, study, error)
-        return {name: {"error": [each.error]} if each.error else each.columns for name, each in result.tables.items()}
+
+        tables = {}
+        for name, table in result.tables.items():
+            tables[name] = {"error": [table.error]} if table.error else table.columns
+        return tables
 
     def result_details(self, study: str) -> dict[str, Row]:
         """Return one row for each table of ``result``, by name: its sites, rows, error and further values."""
@@ -219,6 +267,7 @@ class Node:
         if warning := approval.record_review(self._api, study, details):
             log.warning("%s", warning)
         _log_key_notices(details.study)
+
         settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(details.study))
         return settings
 
@@ -229,13 +278,18 @@ class Node:
         A key without effect is logged as a warning.
         """
         if isinstance(study, Mapping):
-            parsed, folder = study_from_mapping(study), Path()
+            parsed = study_from_mapping(study)
+            folder = Path()
         else:
-            parsed, folder = load_study(Path(study)), Path(study).parent
+            parsed = load_study(Path(study))
+            folder = Path(study).parent
+
         if warning := changed_source_warning(parsed, folder):
             log.warning("%s", warning)
         _log_key_notices(parsed)
-        initial, bundle = read_initial_model(parsed, folder), read_study_bundle(parsed, folder)
+
+        initial = read_initial_model(parsed, folder)
+        bundle = read_study_bundle(parsed, folder)
         approval.approve_and_start(self._file, parsed, initial, bundle)
         return parsed.name
 
@@ -258,15 +312,15 @@ class Node:
 
     def pause(self, study: str) -> None:
         """Pause a study. The next study in the queue trains meanwhile."""
-        self._api.submit_request(SetStudyState(study, "pause"))
+        self._api.submit_request(SetStudyState(study=study, to="pause"))
 
     def resume(self, study: str) -> None:
         """Return a paused study to the queue."""
-        self._api.submit_request(SetStudyState(study, "resume"))
+        self._api.submit_request(SetStudyState(study=study, to="resume"))
 
     def stop(self, study: str) -> None:
         """Stop a study permanently. Its models are kept."""
-        self._api.submit_request(SetStudyState(study, "stop"))
+        self._api.submit_request(SetStudyState(study=study, to="stop"))
 
     def watch(self, study: str) -> Iterator[Row]:
         """Yield each row of ``models`` as soon as the model has been evaluated, until the study is finished.
@@ -276,29 +330,33 @@ class Node:
         A warning is logged when the study is waiting or the node is restarting.
         An analysis has no models: the iteration only waits for its end, after which ``result`` can be called.
         """
-        last_version, last_reason = -1, ""
+        last_version = -1
+        last_reason = ""
         for view, lineage in self._poll(study):
-            is_finished = view.state == "finished"
-            # A model with a successor has been evaluated already, or never will be.
-            done = lineage if is_finished or (lineage and lineage[-1].metrics) else lineage[:-1]
-            for entry in [] if view.is_analysis else done:
-                if entry.version > last_version:
-                    last_version = entry.version
-                    if entry.version or entry.metrics:
-                        yield model_row(entry)
-            if is_finished:
+            for entry in _settled_entries(view, lineage):
+                if entry.version <= last_version:
+                    continue
+                last_version = entry.version
+                if entry.version == 0 and entry.metrics is None:
+                    continue
+                yield model_row(entry)
+            if view.state == "finished":
                 return
-            wait_reason = view.text if view.state != "training" or view.lacks else ""
-            if wait_reason not in ("", last_reason):
+
+            is_training = view.state == "training" and not view.lacks
+            wait_reason = "" if is_training else view.text
+            if wait_reason and wait_reason != last_reason:
                 log.warning("%s %s%s", study, wait_reason, _describe_remedy(view))
             last_reason = wait_reason
 
     def _poll(self, study: str) -> Iterator[tuple[StudyView, list[LineageEntry]]]:
         """Poll a study's state and lineage forever. After the first response, wait through node restarts."""
-        has_responded = is_unavailable = False
+        has_responded = False
+        is_unavailable = False
         while True:
             try:
-                snapshot = self._api.study(study).view, self._api.lineage(study)
+                view = self._api.study(study).view
+                lineage = self._api.lineage(study)
             except NodeGoneError as error:
                 if not has_responded:
                     raise
@@ -306,8 +364,10 @@ class Node:
                     log.warning("%s; retrying", error)
                 is_unavailable = True
             else:
-                has_responded, is_unavailable = True, False
-                yield snapshot
+                has_responded = True
+                is_unavailable = False
+                yield view, lineage
+
             time.sleep(LOOK_S)
 
     def weights(self, study: str, version: int | VersionAlias | None = None) -> dict[str, Any]:
@@ -320,6 +380,7 @@ class Node:
         require_training(view)
         if version is None:
             version = "latest" if view.best is None else "best"
+
         entry = self._api.lineage_entry(version, study)
         log.info("loading %s", describe_version(version, entry))
         return network_in(self._api.model(entry))

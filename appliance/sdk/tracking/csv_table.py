@@ -12,9 +12,13 @@ from appliance.sdk.tracking.results import KEY_COLUMNS, NOTE_COLUMN, Result
 def render_csv(results: Sequence[Result], best: Mapping[StudyName, Version]) -> str:
     """Return a header and one row for each result. ``best`` has the best version of each study that has one."""
     # The evaluated versions come first, so that the metrics precede the other values.
-    names = dict.fromkeys(name for each in sorted(results, key=lambda each: -len(each.values)) for name in each.values)
-    if any(each.entry.epsilon_note for each in results):
-        names[NOTE_COLUMN] = None
+    longest_first = sorted(results, key=lambda result: len(result.values), reverse=True)
+    all_names: list[str] = []
+    for result in longest_first:
+        all_names.extend(result.values)
+    if any(result.entry.epsilon_note for result in results):
+        all_names.append(NOTE_COLUMN)
+    names = list(dict.fromkeys(all_names))
 
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
@@ -22,7 +26,8 @@ def render_csv(results: Sequence[Result], best: Mapping[StudyName, Version]) -> 
     for entry, round_, site, values in results:
         time = datetime.fromtimestamp(entry.committed_at, UTC).isoformat(timespec="seconds")
         is_best = best.get(entry.study) == entry.version
-        keys = entry.study, entry.version, round_, site, is_best, entry.rolled_back_to, time
-        cells = {**values, NOTE_COLUMN: entry.epsilon_note}
-        writer.writerow([*keys, *map(cells.get, names)])
+        key_cells = [entry.study, entry.version, round_, site, is_best, entry.rolled_back_to, time]
+        by_name = {**values, NOTE_COLUMN: entry.epsilon_note}
+        value_cells = [by_name.get(name) for name in names]
+        writer.writerow([*key_cells, *value_cells])
     return text.getvalue()

@@ -20,11 +20,15 @@ from appliance.common.errors import TrackerError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.metrics import MetricSpec
 from appliance.sdk.tracking.results import Result
-from appliance.sdk.views.studies import StudyDetails
+from appliance.sdk.views.studies import StudyDetails, StudyView
 
 _ID_TAG = "p2pfl.id"
 _MAX_PARAMETER_LENGTH = 6000
 _MAX_ERROR_LENGTH = 600
+_MAX_KEY_DOTS = 2
+"""Settings that are nested deeper become one parameter with a JSON value."""
+_WEB_PAGE = re.compile(r"(?i)<(!doctype|html).*")
+_UNSAFE_KEY_CHARACTER = re.compile(r"[^\w .-]|\.(?![\w])")
 
 
 class MlflowRun:
@@ -39,90 +43,144 @@ class MlflowRun:
         self._uri = uri
         self._pending: dict[tuple[str, int], Metric] = {}
         """Values that wait for a retry. By then, the cluster may have dropped a site's results."""
+
         experiment = os.environ.get("MLFLOW_EXPERIMENT_NAME") or cluster
         with self._reporting_errors():
             self._client = MlflowClient(uri)
             self._run_id = self._find_or_create(experiment, details)
-            self._written = {
-                (key, metric.step)
-                for key in self._client.get_run(self._run_id).data.metrics
-                for metric in self._client.get_metric_history(self._run_id, key)
-            }
-            settings = _flatten(msgspec.json.decode(msgspec.json.encode(details.study)))
-            self._client.log_batch(self._run_id, params=[Param(*each) for each in dict(settings).items()])
+            self._written = self._read_written()
+            self._log_settings(details)
         self.location = f"MLflow experiment {experiment}, run {self._run_id}"
 
     def _find_or_create(self, name: str, details: StudyDetails) -> str:
+        """Return the ID of the study's run in the experiment ``name``."""
         experiment = self._client.get_experiment_by_name(name)
-        experiment_id = self._client.create_experiment(name) if experiment is None else experiment.experiment_id
+        if experiment is None:
+            experiment_id = self._client.create_experiment(name)
+        else:
+            experiment_id = experiment.experiment_id
+
         # A deleted study can be started again with the same digest.
         identity = f"{details.digest}@{details.at}"
-        found = self._client.search_runs([experiment_id], f"tags.`{_ID_TAG}` = '{identity}'", max_results=1)
+        runs = self._client.search_runs([experiment_id], f"tags.`{_ID_TAG}` = '{identity}'", max_results=1)
+        if runs:
+            return str(runs[0].info.run_id)
+
         tags = {_ID_TAG: identity, "p2pfl.started_by": details.by}
-        run = found[0] if found else self._client.create_run(experiment_id, _ms(details.at), tags, details.study.name)
+        run = self._client.create_run(experiment_id, start_time=_ms(details.at), tags=tags, run_name=details.study.name)
         return str(run.info.run_id)
+
+    def _read_written(self) -> set[tuple[str, int]]:
+        """Return the key and the step of each value that the run has."""
+        written = set()
+        for key in self._client.get_run(self._run_id).data.metrics:
+            for metric in self._client.get_metric_history(self._run_id, key):
+                written.add((key, metric.step))
+        return written
+
+    def _log_settings(self, details: StudyDetails) -> None:
+        settings = msgspec.json.decode(msgspec.json.encode(details.study))
+        texts = dict(_flatten(settings))
+        params = [Param(key, text) for key, text in texts.items()]
+        self._client.log_batch(self._run_id, params=params)
 
     def update(self, details: StudyDetails, results: Iterable[Result]) -> None:
         """Log the values that the run lacks, and the study's state. Raises TrackerError."""
-        view, metrics, last_commit = details.view, self._pending, details.at
+        view = details.view
+        best_version = None if view.best is None else view.best.version
+        last_commit = details.at
         tags = {"p2pfl.state": view.text}
+
         for entry, round_, site, values in results:
             last_commit = entry.committed_at
             if entry.epsilon_note:
                 tags["p2pfl.epsilon_note"] = entry.epsilon_note
             if round_ is None:
                 continue
-            named = {f"{site}/{_key(name)}" if site else _key(name): value for name, value in values.items()}
-            if site is None and view.best and view.best.version == entry.version:
+
+            prefix = f"{site}/" if site else ""
+            by_key = {prefix + _key(name): value for name, value in values.items()}
+            if site is None and entry.version == best_version:
                 # MLflow's table of runs shows a metric's last value, which need not be the best model's.
-                value = MetricSpec(view.watch, view.better).get_value(view.best.metrics)
-                named |= {} if value is None else {f"best/{_key(view.watch)}": value}
+                best_value = _best_value(view)
+                if best_value is not None:
+                    by_key[f"best/{_key(view.watch)}"] = best_value
                 tags["p2pfl.best_version"] = str(entry.version)
-            for key, value in named.items():
-                if (key, round_) not in self._written:
-                    metrics.setdefault((key, round_), Metric(key, value, _ms(entry.committed_at), round_))
+            self._add_pending(by_key, step=round_, committed_at=entry.committed_at)
+
         with self._reporting_errors():
-            self._client.log_batch(self._run_id, [*metrics.values()], tags=[RunTag(*each) for each in tags.items()])
-            self._written.update(metrics)
-            metrics.clear()
+            metrics = list(self._pending.values())
+            run_tags = [RunTag(key, value) for key, value in tags.items()]
+            self._client.log_batch(self._run_id, metrics, tags=run_tags)
+            self._written.update(self._pending)
+            self._pending.clear()
             if view.state == "finished":
                 self._client.set_terminated(self._run_id, end_time=_ms(last_commit))
+
+    def _add_pending(self, values: Mapping[str, float], *, step: int, committed_at: float) -> None:
+        """Queue the values of one step that are neither written nor pending."""
+        for key, value in values.items():
+            if (key, step) not in self._written:
+                metric = Metric(key=key, value=value, timestamp=_ms(committed_at), step=step)
+                self._pending.setdefault((key, step), metric)
 
     @contextlib.contextmanager
     def _reporting_errors(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # each of MLflow's stores and plug-ins has its own exceptions
-            reason = " ".join((error.message if isinstance(error, MlflowException) else str(error)).split())
-            reason = re.sub(
-                r"(?i)<(!doctype|html).*", "a web page; check the URI, the proxy and the credentials", reason
-            )
+            text = error.message if isinstance(error, MlflowException) else str(error)
+            one_line = " ".join(text.split())
+            reason = _WEB_PAGE.sub("a web page; check the URI, the proxy and the credentials", one_line)
+
             message = f"MLflow at {self._uri}: {_describe_status(error)}{reason}"
             if password := urllib.parse.urlsplit(self._uri).password:
                 message = message.replace(password, "***")
-            raise TrackerError(escape_unprintable(textwrap.shorten(message, _MAX_ERROR_LENGTH))) from None
+            message = textwrap.shorten(message, _MAX_ERROR_LENGTH)
+            raise TrackerError(escape_unprintable(message)) from None
+
+
+def _best_value(view: StudyView) -> float | None:
+    """Return the watched metric of a study's best model; None without a best model, or if it lacks that metric."""
+    if view.best is None:
+        return None
+    return MetricSpec(name=view.watch, better=view.better).get_value(view.best.metrics)
 
 
 def _describe_status(error: Exception) -> str:
-    """Return the HTTP status behind an error. MLflow's exceptions omit it, so it is taken from their traceback."""
-    responses: list[Any] = [frame.f_locals.get("response") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    status = next((each.status_code for each in reversed(responses) if hasattr(each, "status_code")), HTTPStatus.OK)
+    """Return the HTTP status behind an error, as in "HTTP 403: "; empty if there is none.
+
+    MLflow's exceptions omit the status, so it is taken from the innermost response in their traceback.
+    """
+    status = HTTPStatus.OK
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        response = frame.f_locals.get("response")
+        if response is not None and hasattr(response, "status_code"):
+            status = response.status_code
     return "" if status == HTTPStatus.OK else f"HTTP {status}: "
 
 
 def _flatten(settings: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the dotted key and the text of each setting that is not None."""
     for name, value in settings.items():
         key = prefix + _key(name)
-        if isinstance(value, dict) and key.count(".") < 2:
-            yield from _flatten(value, f"{key}.")
+        if isinstance(value, dict) and key.count(".") < _MAX_KEY_DOTS:
+            yield from _flatten(value, prefix=f"{key}.")
         elif value is not None:
             text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-            yield key, text if len(text) <= _MAX_PARAMETER_LENGTH else "too long for MLflow; see p2pfl-node study show"
+            if len(text) > _MAX_PARAMETER_LENGTH:
+                text = "too long for MLflow; see p2pfl-node study show"
+            yield key, text
 
 
 def _key(name: str) -> str:
     """Replace the characters that MLflow rejects, or reads as a path, so that different names stay different."""
-    return re.sub(r"[^\w .-]|\.(?![\w])", lambda found: f"_{ord(found[0]):x}_", name)
+    return _UNSAFE_KEY_CHARACTER.sub(_escape_character, name)
+
+
+def _escape_character(match: re.Match[str]) -> str:
+    code_point = ord(match.group())
+    return f"_{code_point:x}_"
 
 
 def _ms(unix_time: float) -> int:

@@ -3,6 +3,9 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import asdict
+
 from appliance.common.ids import NodeName
 from appliance.protocol.metric_noise import Margins, margin_columns
 from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
@@ -32,7 +35,8 @@ class Result(NamedTuple):
     Attributes:
         round: the training round that produced the model, or 0 for the model that training started from. None for a
             version that is on no curve, such as a rollback.
-        site: None for the pooled result.
+        site: the site that has reported the values; None for the pooled result.
+        values: the metrics and the round's measurements, by column name.
     """
 
     entry: LineageEntry
@@ -42,29 +46,57 @@ class Result(NamedTuple):
 
 
 def study_results(lineage: Iterable[LineageEntry], *, by_site: bool) -> Iterator[Result]:
-    """Yield each version's pooled result, and with ``by_site`` also those that the sites have shared."""
+    """Yield each version's pooled result, and with ``by_site`` also the results that the sites have shared."""
     has_begun = False
     for entry in lineage:
-        is_start = not has_begun and entry.metrics is not None and entry.rolled_back_to is None
-        round_ = entry.study_round or (0 if is_start else None)
-        has_begun = has_begun or round_ is not None
-        yield Result(entry, round_, None, _metric_values(entry.metrics, entry.margins) | _numbers(entry, _ROUND_VALUES))
-        for site, result in sorted(entry.sites.items()) if by_site else ():
-            yield Result(
-                entry, round_, site, _metric_values(result.metrics, result.margins) | _numbers(result, _SITE_VALUES)
-            )
+        round_ = _curve_round(entry, has_begun=has_begun)
+        if round_ is not None:
+            has_begun = True
+
+        pooled_values = _metric_values(entry.metrics, entry.margins) | _numbers(entry, _ROUND_VALUES)
+        yield Result(entry=entry, round=round_, site=None, values=pooled_values)
+
+        if by_site:
+            for site, result in sorted(entry.sites.items()):
+                site_values = _metric_values(result.metrics, result.margins) | _numbers(result, _SITE_VALUES)
+                yield Result(entry=entry, round=round_, site=site, values=site_values)
+
+
+def _curve_round(entry: LineageEntry, *, has_begun: bool) -> int | None:
+    """Return a version's ``Result.round``. ``has_begun`` says whether an earlier version is on the curve."""
+    if entry.study_round:
+        return entry.study_round
+    if has_begun:
+        return None
+    is_starting_model = entry.metrics is not None and entry.rolled_back_to is None
+    return 0 if is_starting_model else None
 
 
 def _metric_values(metrics: Metrics | None, margins: Margins) -> dict[str, float]:
+    """Return the metrics and their margins by column name. A custom metric gets ``own.`` if its name is taken."""
     if metrics is None:
         return {}
-    built_in = {name: MetricSpec(name, better).get_value(metrics) for name, better in BUILTIN_METRICS.items()}
-    values = {name: value for name, value in built_in.items() if value is not None} | _numbers(metrics, _RATES)
+
+    values = {}
+    for name, better in BUILTIN_METRICS.items():
+        value = MetricSpec(name=name, better=better).get_value(metrics)
+        if value is not None:
+            values[name] = value
+    values.update(_numbers(metrics, _RATES))
+
     for name, value in metrics.own.items():
-        is_taken = name in _RESERVED or values.get(name, value) != value
-        values[f"own.{name}" if is_taken else name] = value
-    return values | margin_columns(margins) | {"validation_samples": metrics.samples}
+        has_other_value = values.get(name, value) != value
+        if name in _RESERVED or has_other_value:
+            values[f"own.{name}"] = value
+        else:
+            values[name] = value
+
+    values.update(margin_columns(margins))
+    values["validation_samples"] = metrics.samples
+    return values
 
 
-def _numbers(source: object, names: Iterable[str]) -> dict[str, float]:
-    return {name: value for name in names if isinstance(value := getattr(source, name), int | float)}
+def _numbers(source: Struct, names: Iterable[str]) -> dict[str, float]:
+    """Return the named fields of a struct, without the fields that are None or unset."""
+    fields = asdict(source)
+    return {name: fields[name] for name in names if isinstance(fields[name], int | float)}

@@ -1,6 +1,5 @@
 """Results as TensorBoard event files."""
 
-import itertools
 import os
 import time
 from collections import defaultdict
@@ -23,42 +22,57 @@ _STARTED_NS = time.time_ns()
 
 
 class TensorBoardRuns:
-    """One run for a study's pooled results, and one inside it for each site, so that their curves share a chart.
+    """One run for a study's pooled results, and a run inside it for each site, so that their curves share a chart.
 
     Attributes:
-        location: the study's directory. It has the start time, because a study's name can be reused.
+        location: the study's directory. Its name has the start time, because a study's name can be reused.
     """
 
     def __init__(self, log_dir: Path, details: StudyDetails) -> None:
-        self._directory = log_dir / f"{details.study.name}_{datetime.fromtimestamp(details.at, UTC):%Y%m%d-%H%M%S}"
+        started_at = datetime.fromtimestamp(details.at, UTC)
+        self._directory = log_dir / f"{details.study.name}_{started_at:%Y%m%d-%H%M%S}"
         self.location = str(self._directory)
         self._written: dict[Path, set[tuple[str, int]]] = {}
 
     def update(self, _: StudyDetails, results: Iterable[Result]) -> None:
         """Append the values that the runs lack. Raises OperatorError."""
-        events: dict[Path, list[Event]] = defaultdict(list)
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
-            for entry, round_, site, values in results:
-                if round_ is None:
-                    continue
-                run = self._directory / (site or "")
-                written = self._steps(run)
-                new = {name: value for name, value in values.items() if (name, round_) not in written}
-                written.update((name, round_) for name in new)
-                if new:
-                    summary = Summary(value=[_scalar(name, new[name], entry.epsilon_note) for name in new])
-                    events[run].append(Event(wall_time=entry.committed_at, step=round_, summary=summary))
+            events = self._take_new_events(results)
             for run, batch in events.items():
                 _append(run, batch)
         except OSError as error:
             raise OperatorError(f"{self._directory} can't be written ({error.strerror})") from None
 
-    def _steps(self, run: Path) -> set[tuple[str, int]]:
-        if run not in self._written:
-            events = (event for file in _files(run) for event in LegacyEventFileLoader(str(file)).Load())
-            self._written[run] = {(value.tag, event.step) for event in events for value in event.summary.value}
-        return self._written[run]
+    def _take_new_events(self, results: Iterable[Result]) -> dict[Path, list[Event]]:
+        """Return the events that each run lacks, and mark their values as written."""
+        events: dict[Path, list[Event]] = defaultdict(list)
+        for entry, round_, site, values in results:
+            if round_ is None:
+                continue
+
+            run = self._directory / site if site else self._directory
+            if run not in self._written:
+                self._written[run] = _read_written(run)
+            written = self._written[run]
+            new_names = [name for name in values if (name, round_) not in written]
+            written.update((name, round_) for name in new_names)
+
+            if new_names:
+                scalars = [_scalar(name, values[name], entry.epsilon_note) for name in new_names]
+                event = Event(wall_time=entry.committed_at, step=round_, summary=Summary(value=scalars))
+                events[run].append(event)
+        return events
+
+
+def _read_written(run: Path) -> set[tuple[str, int]]:
+    """Return the tag and the step of each value in a run's event files."""
+    written = set()
+    for file in _files(run):
+        for event in LegacyEventFileLoader(str(file)).Load():
+            for value in event.summary.value:
+                written.add((value.tag, event.step))
+    return written
 
 
 def _scalar(name: str, value: float, epsilon_note: str) -> Summary.Value:
@@ -77,8 +91,12 @@ def _append(run: Path, events: list[Event]) -> None:
     # Each process has its own file: an earlier one may end in a partial record. The library's EventFileWriter writes on
     # a thread, and would hang on a full disk.
     run.mkdir(exist_ok=True)
-    with (run / f"{_FILE_PREFIX}{_STARTED_NS}.{os.getpid()}").open("ab") as file:
-        header = [] if file.tell() else [Event(wall_time=time.time(), file_version="brain.Event:2")]
+    path = run / f"{_FILE_PREFIX}{_STARTED_NS}.{os.getpid()}"
+    with path.open("ab") as file:
         writer = RecordWriter(file)
-        for event in itertools.chain(header, events):
+        is_empty = file.tell() == 0
+        if is_empty:
+            header = Event(wall_time=time.time(), file_version="brain.Event:2")
+            writer.write(header.SerializeToString())
+        for event in events:
             writer.write(event.SerializeToString())

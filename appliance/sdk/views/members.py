@@ -16,9 +16,10 @@ class MemberRequestView(Struct, frozen=True):
 
     Attributes:
         node: the member concerned; empty for the migration from a shared CA.
-        by: the members that have asked for it.
+        by: the members that have asked for the change.
         missing: the number of further voters that must ask.
-        fingerprint: that of the member file to be admitted, if any.
+        fingerprint: the fingerprint of the member file to be admitted; empty if the change admits no file.
+        text: the request, for display.
         command: the command with which another member agrees.
     """
 
@@ -36,9 +37,10 @@ class MemberChangeView(Struct, frozen=True):
 
     Attributes:
         kind: ``added``, ``removed``, ``replaced``, ``updated``, ``demoted``, ``migrated`` or ``recovered``.
-        by: the members that asked for it.
-        at: the leader's Unix time.
-        fingerprint: that of the member's new record, if it has a trust anchor.
+        by: the members that asked for the change.
+        at: the Unix time of the change, by the leader's clock.
+        fingerprint: the fingerprint of the member's new record, if that has a trust anchor; otherwise empty.
+        text: the change, for display.
     """
 
     kind: str
@@ -56,11 +58,13 @@ class MembersView(Struct, frozen=True):
         learners: new nodes that become voters once they have caught up.
         removals: for each member, the sites that have requested its removal.
         askers_needed: the number of sites that must request a member's removal, unless the member requests it itself.
-            With trust anchors, an admission needs as many.
-        requests, changes: the pending membership changes, and the past ones, oldest first.
-        fingerprints, cluster_fingerprint: those of the members and of the cluster file; empty with a shared CA.
-        record: this node's committed record, if it has a trust anchor.
-        trust_notice: as in ``Status``.
+            With trust anchors, an admission needs the same number of requests.
+        requests: the pending membership changes.
+        changes: the past membership changes, oldest first.
+        fingerprints: each member's fingerprint; empty with a shared CA.
+        cluster_fingerprint: the fingerprint of the cluster file; empty with a shared CA.
+        record: this node's committed record; None unless the node has its own trust anchor.
+        trust_notice: with a shared CA, a text that says who can take over the cluster; otherwise empty.
     """
 
     voters: dict[NodeName, Member]

@@ -17,7 +17,7 @@ class ProblemView(Struct, frozen=True):
         node: the affected node; None for a cluster-wide problem.
         study: the affected study, if any.
         stops: whether the problem blocks the cluster's progress.
-        since_s: seconds since this node first saw it; None if not applicable.
+        since_s: seconds since this node first saw the problem; None if not applicable.
         waits_for: the sites that a blocked study waits for; empty if there are none, or this node does not know.
     """
 
