@@ -45,7 +45,7 @@ LARGE_MODEL_BYTES = 16 * 2**20
 
 def is_large(trainer: Trainer) -> bool:
     """Return whether a network is too large to train between rounds. Frozen weights count: they cost time too."""
-    return trainer.network.total_bytes > LARGE_MODEL_BYTES
+    return trainer.trainable_network.total_bytes > LARGE_MODEL_BYTES
 
 
 def _warm_up_epochs(task: Task, epochs: int, rounds: int | None) -> int | None:
@@ -193,7 +193,7 @@ class LocalTraining:
     def _run_builtin_loop(self, stop: Event) -> bool:
         """Run the remaining rounds with the built-in training loop; return whether training is done."""
         trainer = self._trainer
-        network = trainer.network
+        network = trainer.trainable_network
         epochs = trainer.settings.epochs
         if self._state is None:
             network.load(self.best_model)
@@ -239,7 +239,7 @@ class LocalTraining:
     def _run_custom_loop(self, stop: Event) -> bool:
         """Run the task's custom loop for each round, from the latest weights; return whether training is done."""
         trainer = self._trainer
-        network = trainer.network
+        network = trainer.trainable_network
         epochs = trainer.settings.epochs
         if self._custom_loop_state is None:
             start_epoch = 0
@@ -266,7 +266,7 @@ class LocalTraining:
 
     def _end_epoch(self, epoch: int, stop: Event) -> bool:
         """Evaluate the network after an epoch and save it if it is the best so far; return whether training is done."""
-        network = self._trainer.network
+        network = self._trainer.trainable_network
         loss = self._validation_loss(stop)
         network.module.train()
 
