@@ -10,8 +10,8 @@ REPLICATION = (
     Mutation(
         "no first entry in a term",
         LEADER,
-        '        self.append("leads", self._node.encode())\n',
-        "",
+        "self.append(TERM_START, self._node.encode())",
+        "pass",
         "entries of earlier terms are never committed, and the new leader cannot act (6.4)",
     ),
     Mutation(
@@ -24,50 +24,51 @@ REPLICATION = (
     Mutation(
         "sent entries counted as acknowledged",
         LEADER,
-        "            follower.match = max(follower.match, reply.index)\n",
-        "            follower.match = max(follower.match, reply.index, follower.next - 1)\n",
+        "if not follower.probing or reply.index >= probe_index:",
+        "follower.match = max(follower.match, follower.next - 1)\n"
+        "            if not follower.probing or reply.index >= probe_index:",
         "in-flight or lost entries count as replicated",
     ),
     Mutation(
         "lost entries not retransmitted",
         LEADER,
-        "            if behind and not follower.probing and follower.match == follower.match_at_heartbeat:\n",
-        "            if behind and not follower.probing and follower.match < 0:\n",
+        "if is_stalled and not follower.probing:",
+        "if False:",
         "each loss costs an extra round trip for the follower's rejection",
     ),
     Mutation(
         "probing restarts at entry 1",
         LEADER,
-        "            if behind and not follower.probing and follower.match == follower.match_at_heartbeat:\n",
-        "            if behind and follower.match == follower.match_at_heartbeat:\n",
+        "if is_stalled and not follower.probing:",
+        "if is_stalled:",
         "a new leader sends its whole log to every follower",
     ),
     Mutation(
         "keep-alive reply resets the probe",
         LEADER,
-        "            if not follower.probing or reply.index >= follower.next - 1:\n",
-        "            if follower.probing:\n                follower.next = follower.match + 1\n            if True:\n",
+        "if not follower.probing or reply.index >= probe_index:",
+        "if follower.probing:\n                follower.next = follower.match + 1\n            if True:",
         "a slow disk at an election causes the whole log to be resent",
     ),
     Mutation(
         "no back-off",
         LEADER,
-        "follower.next = min(reply.index - 1, possible_match) + 1 if reply.index else 1",
-        "follower.next = reply.index + 1",
+        "min(rejection.index - 1, hinted_match)",
+        "rejection.index",
         "a follower with a conflicting log gets the same probe forever (5.3)",
     ),
     Mutation(
         "back-off by one entry",
         LEADER,
-        "follower.next = min(reply.index - 1, possible_match) + 1 if reply.index else 1",
-        "follower.next = max(reply.index, 1)",
+        "min(rejection.index - 1, hinted_match)",
+        "rejection.index - 1",
         "one message per conflicting entry instead of per term (end of 5.3)",
     ),
     Mutation(
         "back-off too far",
         LOG,
-        "return min(index, self.compacted_index + bisect_right(self._entries, term, key=lambda entry: entry.term))",
-        "return min(index, self.compacted_index)",
+        " + entries_up_to_term",
+        "",
         "entries that the follower already has are resent",
     ),
     Mutation(
@@ -80,19 +81,15 @@ REPLICATION = (
     Mutation(
         "follower acknowledges its whole log",
         FOLLOWER,
-        "return AppendEntriesReply(term, True, match_index, certified_index, NULL_ENTRY_ID, is_ahead)",
-        "return AppendEntriesReply(term, True, log.last_index, certified_index, NULL_ENTRY_ID, is_ahead)",
+        "index=match_index",
+        "index=log.last_index",
         "a tail that the leader lacks counts as replicated",
     ),
     Mutation(
         "conflicting entries kept",
         LOG,
-        "                self.truncate(entry.index)\n"
-        "                self.append(entries[position:])\n"
-        "                break\n",
-        "                if entry.index > self.last_index:\n"
-        "                    self.append(entries[position:])\n"
-        "                break\n",
+        "return None\n\n            self.truncate(entry.index)",
+        "return None\n            if entry.index <= self.last_index:\n                break",
         "a follower acknowledges entries although it has others at those indexes",
     ),
     Mutation(
@@ -106,15 +103,23 @@ REPLICATION = (
     Mutation(
         "conflict with committed entries acknowledged",
         LOG,
-        "                    return None\n",
-        "                    return previous + len(entries)\n",
+        "or replaces_same_term:\n"
+        "                return None\n"
+        "            previous_term = self.term_at(entry.index - 1) or 0\n"
+        "            if entry.term < previous_term:\n"
+        "                return None",
+        "or replaces_same_term:\n"
+        "                return previous + len(entries)\n"
+        "            previous_term = self.term_at(entry.index - 1) or 0\n"
+        "            if entry.term < previous_term:\n"
+        "                return previous + len(entries)",
         "a leader that contradicts committed entries is not reported",
     ),
     Mutation(
         "truncation not persisted",
         LOG,
-        "            self._truncate_from = min(index, self._truncate_from or index)\n",
-        "            self._truncate_from = None\n",
+        "self._truncate_from = index",
+        "self._truncate_from = None",
         "the old tail reappears after a restart",
     ),
     Mutation(

@@ -17,8 +17,8 @@ SECAGG = (
     Mutation(
         "mask reused",
         MASKING,
-        "if not self.seed or not self.is_ready or self._is_used:",
-        "if not self.seed or not self.is_ready:",
+        "not is_ready_member or self._is_used",
+        "not is_ready_member",
         "the difference between two updates is revealed",
     ),
     Mutation(
@@ -31,29 +31,29 @@ SECAGG = (
     Mutation(
         "second sum of a round unmasked",
         SHARE_STORE,
-        "unmasked[0] > round_ or (unmasked[0] == round_ and base == self._state.base)",
-        "unmasked[0] > round_",
+        "if released_round == round_ and base == self._state.base:",
+        "if False:",
         "the difference between two sums can reveal an update",
     ),
     Mutation(
         "seed commitment of one holder trusted",
         UNMASKING,
-        "if count >= min(2, len(self.masked_sum.holders))",
-        "if count",
+        "if len(shares) < min_agreeing_holders:",
+        "if False:",
         "a member that sends a false seed invalidates the round",
     ),
     Mutation(
         "another cohort summed on the same model",
         STUDIES,
-        "if required not in (None, masked_sum.members):",
+        "if required is not None and required != masked_sum.members:",
         "if False:",
         "the difference between both sums reveals one site's statistics",
     ),
     Mutation(
         "model of a sum not verified",
         "appliance/federation/validation/models.py",
-        "    _require_equal(entry, downgrade_to(expected, context.studies.protocol))\n    wait_for(",
-        "    wait_for(",
+        "_require_equal(entry, expected)\n    wait_for(entry.digest",
+        "wait_for(entry.digest",
         "a leader makes all sites train on a model of its choice",
     ),
     Mutation(
@@ -80,7 +80,7 @@ SECAGG = (
     Mutation(
         "invalid sum accepted in protocol 1",
         LEGACY_ENCODING,
-        "if np.abs(delta).max() > CLIPPING_RANGE * (1 + 1e-3):",
+        "if np.abs(delta).max() > _MAX_MEAN_CHANGE:",
         "if False:",
         "one member ruins the global model",
     ),
@@ -94,15 +94,15 @@ SECAGG = (
     Mutation(
         "invalid sum accepted",
         DECODING,
-        "> max_total:",
-        "> 2 * max_total:",
+        "max_total=scale + sites",
+        "max_total=2 * (scale + sites)",
         "one member ruins the global model",
     ),
     Mutation(
         "checksum of quantized values ignored",
         "appliance/federation/secagg/quantization.py",
-        "if _checksum(integers) == words[-1] else None",
-        "if True else None",
+        "if _checksum(integers) != words[-1]:",
+        "if False:",
         "garbage under the mask becomes the global model",
     ),
     Mutation(
@@ -136,8 +136,8 @@ SECAGG = (
     Mutation(
         "range words not random",
         RANGES,
-        "(noise * is_reached)",
-        "(np.ones_like(noise) * is_reached)",
+        "np.where(is_reached, noise,",
+        "np.where(is_reached, np.ones_like(noise),",
         "the sum reveals every member's level",
     ),
     Mutation(
@@ -157,8 +157,8 @@ SECAGG = (
     Mutation(
         "altered site report accepted",
         COHORT_VALIDATION,
-        "replace(own, min_limits=Norms()) != (update and update.report)",
-        "False",
+        "if view.update is None or announced_report != view.update.report:",
+        "if False:",
         "a leader forges the sites' votes and norm limits",
     ),
     Mutation(
@@ -171,8 +171,8 @@ SECAGG = (
     Mutation(
         "vote without f + 1 sites",
         "appliance/federation/studies/site_metrics.py",
-        "max_faulty if len(metrics) > max_faulty else 0",
-        "0",
+        "max(votes_needed, max_faulty + 1)",
+        "votes_needed",
         "f sites choose the best model",
     ),
 )

@@ -35,9 +35,8 @@ SECRECY = (
     Mutation(
         "padding not checked",
         PADDING,
-        '    if bytes(view[end:]).strip(b"\\0"):\n'
-        '        raise RemoteError("envelope: its padding is not all zeros")\n',
-        "",
+        'if padding.strip(b"\\0"):',
+        "if False:",
         "one plaintext has many encodings",
     ),
     Mutation(
@@ -65,15 +64,15 @@ SECRECY = (
     Mutation(
         "token accepted twice",
         SEALED_AGGREGATOR,
-        '            return "" if accepted_id == update.update_id else "its token was used for another update"\n',
-        '            return ""\n',
+        '"its token was used for another update"',
+        '""',
         "a member is told that both of its updates count",
     ),
     Mutation(
         "update without a token counts as a member's",
         SEALED_AGGREGATOR,
-        "            elif rejection and update.token and update.token not in self.accepted:\n",
-        "            elif rejection and update.token not in self.accepted:\n",
+        "if update.token:",
+        "if True:",
         "forged updates close a round early",
     ),
     Mutation(
@@ -86,8 +85,8 @@ SECRECY = (
     Mutation(
         "second token for a member",
         BLIND_TOKENS,
-        "        elif previous != blinded:\n",
-        "        elif previous != blinded and not blinded:\n",
+        "if previous_blinded != blinded:",
+        "if previous_blinded != blinded and not blinded:",
         "a member submits any number of updates",
     ),
     Mutation(
@@ -107,8 +106,8 @@ SECRECY = (
     Mutation(
         "degenerate blinded message signed",
         BLIND_RSA,
-        "    if len(blinded) != _modulus_bytes(key) or not 1 < number < n - 1 or math.gcd(number, n) != 1:\n",
-        "    if len(blinded) != _modulus_bytes(key) or number >= n:\n",
+        "not is_in_range or math.gcd(number, n) != 1",
+        "len(blinded) != modulus_bytes or number >= n",
         "0, 1 and -1 are signed, and cannot be blinded",
     ),
     Mutation(
@@ -128,15 +127,17 @@ SECRECY = (
     Mutation(
         "second secret ignored",
         KEYS,
-        "derive(secret + extra_secret)",
-        "derive(secret)",
+        "key + kem_secret, info=HYBRID_LABEL + transcript_hash)\n"
+        "    if recipient.secret:\n"
+        "        key = _hkdf(key + recipient.secret",
+        "key, info=HYBRID_LABEL + transcript_hash)\n    if recipient.secret:\n        key = _hkdf(key",
         "breaking RSA is enough to decrypt hybrid envelopes",
     ),
     Mutation(
         "reply secret ignored",
         KEYS,
-        "(REPLY_LABEL, recipient.secret)",
-        '(REPLY_LABEL, b"")',
+        "if recipient.secret:",
+        "if False:",
         "only the short-lived key protects a reply",
     ),
     Mutation(
@@ -149,8 +150,8 @@ SECRECY = (
     Mutation(
         "weaker suite accepted",
         KEYS,
-        '    if bool(kem_key) != (suite == "rsa+mlkem768"):\n',
-        '    if kem_key and suite == "rsa":\n',
+        "if key_suite != suite:",
+        'if kem_key and suite == "rsa":',
         "a leader downgrades all nodes to RSA alone",
     ),
     Mutation(
@@ -163,8 +164,8 @@ SECRECY = (
     Mutation(
         "CRL not checked by TLS",
         IDENTITY,
-        "        context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF\n",
-        "",
+        "context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF",
+        "pass",
         "a revoked node still connects",
     ),
     Mutation(

@@ -20,17 +20,15 @@ SIGNATURES = (
     Mutation(
         "leader commits in one phase",
         LEADER,
-        '        if vote.kind == "held":\n'
-        '            self._cast_own_vote(Vote("sure", vote.members, vote.mark))\n'
-        "            return\n",
-        "",
+        "if vote.kind == PREPARE:\n            self._cast_own_vote(",
+        "if False:\n            self._cast_own_vote(",
         "an entry is committed for which the next leader has no QC",
     ),
     Mutation(
         "follower commits in one phase",
         CORE,
-        '            if vote.kind == "sure":\n                self._certified.commit(verified)\n',
-        '            if vote.kind in {"held", "sure"}:\n                self._certified.commit(verified)\n',
+        "if vote.kind == COMMIT:",
+        "if vote.kind in {PREPARE, COMMIT}:",
         "an entry is committed for which the next leader has no QC",
     ),
     Mutation(
@@ -50,64 +48,64 @@ SIGNATURES = (
     Mutation(
         "candidate accepts later QCs",
         CORE,
-        "elif self.role is Role.FOLLOWER:",
+        "elif self._roles.role is Role.FOLLOWER:",
         "elif self._leader_state is None:",
         "its log diverges from the prepared point in its election QC, and nobody signs for it",
     ),
     Mutation(
         "prepare vote ignores the election point",
         CORE,
-        "point.index <= commit or not self._log.matches(base):",
-        "point.index <= commit:",
+        " or not self._log.matches(election_point)",
+        "",
         "a leader overwrites the committed entries with which it was elected",
     ),
     Mutation(
         "vote for an earlier leader after a later election",
         CORE,
-        "if vote.mark.term == self._ballot.term and",
-        "if vote.mark.term and",
+        "if vote.point.term != self._ballot.term:",
+        "if not vote.point.term:",
         "an earlier leader commits entries that the later one lacks",
     ),
     Mutation(
         "leader may overwrite its own entries",
         LOG,
-        "is_same_term = entry.index <= self.last_index and self.last_term == term",
-        "is_same_term = False",
+        " or replaces_same_term:",
+        ":",
         "a node signs two histories for one index and term",
     ),
     Mutation(
         "leader may append to an earlier term",
         LOG,
-        "if entry.index <= self.commit or is_same_term or entry.term < (self.term_at(entry.index - 1) or 0):",
-        "if entry.index <= self.commit or is_same_term:",
+        "if entry.term < previous_term:",
+        "if False:",
         "terms decrease along the log",
     ),
     Mutation(
         "malformed payload accepted",
         FOLLOWER,
-        "if is_malformed or (bft_mode if is_legacy else not is_well_formed(entry)):",
-        "if is_malformed:",
+        "if not is_acceptable:",
+        "if is_wrong_term_start:",
         "an entry is committed that no correct leader proposes, and that nobody can decode",
     ),
     Mutation(
         "first entry may name another leader",
         FOLLOWER,
-        "if is_malformed or (bft_mode if is_legacy else not is_well_formed(entry)):",
-        "if bft_mode if is_legacy else not is_well_formed(entry):",
+        "if is_wrong_term_start:",
+        "if False:",
         "a leader attributes its term to another node, which distorts the rotation",
     ),
     Mutation(
         "unchained entries accepted in BFT mode",
         FOLLOWER,
-        "if is_malformed or (bft_mode if is_legacy else not is_well_formed(entry)):",
-        "if is_malformed or (not is_legacy and not is_well_formed(entry)):",
+        "is_acceptable = not bft_mode",
+        "is_acceptable = True",
         "a Byzantine leader equivocates with entries disguised as those of release 0.1",
     ),
     Mutation(
         "prepare vote without validation",
         CORE,
-        "not unvalidated\n            or self._validate(",
-        "True\n            or self._validate(",
+        "if unvalidated:",
+        "if False:",
         "a model is committed that no node has",
     ),
     Mutation(
@@ -127,9 +125,11 @@ SIGNATURES = (
     Mutation(
         "signed vote not verified",
         QUORUM_CERTIFICATES,
-        "if name != self._node and not self._keys.verify(name, encode_vote(vote), signature, "
-        "voters.consensus_key(name)):",
-        "if not signature:",
+        "if name != self._node:\n"
+        "            key = voters.consensus_key(name)\n"
+        "            if not self._keys.verify(name, encode_vote(vote), signature, key):\n"
+        "                raise",
+        "if not signature:\n            raise",
         "a leader broadcasts a QC that nobody accepts, and continues without a quorum",
     ),
     Mutation(
@@ -149,64 +149,76 @@ SIGNATURES = (
     Mutation(
         "prepared entries not stored",
         CERTIFIED_STATE,
-        "tuple(self._log.entries(self._log.commit + 1, point.index)),",
-        "(),",
+        "tuple(self._log.entries(self._log.commit + 1, point.index))",
+        "()",
         "after a leader that prepared nothing, no node can restore them",
     ),
     Mutation(
         "vote beyond a second voter change",
         CERTIFIED_STATE,
-        "return voters_key == self.voters.latest.key and (blocked is None or point.index < blocked)",
-        "return voters_key == self.voters.latest.key",
+        "if blocked_index is not None and point.index >= blocked_index:",
+        "if False:",
         "quorums of the first and the last voter set share no correct node",
     ),
     Mutation(
         "voter change signed for a stale voter set",
         CERTIFIED_STATE,
-        "return voters_key == self.voters.latest.key and (blocked is None or point.index < blocked)",
-        "return self.voters.find(voters_key) is not None and (blocked is None or point.index < blocked)",
+        "return voters_key == self.voters.latest.key",
+        "return self.voters.find(voters_key) is not None",
         "former voters change the membership again",
     ),
     Mutation(
         "several voters change at once",
         MEMBERSHIP,
-        "return changes <= 1 and other.guarded >= self.guarded",
-        "return other.guarded >= self.guarded",
+        "return changes <= 1",
+        "return True",
         "one entry of a Byzantine leader replaces all other voters (4.1)",
     ),
     Mutation(
         "BFT mode can be disabled",
         MEMBERSHIP,
-        "return changes <= 1 and other.guarded >= self.guarded",
-        "return changes <= 1",
+        "if self.guarded and not other.guarded:\n"
+        "            return False\n"
+        "        if self.is_anchored and not other.is_anchored:\n"
+        "            return False\n"
+        "\n"
+        "        added_or_removed = self.voters.keys() ^ other.voters.keys()\n"
+        "        changes = len(added_or_removed)\n"
+        "        if other.guarded and not self.guarded:",
+        "if self.is_anchored and not other.is_anchored:\n"
+        "            return False\n"
+        "\n"
+        "        added_or_removed = self.voters.keys() ^ other.voters.keys()\n"
+        "        changes = len(added_or_removed)\n"
+        "        if other.guarded != self.guarded:",
         "one entry of a Byzantine leader reduces the quorum to a simple majority",
     ),
     Mutation(
         "BFT mode enabled by a simple majority",
         MEMBERSHIP,
-        "return quorum(len(self.voters), max_byzantine(len(self.voters)) if latest.guarded else 0)",
+        "return quorum(num_voters, max_faulty)",
         "return self.quorum",
         "a quorum that shares only a Byzantine node with that majority can overwrite its entries",
     ),
     Mutation(
         "voter change not bound to its QC",
         QUORUM_CERTIFICATES,
-        'if vote.kind != "sure" or not chain_matches:',
-        'if vote.kind != "sure":',
+        " or not _chains_to(change, vote.point)",
+        "",
         "any QC certifies any voter set",
     ),
     Mutation(
         "voter change accepted with a prepare QC",
         QUORUM_CERTIFICATES,
-        'if vote.kind != "sure" or not chain_matches:',
-        "if not chain_matches:",
+        "vote.kind != COMMIT or ",
+        "",
         "a node counts the votes of a membership that was never committed",
     ),
     Mutation(
         "voter change accepted without signatures",
         QUORUM_CERTIFICATES,
-        "if change.entry.index <= self.latest_index or self.verify(change.proof, new) is None:",
-        "if change.entry.index <= self.latest_index:",
+        "if self.verify(change.commit_qc, new) is None:",
+        "if False:",
         "a Byzantine node declares itself the only voter",
     ),
 )

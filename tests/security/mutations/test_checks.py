@@ -13,8 +13,10 @@ ROOT = Path(__file__).parents[3]
 
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_mutation_applies_to_current_source(mutation: Mutation) -> None:
-    """A stale mutation would hide a missing check."""
-    assert mutation.mutated_source(ROOT) != (ROOT / mutation.file).read_text()
+    """A stale mutation would hide a missing check, and so would a mutant that fails because it does not compile."""
+    mutant = mutation.mutated_source(ROOT)
+    assert mutant != (ROOT / mutation.file).read_text()
+    compile(mutant, mutation.file, "exec")
 
 
 def test_failure_summary_names_seed_or_test() -> None:
