@@ -4,7 +4,6 @@ import dataclasses
 import math
 from collections.abc import Mapping
 from threading import Event
-from typing import Any
 
 import numpy as np
 from msgspec.structs import replace
@@ -23,10 +22,12 @@ from appliance.protocol.settings import Machine
 from appliance.protocol.study import Study
 from appliance.trainer.dry_run import describe_task, format_rows
 from appliance.trainer.evaluation.evaluator import HeartbeatCallback
+from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer, TrainingResult
+from appliance.trainer.training.local_layer_store import LocalLayerStore
 from appliance.trainer.trees.model import TreeModel, load_model
 from appliance.trainer.trees.score_cache import CHUNK_ROWS, CachingModel
 from appliance.trainer.trees.site_sums import SiteSums
@@ -66,11 +67,32 @@ class TreeTrainer(Trainer):
     network: TreeNetwork
     task: TabularTask
 
-    def __init__(self, study: Study, task: Task, machine: Machine, **settings: Any) -> None:
-        """``settings`` are the keyword arguments of ``Trainer``."""
+    def __init__(
+        self,
+        study: Study,
+        task: Task,
+        machine: Machine,
+        *,
+        min_validation_samples: int,
+        share_subset: bool,
+        account: PrivacyAccount | None,
+        layer_store: LocalLayerStore,
+        may_train: bool,
+    ) -> None:
+        """See ``Trainer`` for the keyword arguments."""
         self.study = study
         self.options = parse_options(study.task.options)
-        super().__init__(study.training, task, replace(machine, device="cpu"), **settings)
+        super().__init__(
+            study.training,
+            task,
+            replace(machine, device="cpu"),
+            min_validation_samples=min_validation_samples,
+            share_subset=share_subset,
+            account=account,
+            layer_store=layer_store,
+            may_train=may_train,
+        )
+
         self.evaluator.batch_size = CHUNK_ROWS
         self._sums = SiteSums(self.task, self.options)
 
