@@ -8,72 +8,131 @@ from appliance.tables.table import Table
 from appliance.tables.value_matching import CodeList, code_value, normalize_value, normalizer
 
 _MAX_MERGED_VALUES = 100
+_THIS_SITE = 0
+"""The index of this site's table."""
 
 
 def infer_columns(tables: Sequence[Table], label: str, *, is_complete: bool, has_protocol_3: bool) -> list[Column]:
-    """Infer all columns but the label. This site's table is the first; ``is_complete`` if no site has another."""
-    by_name, unnamed = dict[str, list[Column]](), list[Column]()
+    """Infer all columns but the label.
+
+    This site's table is the first of ``tables``. ``is_complete`` says that they include the table of every site.
+    """
+    versions_by_name = dict[str, list[Column]]()
+    unnamed = list[Column]()
     for index, table in enumerate(tables):
-        names = [each for each in table.names if each != table.file_name(label)]
-        columns = [infer_column(table, each, table.mapping.study_name(each)) for each in names]
-        for column in (*columns, *(Column(each, Kind.UNREADABLE) for each in table.unreadable)):
+        for column in _infer_table_columns(table, label):
             if column.kind != Kind.BAD_NAME:
-                by_name.setdefault(normalize_value(column.name), []).append(replace(column, table=index))
-            elif not index:
+                versions = versions_by_name.setdefault(normalize_value(column.name), [])
+                versions.append(replace(column, table=index))
+            elif index == _THIS_SITE:
                 unnamed.append(column)
-    result = []
-    for found in by_name.values():
-        varying = [each for each in found if each.kind not in {Kind.CONSTANT, Kind.EMPTY}]
-        column = _merge(varying) if varying else _merge_constant(found, tables, is_complete=is_complete)
-        constant = [each for each in found if each.kind == Kind.CONSTANT]
-        kinds = {each.kind for each in varying} | {kind_elsewhere(tables[each.table], each.name) for each in constant}
-        column = replace(column, is_mixed=len(kinds - {Kind.CONSTANT}) > 1)
+
+    columns = []
+    for versions in versions_by_name.values():
+        merged = _merge(versions, tables, is_complete=is_complete)
         if has_protocol_3:
-            result.append(replace(column, is_optional=len(found) < len(tables)))
-        elif not found[0].table:
-            result.append(found[0] if column.kind == Kind.UNTYPED else column)
-    return result + unnamed
+            columns.append(replace(merged, is_optional=len(versions) < len(tables)))
+        elif versions[0].table == _THIS_SITE:
+            if merged.kind == Kind.UNTYPED:
+                columns.append(versions[0])
+            else:
+                columns.append(merged)
+    return columns + unnamed
 
 
-def _deciding_column(found: Sequence[Column]) -> Column:
-    """Return the first column of the kind that suits all tables. The one with most values is the best evidence."""
-    kind = max(found, key=lambda each: each.present).kind
-    kinds = {each.kind for each in found}
+def _infer_table_columns(table: Table, label: str) -> list[Column]:
+    names = [name for name in table.names if name != table.file_name(label)]
+    readable = [infer_column(table, name, table.mapping.study_name(name)) for name in names]
+    unreadable = [Column(name=name, kind=Kind.UNREADABLE) for name in table.unreadable]
+    return readable + unreadable
+
+
+def _merge(versions: Sequence[Column], tables: Sequence[Table], *, is_complete: bool) -> Column:
+    """Merge the versions that several tables have of one column."""
+    varying = [column for column in versions if column.kind not in {Kind.CONSTANT, Kind.EMPTY}]
+    if varying:
+        merged = _merge_varying(varying)
+    else:
+        merged = _merge_constant(versions, tables, is_complete=is_complete)
+
+    kinds = {column.kind for column in varying}
+    for column in versions:
+        if column.kind == Kind.CONSTANT:
+            kinds.add(kind_elsewhere(tables[column.table], column.name))
+    kinds.discard(Kind.CONSTANT)
+    return replace(merged, is_mixed=len(kinds) > 1)
+
+
+def _deciding_column(versions: Sequence[Column]) -> Column:
+    """Return the first version whose kind suits all tables. The version with most values is the best evidence."""
+    fullest = max(versions, key=lambda column: column.present)
+    kinds = {column.kind for column in versions}
+    has_few_values = all(column.distinct <= _MAX_MERGED_VALUES for column in versions)
+
     if Kind.UNREADABLE in kinds:
         kind = Kind.UNREADABLE
-    elif kinds == {Kind.NUMBER, Kind.CATEGORY} and all(each.distinct <= _MAX_MERGED_VALUES for each in found):
+    elif kinds == {Kind.NUMBER, Kind.CATEGORY} and has_few_values:
         kind = Kind.CATEGORY  # such as the stages 1 and 2 in one table, and 2a in another
-    return next(each for each in found if each.kind == kind)
+    else:
+        kind = fullest.kind
+    return next(column for column in versions if column.kind == kind)
 
 
-def _merge(found: Sequence[Column]) -> Column:
-    """Return one column, with the category values of all."""
-    first = _deciding_column(found)
-    values = [*first.values]
-    if first.kind != Kind.CATEGORY:
-        return first
-    distinct, is_disjoint = first.distinct, False
-    for column in found:
-        normalize = normalizer(column.values if _count_cased(column.values) > _count_cased(values) else values)
-        listed = CodeList(map(normalize, values))
-        new = [value for value in column.values if listed.find(normalize(value)) is None]
-        is_disjoint |= bool(first.values and new and new == column.values)
-        values, distinct = values + new, max(distinct + len(new), column.distinct)
-    values = sort_values(values) if first.values and len(values) <= _MAX_MERGED_VALUES else []
-    return replace(first, values=values, distinct=distinct, is_disjoint=is_disjoint)
+def _merge_varying(versions: Sequence[Column]) -> Column:
+    """Return one column, with the category values of all its versions."""
+    deciding = _deciding_column(versions)
+    if deciding.kind != Kind.CATEGORY:
+        return deciding
+
+    values = [*deciding.values]
+    distinct = deciding.distinct
+    is_disjoint = False
+    for column in versions:
+        new_values = _unlisted_values(column, values)
+        shares_no_value = bool(new_values) and new_values == column.values
+        if deciding.values and shares_no_value:
+            is_disjoint = True
+        values += new_values
+        distinct = max(distinct + len(new_values), column.distinct)
+
+    can_list_values = bool(deciding.values) and len(values) <= _MAX_MERGED_VALUES
+    listed = sort_values(values) if can_list_values else []
+    return replace(deciding, values=listed, distinct=distinct, is_disjoint=is_disjoint)
+
+
+def _unlisted_values(column: Column, listed: Sequence[str]) -> list[str]:
+    """Return the column's values that ``listed`` has in no spelling."""
+    if _count_cased(column.values) > _count_cased(listed):
+        normalize = normalizer(column.values)
+    else:
+        normalize = normalizer(listed)
+
+    codes = CodeList(map(normalize, listed))
+    return [value for value in column.values if codes.find(normalize(value)) is None]
 
 
 def _count_cased(values: Sequence[str]) -> int:
-    return len(values) - len({*map(normalize_value, values)})
+    """Count the values that normalization would merge with an earlier value, as it merges Aa with AA."""
+    normalized = {normalize_value(value) for value in values}
+    return len(values) - len(normalized)
 
 
-def _merge_constant(found: Sequence[Column], tables: Sequence[Table], *, is_complete: bool) -> Column:
+def _merge_constant(versions: Sequence[Column], tables: Sequence[Table], *, is_complete: bool) -> Column:
     """Return a column that varies in none of the tables. It may still differ between them, or vary at other sites."""
-    first = next((each for each in found if each.kind == Kind.CONSTANT), found[0])
-    counts = (value_counts(tables[each.table], tables[each.table].file_name(each.name)) for each in found)
-    values = {code_value(normalize_value(value)) for each in counts for value in each}
-    if is_complete and len(values) <= 1:
-        return first
-    kind = kind_elsewhere(tables[first.table], first.name)
+    constant = [column for column in versions if column.kind == Kind.CONSTANT]
+    deciding = constant[0] if constant else versions[0]
+
+    codes = set()
+    for column in versions:
+        table = tables[column.table]
+        for value in value_counts(table, table.file_name(column.name)):
+            code = code_value(normalize_value(value))
+            codes.add(code)
+    if is_complete and len(codes) <= 1:
+        return deciding
+
+    kind = kind_elsewhere(tables[deciding.table], deciding.name)
     is_site_code = is_complete and kind == Kind.NUMBER
-    return replace(first, kind=Kind.CATEGORY if is_site_code else kind, is_constant=True)
+    if is_site_code:
+        kind = Kind.CATEGORY
+    return replace(deciding, kind=kind, is_constant=True)

@@ -7,9 +7,11 @@ from appliance.protocol.bundle import Bundle
 
 
 def short_path(path: Path) -> Path:
-    """Return a path relative to the working directory if it is below it."""
+    """Return a path below the working directory as a relative path, and any other path unchanged."""
     resolved = path.resolve()
-    return resolved.relative_to(Path.cwd()) if resolved.is_relative_to(Path.cwd()) else path
+    if resolved.is_relative_to(Path.cwd()):
+        return resolved.relative_to(Path.cwd())
+    return path
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,8 +21,9 @@ class Draft:
     Attributes:
         report: what was inferred, as headings with their texts.
         copied: the values from this site's table that the file contains, by column.
-        code: the source files to write with it.
-        bundle, source: the code that the study carries, and the directory that it comes from.
+        code: the source files to write with the study file.
+        bundle: the code that the study carries, if any.
+        source: the directory that the bundle comes from.
     """
 
     text: str

@@ -10,7 +10,7 @@ from appliance.protocol.settings import Data
 
 
 class DraftJob(Job[Draft], frozen=True):
-    """``datasets`` has this site's data, and then any of other sites."""
+    """A job that drafts a study. ``datasets`` has this site's dataset first, and then any datasets of other sites."""
 
     result_type: ClassVar[Any] = Draft
 

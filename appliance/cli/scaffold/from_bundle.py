@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import glob
-import itertools
 import os
 import re
 import shutil
@@ -30,6 +29,9 @@ from appliance.protocol.settings import SCRIPT_TASK, Training
 from appliance.system.files import state_errors
 
 _MAX_SHOWN_OMITTED = 12
+_CODE_KEY_COMMENT = re.compile(r"(?m)^# Remove the key code .*\n")
+_PIN_LINE = re.compile(r"(?m)^(?P<prefix>(?:task\.)?)(code|bundle) *=.*\n?")
+_TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
 
 
 def draft_from_entry(name: str, entry: str, target: Target) -> Draft:
@@ -38,47 +40,75 @@ def draft_from_entry(name: str, entry: str, target: Target) -> Draft:
     if entry.endswith(".py"):
         script = pair("script", os.path.normpath(entry), "each site's trainer starts it")
         task = f"{pair('name', SCRIPT_TASK)}\n[task.options]\n{script}"
-    return Draft(render(name, task, Training(epochs=2, batch_size=32), "loss", target), [("task", entry)])
+
+    training = Training(epochs=2, batch_size=32)
+    text = render(name, task, training, watch="loss", target=target)
+    return Draft(text=text, report=[("task", entry)])
 
 
 def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str]) -> Draft:
-    """Add the files of ``source`` to a draft, with those that it is about to write there. Raises OperatorError."""
-    files, omitted = collect_files(source, include, out) if source.exists() or not draft.code else ({}, [])
-    files |= {path.relative_to(source).as_posix(): text for path, text in draft.code.items()}
+    """Bundle the files of ``source``, and the files that the draft is about to write there. Raises OperatorError."""
+    files: dict[str, str] = {}
+    omitted: list[str] = []
+    if source.exists() or not draft.code:
+        files, omitted = collect_files(source, include, out)
+
+    for path, text in draft.code.items():
+        name = path.relative_to(source).as_posix()
+        files[name] = text
     return with_bundle(draft, files, source, omitted)
 
 
 def inherit_bundle(draft: Draft, out: Path, study_file: Path) -> Draft:
-    """Give the copy of a study its bundle, from the source directory as it is. An app keeps its recorded code."""
+    """Give the copy of a study a bundle of the current files in the original's source directory.
+
+    A Flower app keeps its recorded code, and so does a study whose source directory is gone.
+    """
     study = load_study(study_file)
-    if (folder := find_bundle_folder(study, study_file.parent)) is None:
+    folder = find_bundle_folder(study, study_file.parent)
+    if folder is None:
         return draft
-    files, source = read_bundle(folder, study.task.bundle or "").files, (folder / SOURCE_LINK).resolve()
-    if task_type(study.task).has_server_app or not source.is_dir():
-        return with_bundle(draft, files, source if source.is_dir() else None, [])
-    return bundle_draft(draft, out, source, [glob.escape(name) for name in files if (source / name).exists()])
+
+    files = read_bundle(folder, study.task.bundle or "").files
+    source = (folder / SOURCE_LINK).resolve()
+    if not source.is_dir():
+        return with_bundle(draft, files, source=None, omitted=[])
+    if task_type(study.task).has_server_app:
+        return with_bundle(draft, files, source, omitted=[])
+
+    include = [glob.escape(name) for name in files if (source / name).exists()]
+    return bundle_draft(draft, out, source, include)
 
 
 def with_bundle(draft: Draft, files: Mapping[str, str], source: Path | None, omitted: list[str]) -> Draft:
     """Return a draft that pins these files, and lists them."""
     bundle = Bundle(files)
-    sent = [f"these {len(files)} files ({bundle.size / 1000:,.1f} kB) go to all members:", *bundle.paths]
-    report = [*draft.report, *zip(itertools.chain(["bundle"], itertools.repeat("")), sent, strict=False)]
+    size_kb = bundle.size / 1000
+    report = [*draft.report, ("bundle", f"these {len(files)} files ({size_kb:,.1f} kB) go to all members:")]
+    report += [("", path) for path in bundle.paths]
+
     if omitted:
-        more = f" and {len(omitted) - _MAX_SHOWN_OMITTED} more" * (len(omitted) > _MAX_SHOWN_OMITTED)
         shown = ", ".join(omitted[:_MAX_SHOWN_OMITTED])
-        report.append(("omitted", f"{shown}{more}; to send a file, add --include PATH"))
+        num_hidden = len(omitted) - _MAX_SHOWN_OMITTED
+        if num_hidden > 0:
+            shown += f" and {num_hidden} more"
+        report.append(("omitted", f"{shown}; to send a file, add --include PATH"))
+
     return dataclasses.replace(draft, text=_pin(draft.text, bundle), report=report, bundle=bundle, source=source)
 
 
 def _pin(text: str, bundle: Bundle) -> str:
-    expected, line = tomllib.loads(text), pair("bundle", bundle.digest)
-    expected["task"] = {key: each for key, each in expected.get("task", {}).items() if key != "code"}
-    expected["task"]["bundle"] = bundle.digest
-    text = re.sub(r"(?m)^# Remove the key code .*\n", "", text)
+    """Return a study file with ``task.bundle`` set to the bundle's digest, and without ``task.code``."""
+    expected = tomllib.loads(text)
+    expected_task = expected.setdefault("task", {})
+    expected_task.pop("code", None)
+    expected_task["bundle"] = bundle.digest
+
+    line = pair("bundle", bundle.digest)
+    text = _CODE_KEY_COMMENT.sub("", text)
     edits = (
-        re.sub(r"(?m)^(task\.)?(code|bundle) *=.*\n?", lambda old: (old[1] or "") + line, text, count=1),
-        re.sub(r"(?m)^\[task\].*\n", lambda header: header[0] + line, text),
+        _PIN_LINE.sub(lambda old: old["prefix"] + line, text, count=1),
+        _TASK_HEADER.sub(lambda header: header[0] + line, text),
     )
     for edited in edits:
         with contextlib.suppress(tomllib.TOMLDecodeError):
@@ -88,24 +118,30 @@ def _pin(text: str, bundle: Bundle) -> str:
 
 
 def write_copy(bundle: Bundle, source: Path | None, out: Path, *, replaces: bool) -> Path:
-    """Write the copy that the study file ``out`` pins, and return its directory. Raises OperatorError."""
+    """Write a copy of the bundle beside the study file ``out``, and return its directory. Raises OperatorError."""
     folder = out.with_suffix(SUFFIX)
     with state_errors("write", folder):
         if source is not None and source.resolve().is_relative_to(folder.resolve()):
             raise OperatorError(f"{folder} is for the study's copy of the code; rename the source directory")
+
         if folder.exists() and any(folder.iterdir()):
-            if not replaces or not _is_unchanged_copy(folder):
-                raise OperatorError(f"{folder} exists; remove it{', or replace it with --force' * (not replaces)}")
+            if not replaces:
+                raise OperatorError(f"{folder} exists; remove it, or replace it with --force")
+            if not _is_unchanged_copy(folder):
+                raise OperatorError(f"{folder} exists; remove it")
             shutil.rmtree(folder)
+
         write_bundle(bundle, folder)
         if source is not None and SOURCE_LINK not in bundle.files:
-            (folder / SOURCE_LINK).symlink_to(os.path.relpath(source.resolve(), folder.resolve()))
+            relative_source = os.path.relpath(source.resolve(), folder.resolve())
+            (folder / SOURCE_LINK).symlink_to(relative_source)
     return short_path(folder)
 
 
 def _is_unchanged_copy(folder: Path) -> bool:
     with contextlib.suppress(OSError, OperatorError):
-        copied = read_bundle(folder, compute_digest((folder / LISTING_FILE).read_bytes())).files
+        listing = (folder / LISTING_FILE).read_bytes()
+        copied = read_bundle(folder, compute_digest(listing)).files
         return all(_belongs_to_copy(path, folder, copied) for path in folder.rglob("*"))
     return False
 
@@ -115,5 +151,8 @@ def _belongs_to_copy(path: Path, folder: Path, copied: Collection[str]) -> bool:
     if path.is_symlink():
         return name == SOURCE_LINK
     if path.is_dir():
-        return path.name == "__pycache__" or any(each.startswith(f"{name}/") for each in copied)
-    return name in copied or name == LISTING_FILE or path.match("__pycache__/*.pyc")
+        has_copied_file = any(file.startswith(f"{name}/") for file in copied)
+        return has_copied_file or path.name == "__pycache__"
+
+    is_generated = name == LISTING_FILE or path.match("__pycache__/*.pyc")
+    return name in copied or is_generated

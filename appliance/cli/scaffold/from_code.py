@@ -1,11 +1,11 @@
-"""Drafts a study that runs code: a template's, an existing task's, or that of another study file."""
+"""Drafts a study that runs code: from a template, from an existing task, or from another study file."""
 
 import hashlib
 import importlib.resources
 import re
 import string
 import tomllib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -24,44 +24,63 @@ from appliance.trainer.loading.task_code import code_digest
 TEMPLATES = ("pytorch", "script", "lora")
 _TRAINING = Training(learning_rate=0.003, epochs=2, batch_size=32)
 _LORA_TRAINING = Training(learning_rate=0.002, epochs=1, batch_size=16)
+_TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
+_TRIAL_KEY_WITH_COMMENTS = re.compile(r"(?m)(^#.*\n)*^trial *=.*\n")
 
 
 def draft_from_template(name: str, template: str, code_dir: Path, target: Target, classes: Sequence[str] = ()) -> Draft:
     """Draft a study together with its code, which belongs into ``code_dir``."""
     if template == "script":
-        file, source = _render_code(name, template, code_dir, "train")
+        file, source = _render_code(name, template, code_dir, suffix="train")
+        digest = compute_digest(source.encode())
         task = pair("name", SCRIPT_TASK, "each site runs its own training program")
-        task += _render_pin(name, compute_digest(source.encode()))
+        task += _render_pin(name, digest)
         task += comment("Remove the key code if the sites' scripts differ.")
-        task += f"\n[task.options]\n{pair('script', file.name, 'the file with the program')}"
+        options = pair("script", file.name, "the file with the program")
     else:
         file, source, task = render_plugin(name, template, code_dir)
-        task += f"\n[task.options]\n{_render_options(template, classes)}"
+        options = _render_options(template, classes)
+    task += f"\n[task.options]\n{options}"
+
     training = _LORA_TRAINING if template == "lora" else _TRAINING
     report = [("code", f"{short_path(file)}: it trains on generated data until you replace read_data")]
-    return Draft(render(name, task, training, "loss", target), report, code={file: source})
+    text = render(name, task, training, watch="loss", target=target)
+    return Draft(text=text, report=report, code={file: source})
 
 
 def _render_code(name: str, template: str, code_dir: Path, suffix: str) -> tuple[Path, str]:
+    """Return the path and the source of the module that a template gives for the study ``name``."""
+    stem = re.sub(r"\W", "_", name)
+    if not name[0].isalpha():
+        stem = f"study_{stem}"
+    file = code_dir / f"{stem}_{suffix}.py"
+
     resource = importlib.resources.files(__package__) / "templates" / f"{template}.py.txt"
-    stem = re.sub(r"\W", "_", name if name[0].isalpha() else f"study_{name}")
-    return code_dir / f"{stem}_{suffix}.py", string.Template(resource.read_text(encoding="utf-8")).substitute(name=name)
+    template_text = resource.read_text(encoding="utf-8")
+    source = string.Template(template_text).substitute(name=name)
+    return file, source
 
 
 def render_plugin(name: str, template: str, code_dir: Path) -> tuple[Path, str, str]:
     """Return a template's file, its source, and the keys of ``[task]`` that name and pin it."""
-    suffix, function, note = (
-        ("analysis", "analysis", "FUNCTION") if template == "analysis" else ("task", "make", "FACTORY")
-    )
-    file, source = _render_code(name, template, code_dir, suffix)
-    pin = _render_pin(name, _module_digest(file.name, source.encode()))
-    return file, source, pair("name", f"{file.stem}:{function}", f"MODULE:{note}") + pin
+    if template == "analysis":
+        file, source = _render_code(name, template, code_dir, suffix="analysis")
+        task = pair("name", f"{file.stem}:analysis", "MODULE:FUNCTION")
+    else:
+        file, source = _render_code(name, template, code_dir, suffix="task")
+        task = pair("name", f"{file.stem}:make", "MODULE:FACTORY")
+
+    digest = _module_digest(file.name, source.encode())
+    task += _render_pin(name, digest)
+    return file, source, task
 
 
 def _render_options(template: str, classes: Sequence[str]) -> str:
     if template == "pytorch":
-        names = pair("classes", [*(classes or ("a", "b", "c"))], "the classes of all sites, the positive one last")
-        return names + pair("hidden", 64, "the task's own settings, passed to make")
+        class_names = classes or ("a", "b", "c")
+        options = pair("classes", [*class_names], "the classes of all sites, the positive one last")
+        return options + pair("hidden", 64, "the task's own settings, passed to make")
+
     base_model = "a directory beside the task's code, written by save_pretrained of the model and of its tokenizer"
     return "".join(
         [
@@ -75,63 +94,80 @@ def _render_options(template: str, classes: Sequence[str]) -> str:
 def draft_from_task(name: str, task: str, code_dir: Path | None, target: Target) -> Draft:
     """Draft a study of a task that exists. Raises OperatorError."""
     digest = None if task == SCRIPT_TASK else code_digest(task, code_dir)
-    text = pair("name", task) + (_render_pin(name, digest) if digest else "")
-    report = [("task", f"{task}, pinned by its hash" if digest else task)]
-    return Draft(
-        render(name, text, Training(epochs=2, batch_size=32), "accuracy" if task in {"ann", "cnn"} else "loss", target),
-        report,
-    )
+    task_keys = pair("name", task)
+    description = task
+    if digest:
+        task_keys += _render_pin(name, digest)
+        description += ", pinned by its hash"
+
+    training = Training(epochs=2, batch_size=32)
+    watch = "accuracy" if task in {"ann", "cnn"} else "loss"
+    text = render(name, task_keys, training, watch, target)
+    return Draft(text=text, report=[("task", description)])
 
 
 def _render_pin(name: str, digest: Digest) -> str:
-    return comment(f"The code's hash. To renew it: p2pfl-node study new NEW_NAME --from {name}.toml") + pair(
-        "code", digest
-    )
+    note = comment(f"The code's hash. To renew it: p2pfl-node study new NEW_NAME --from {name}.toml")
+    return note + pair("code", digest)
 
 
 def _module_digest(file_name: str, source: bytes) -> Digest:
     """Return what ``code_digest`` will return once the module is written."""
-    return compute_digest(f"{hashlib.sha256(source).hexdigest()}  {file_name}\n".encode())
+    file_hash = hashlib.sha256(source).hexdigest()
+    listing = f"{file_hash}  {file_name}\n"
+    return compute_digest(listing.encode())
 
 
 def draft_from_study(name: str, file: Path, code_dir: Path | None) -> Draft:
     """Copy a study file with its comments, under a new name and with the hash of the code as it is here."""
-    old, text = load_study(file), read_config_text(file)
+    old = load_study(file)
+    text = read_config_text(file)
     digest = _current_digest(old.task, file, code_dir)
-    expected = msgspec.structs.replace(old, name=name, task=msgspec.structs.replace(old.task, code=digest))
-    text = _replace_string(text, old.name, name, lambda content: content["name"] == name)
+    expected_task = msgspec.structs.replace(old.task, code=digest)
+    expected = msgspec.structs.replace(old, name=name, task=expected_task)
+
+    text = _rename_study(text, old.name, name)
     if old.task.code and digest:
         text = text.replace(old.task.code, digest)
     elif digest:
-        text = re.sub(r"(?m)^\[task\].*\n", lambda header: header[0] + pair("code", digest), text, count=1)
+        text = _TASK_HEADER.sub(lambda header: header[0] + pair("code", digest), text, count=1)
     if old.is_trial:
-        text = re.sub(r"(?m)(^#.*\n)*^trial *=.*\n", "", text, count=1)
+        text = _TRIAL_KEY_WITH_COMMENTS.sub("", text, count=1)
         expected = msgspec.structs.replace(expected, trial=msgspec.UNSET)
     text = text.replace(f"--from {old.name}.toml", f"--from {name}.toml")
+
     if parse_study(text, file) != expected:
         pin = f", and task.code = {format_value(digest)}" if digest else ""
         raise OperatorError(f"{file}: its layout can't be edited; copy it, and set name = {format_value(name)}{pin}")
+
     report = [("copied", str(file))]
     if digest:
-        report.append(
-            ("code", "is unchanged" if digest == old.task.code else "has changed; the study pins this version")
-        )
+        if digest == old.task.code:
+            report.append(("code", "is unchanged"))
+        else:
+            report.append(("code", "has changed; the study pins this version"))
+
     warnings = []
-    if old.initial and not old.initial.startswith("study:") and file.resolve().parent != Path.cwd():
-        warnings.append(f"initial is relative to the study file: check the path {old.initial}")
-    return Draft(text, report, warnings)
+    initial = old.initial or ""
+    starts_from_file = bool(initial) and not initial.startswith("study:")
+    if starts_from_file and file.resolve().parent != Path.cwd():
+        warnings.append(f"initial is relative to the study file: check the path {initial}")
+    return Draft(text=text, report=report, warnings=warnings)
 
 
-def _replace_string(text: str, old: str, new: str, is_wanted: Callable[[dict[str, object]], bool]) -> str:
-    """Replace the one occurrence of a quoted string that has the wanted effect on the parsed document."""
-    for match in re.finditer(rf"""(["']){re.escape(old)}\1(?=\s*(#|$))""", text, re.MULTILINE):
-        edited = f"{text[: match.start()]}{format_value(new)}{text[match.end() :]}"
-        if is_wanted(tomllib.loads(edited)):
+def _rename_study(text: str, old: str, new: str) -> str:
+    """Replace the one occurrence of ``old`` that is the study's name. If there is none, return the text unchanged."""
+    quoted_at_line_end = rf"""(["']){re.escape(old)}\1(?=\s*(#|$))"""
+    for match in re.finditer(quoted_at_line_end, text, re.MULTILINE):
+        start, end = match.span()
+        edited = text[:start] + format_value(new) + text[end:]
+        if tomllib.loads(edited)["name"] == new:
             return edited
     return text
 
 
 def _current_digest(task: TaskSettings, study_file: Path, code_dir: Path | None) -> Digest | None:
+    """Return the value of ``task.code`` for the code on this machine; None if the study is not to have that key."""
     if task.bundle:
         return None
     if task_type(task).imports_code:

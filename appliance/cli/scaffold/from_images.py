@@ -4,7 +4,7 @@ import contextlib
 import hashlib
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,8 +24,10 @@ from appliance.protocol.settings import IMAGE_TASK, Data, Training
 from appliance.trainer.images.decoding import survey_images
 from appliance.trainer.images.directory import class_indices, class_names, format_examples, list_images
 
-_MIN_IMAGES_PER_ROUND, _MAX_EPOCHS = 800, 10
+_MIN_IMAGES_PER_ROUND = 800
 """About 20 steps. With fewer, early stopping ends a study before BatchNorm's running statistics are usable."""
+_MAX_EPOCHS = 10
+_DEFAULT_ARCHITECTURE = "resnet18"
 _EXPORT_WARNING = (
     "--weights names a study's model, so images that trained it may validate this study. Keep that study's held_out "
     "and group, or name the file as initial, which leaves them out."
@@ -66,84 +68,168 @@ class ImageDraftJob(DraftJob, frozen=True):
         return draft_from_images(self.name, self.datasets, self.choices, self.code_dir, self.target)
 
 
+@dataclass(frozen=True, slots=True)
+class _Images:
+    """The images in the directories of all sites.
+
+    Attributes:
+        classes: the class names, in the study's order.
+        max_site_images: the largest number of images that a site has in one directory; at least 1.
+        report: the report's lines about each directory.
+    """
+
+    paths: list[Path]
+    classes: list[str]
+    max_site_images: int
+    report: list[tuple[str, str]]
+
+
 def draft_from_images(
     name: str, sites: Sequence[Data], choices: ImageChoices, code_dir: Path | None, target: Target
 ) -> Draft:
     """Draft a study that suits the directories of all ``sites``. Raises OperatorError."""
     if not target.has_protocol_3 and not choices.has_code:
         raise OperatorError("images need protocol 3; once all members are upgraded: p2pfl-node member finalize")
-    report, warnings, paths = list[tuple[str, str]](), list[str](), list[Path]()
-    classes, counts, largest = [*choices.classes], Counter[str](), 0
-    for data, root in [(site, path) for site in sites for path in (site.path, site.held_out) if path]:
-        directory = list_images(root)
-        found = Counter(class_names(directory.files, data))
-        unknown = [each for each, index in zip(found, class_indices([*found], classes), strict=True) if index < 0]
-        if unknown and choices.classes:
-            raise OperatorError(f"{root} also has the class {format_examples(unknown)}; add it with --class")
-        classes += unknown
-        for count, index in zip(found.values(), class_indices([*found], classes), strict=True):
-            counts[classes[index]] += count
-        report.append(("images", f"{short_path(root)}, {len(directory.files)} images in {len(found)} classes"))
-        report += [("", note) for note in directory.notes]
-        largest = max(largest, len(directory.files) // data.shards, 1)
-        paths += [root / file for file in directory.files]
-    if len(classes) < 2:
-        raise OperatorError(f"the only class here is {format_examples(classes)}; name those of all sites with --class")
-    classes = classes if choices.classes else order_classes(counts)
-    report.append(("classes", format_examples(classes, limit=20) + " (positive)" * (len(classes) == 2)))
-    survey = survey_images(paths, 16)
-    warnings += [survey.error_text] if survey.errors else []
+
+    images = _find_images(sites, choices.classes)
+    shown_classes = format_examples(images.classes, limit=20)
+    if len(images.classes) == 2:
+        shown_classes += " (positive)"
+    report = [*images.report, ("classes", shown_classes)]
+
+    warnings = []
+    survey = survey_images(images.paths, bit_depth=16)
+    if survey.errors:
+        warnings.append(survey.error_text)
     if survey.peak > 1:
         report.append(("bit depth", f"{survey.bit_depth}: the largest value in 16-bit images is {survey.peak:g}"))
-    group = "keeps a patient's images together: a regular expression for the ID in the relative path"
-    options = "".join(
-        [
-            "\n[task.options]\n",
-            pair("classes", [*classes], "subdirectories are matched with them by name"),
-            pair("size", choices.size or (64 if choices.has_code else 224), "each image is resized to a square"),
-            pair("bit_depth", survey.bit_depth, 'in use in 16-bit images, or "min-max"'),
-            pair("held_out", 0.2, "the fraction of images for validation"),
-            pair("group", choices.group or "patient[0-9]+", group, is_active=choices.group is not None),
-        ]
-    )
+
+    options = _render_options(choices, images.classes, survey.bit_depth)
     if choices.has_code:
         file, _, task = render_plugin(name, "pytorch_images", code_dir or Path())
         report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
     else:
-        task, options = pair("name", IMAGE_TASK), options + _render_model(choices, code_dir)
-        warnings += [_EXPORT_WARNING] if choices.weights and _is_export(choices.weights) else []
-        start = f"pretrained ({choices.weights.name})" if choices.weights else "untrained; see --weights"
-        report.append(("model", f"{choices.architecture or 'resnet18'}, {start}"))
-    rate = 0.0003 if choices.weights and not choices.freeze else 0.001
-    epochs = min(_MAX_EPOCHS, math.ceil(_MIN_IMAGES_PER_ROUND / largest))
-    text = render(name, task + options, Training(rate, epochs, batch_size=32), "loss", target)
-    return Draft(text, report, warnings, {} if choices.classes else {"classes": classes})
+        task = pair("name", IMAGE_TASK)
+        options += _render_model(choices, code_dir)
+        if choices.weights and _is_export(choices.weights):
+            warnings.append(_EXPORT_WARNING)
+        report.append(("model", _describe_model(choices)))
+
+    training = _choose_training(choices, images.max_site_images)
+    text = render(name, task + options, training, watch="loss", target=target)
+    copied = {} if choices.classes else {"classes": images.classes}
+    return Draft(text=text, report=report, warnings=warnings, copied=copied)
+
+
+def _directories(sites: Sequence[Data]) -> Iterator[tuple[Data, Path]]:
+    """Yield each directory of training or validation images, after the dataset that it belongs to."""
+    for data in sites:
+        if data.path:
+            yield data, data.path
+        if data.held_out:
+            yield data, data.held_out
+
+
+def _find_images(sites: Sequence[Data], given_classes: Sequence[str]) -> _Images:
+    """List the images of all sites, and infer their classes unless the user has given them. Raises OperatorError."""
+    report = list[tuple[str, str]]()
+    paths = list[Path]()
+    classes = [*given_classes]
+    total_counts = Counter[str]()
+    max_site_images = 1
+    for data, root in _directories(sites):
+        directory = list_images(root)
+        counts = Counter(class_names(directory.files, data))
+        names = list(counts)
+
+        indices = class_indices(names, classes)
+        unknown = [name for name, index in zip(names, indices, strict=True) if index < 0]
+        if unknown and given_classes:
+            raise OperatorError(f"{root} also has the class {format_examples(unknown)}; add it with --class")
+        classes += unknown
+        for name, index in zip(names, class_indices(names, classes), strict=True):
+            total_counts[classes[index]] += counts[name]
+
+        report.append(("images", f"{short_path(root)}, {len(directory.files)} images in {len(names)} classes"))
+        report += [("", note) for note in directory.notes]
+        max_site_images = max(max_site_images, len(directory.files) // data.shards)
+        paths += [root / file for file in directory.files]
+
+    if len(classes) < 2:
+        raise OperatorError(f"the only class here is {format_examples(classes)}; name those of all sites with --class")
+    if not given_classes:
+        classes = order_classes(total_counts)
+    return _Images(paths=paths, classes=classes, max_site_images=max_site_images, report=report)
+
+
+def _choose_training(choices: ImageChoices, max_site_images: int) -> Training:
+    is_fine_tuning = choices.weights is not None and not choices.freeze
+    learning_rate = 0.0003 if is_fine_tuning else 0.001
+    needed_epochs = math.ceil(_MIN_IMAGES_PER_ROUND / max_site_images)
+    return Training(learning_rate=learning_rate, epochs=min(_MAX_EPOCHS, needed_epochs), batch_size=32)
+
+
+def _describe_model(choices: ImageChoices) -> str:
+    architecture = choices.architecture or _DEFAULT_ARCHITECTURE
+    if choices.weights:
+        return f"{architecture}, pretrained ({choices.weights.name})"
+    return f"{architecture}, untrained; see --weights"
 
 
 def _is_export(weights: Path) -> bool:
-    with contextlib.suppress(SafetensorError), safe_open(weights, "numpy") as file:  # the trainer reports a damaged one
-        return not {SCHEMA_KEY, DESCRIPTION_KEY}.isdisjoint(file.metadata() or ())
+    """Return whether a file of weights is a study's model. False for a damaged file, which the trainer reports."""
+    with contextlib.suppress(SafetensorError), safe_open(weights, "numpy") as file:
+        metadata = file.metadata() or {}
+        return SCHEMA_KEY in metadata or DESCRIPTION_KEY in metadata
     return False
 
 
+def _render_options(choices: ImageChoices, classes: Sequence[str], bit_depth: int) -> str:
+    default_size = 64 if choices.has_code else 224
+    group_note = "keeps a patient's images together: a regular expression for the ID in the relative path"
+    return "".join(
+        [
+            "\n[task.options]\n",
+            pair("classes", [*classes], "subdirectories are matched with them by name"),
+            pair("size", choices.size or default_size, "each image is resized to a square"),
+            pair("bit_depth", bit_depth, 'in use in 16-bit images, or "min-max"'),
+            pair("held_out", 0.2, "the fraction of images for validation"),
+            pair("group", choices.group or "patient[0-9]+", group_note, is_active=choices.group is not None),
+        ]
+    )
+
+
 def _render_model(choices: ImageChoices, code_dir: Path | None) -> str:
-    text = pair("architecture", choices.architecture or "resnet18", "one of torchvision's classifiers")
+    text = pair("architecture", choices.architecture or _DEFAULT_ARCHITECTURE, "one of torchvision's classifiers")
     text += pair("augment", ["crop"], "also: flip, vertical-flip, rotate, color")
     text += pair("freeze", choices.freeze, "train only the last layer")
     if choices.weights is None:
         return text
+
     path = choices.weights.parent.resolve() / choices.weights.name  # a model cache's file is a link
     if code_dir is None or not path.is_relative_to(code_dir.resolve()):
         where = code_dir or "the directory studies.code of node.toml, which is not set (init --task-folder sets it)"
         raise OperatorError(f"--weights: each site needs the file in {where}; put it there, and give that path")
+
+    digest = _weights_digest(path)
+    name = path.relative_to(code_dir.resolve()).as_posix()
+    text += pair("weights", name, "each site has it in studies.code")
+    text += "\n[task.files]\n"
+    text += pair(name, digest)
+    return text
+
+
+def _weights_digest(path: Path) -> str:
+    """Return the digest of a safetensors file. Raises OperatorError for any other file."""
     try:
         with path.open("rb") as file:
-            is_safetensors = file.read(9)[8:] == b"{"
+            start = file.read(9)
             file.seek(0)
-            digest = f"sha256:{hashlib.file_digest(file, 'sha256').hexdigest()}"
+            file_hash = hashlib.file_digest(file, "sha256").hexdigest()
     except OSError as error:
         raise OperatorError(f"--weights: {path} can't be read ({error.strerror})") from None
+
+    is_safetensors = start[8:] == b"{"  # a JSON header follows the 8 bytes of its length
     if not is_safetensors:
         raise OperatorError(f"--weights: {path} {NOT_SAFETENSORS}")
-    name = path.relative_to(code_dir.resolve()).as_posix()
-    return f"{text}{pair('weights', name, 'each site has it in studies.code')}\n[task.files]\n{pair(name, digest)}"
+    return f"sha256:{file_hash}"

@@ -2,16 +2,18 @@
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 
 import numpy as np
+from numpy.typing import NDArray
 
 from appliance.cli.scaffold.columns import MIN_VALUE_ROWS, sort_values, value_counts
 from appliance.cli.scaffold.draft import short_path
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import MAX_TABLE_CLASSES
+from appliance.tables.column_summary import ColumnSummary
 from appliance.tables.table import Table
 from appliance.tables.value_matching import (
     CodeList,
@@ -25,6 +27,8 @@ from appliance.tables.value_matching import (
 
 _MAX_NUMERIC_CLASSES = 10
 _BINARY = 2
+_MAX_SHOWN_CHARS = 200
+_NUMBER_WITH_SYMBOLS = re.compile(r"\W*\d[\d\W]*")
 _NEGATIVE = re.compile(
     r"0|-1|n|no|false|neg|negative|nein|non|none|normal|healthy|control|benign|absent|alive|living|survived|censored"
     r"|-|<.*|(no|not|non)[ _-].*"
@@ -70,109 +74,210 @@ def infer_label(
     if classes:
         _require_listed(name, value_counts(table, file_name), classes)
         warnings += _unlisted_class_warnings(name, classes, others)
-        return Label(name, [*classes], "classification", warnings)
+        return Label(name=name, classes=[*classes], reason="classification", warnings=warnings)
     if summary.missing == table.num_rows:
         raise OperatorError(f"no row has a value of {name}; choose another --label")
+
+    is_numeric = summary.minimum is not None
     reason = ""
-    if summary.minimum is not None:
-        summaries = [summary, *(other.summary(other.file_name(name)) for other in others)]
-        values = np.concatenate([each.values for each in summaries if each.minimum is not None])
+    if is_numeric:
+        values = _pool_numbers(summary, name, others)
         if is_regression is None:
-            distinct = len(np.unique(values))
-            is_whole = bool((values == np.round(values)).all())
-            is_regression = distinct > (min(_MAX_NUMERIC_CLASSES, len(values) // 2) if is_whole else _BINARY)
-            other = "--classification" if is_regression else "--regression"
-            reason = f", because it has {distinct} distinct numbers (override: {other})"
+            is_regression, reason = _infer_regression(values)
         if is_regression:
-            return Label(name, [], f"regression{reason}", warnings, bool(0 <= values.min() < values.std()))
+            may_go_negative = bool(0 <= values.min() < values.std())
+            return Label(
+                name=name, classes=[], reason=f"regression{reason}", warnings=warnings, may_go_negative=may_go_negative
+            )
+
     counts = value_counts(table, file_name)
-    if is_regression or (is_regression is None and summary.minimum is None and _is_mostly_numbers(counts)):
-        try:
-            Table(table.file.path, [name], (), table.mapping)
-        except OperatorError as error:  # it names the line
-            raise OperatorError(f"{error}. If the label has classes, use --classification") from None
-    _add_classes(counts, [value_counts(other, other.file_name(name)) for other in others])
+    if is_regression is None:
+        is_regression = _is_mostly_numbers(counts)
+    if is_regression:
+        _require_numbers(table, name)
+
+    other_counts = [value_counts(other, other.file_name(name)) for other in others]
+    _add_classes(counts, other_counts)
     warnings += _unlisted_class_warnings(name, [*counts], others)
-    if len(counts) < _BINARY:
-        raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
-    if len(counts) > MAX_TABLE_CLASSES or (2 * len(counts) > counts.total() and len(counts) > _MAX_NUMERIC_CLASSES):
-        raise OperatorError(
-            f"{name} has {len(counts)} distinct values in {counts.total()} rows, too many for classes; "
-            "choose another --label"
-        )
-    if rare := [value for value, count in counts.items() if count < MIN_VALUE_ROWS]:
-        warnings.append(
-            f"fewer than {MIN_VALUE_ROWS} rows have the class {', '.join(sort_values(rare))}. A rare value "
-            "can identify a person, or be a typing error."
-        )
+    _validate_class_count(name, counts)
+    warnings += _rare_class_warnings(counts)
+
     ordered = order_classes(counts)
-    if len(counts) == _BINARY and not is_analysis and find_positive(ordered) is None and summary.minimum is None:
-        warnings.append(
-            f"check that {ordered[1]} is the positive class of {name}, which only sorts last. To reverse it: --class "
-            f"{ordered[1]} --class {ordered[0]}"
+    if not is_analysis and not is_numeric:
+        warnings += _class_order_warnings(name, ordered)
+    return Label(name=name, classes=ordered, reason=f"classification{reason}", warnings=warnings)
+
+
+def _pool_numbers(summary: ColumnSummary, name: str, others: Sequence[Table]) -> NDArray[np.floating]:
+    """Return the label's values at this site, and in each other table in which the label is numeric."""
+    values = [summary.values]
+    for table in others:
+        other_summary = table.summary(table.file_name(name))
+        if other_summary.minimum is not None:
+            values.append(other_summary.values)
+    return np.concatenate(values)
+
+
+def _infer_regression(values: NDArray[np.floating]) -> tuple[bool, str]:
+    """Return whether a numeric label is a regression target, and the clause that tells the user why."""
+    distinct = len(np.unique(values))
+    are_integers = (values == np.round(values)).all()
+    if are_integers:
+        max_classes = min(_MAX_NUMERIC_CLASSES, len(values) // 2)
+    else:
+        max_classes = _BINARY
+
+    is_regression = distinct > max_classes
+    override = "--classification" if is_regression else "--regression"
+    return is_regression, f", because it has {distinct} distinct numbers (override: {override})"
+
+
+def _require_numbers(table: Table, name: str) -> None:
+    """Read the label as a numeric column. Raises OperatorError, which names the line that has no number."""
+    try:
+        Table(table.file.path, [name], (), table.mapping)
+    except OperatorError as error:
+        raise OperatorError(f"{error}. If the label has classes, use --classification") from None
+
+
+def _validate_class_count(name: str, counts: Counter[str]) -> None:
+    num_classes = len(counts)
+    if num_classes < _BINARY:
+        raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
+
+    rows = counts.total()
+    is_mostly_unique = 2 * num_classes > rows and num_classes > _MAX_NUMERIC_CLASSES
+    if num_classes > MAX_TABLE_CLASSES or is_mostly_unique:
+        raise OperatorError(
+            f"{name} has {num_classes} distinct values in {rows} rows, too many for classes; choose another --label"
         )
-    return Label(name, ordered, f"classification{reason}", warnings)
+
+
+def _rare_class_warnings(counts: Counter[str]) -> list[str]:
+    rare = [value for value, count in counts.items() if count < MIN_VALUE_ROWS]
+    if not rare:
+        return []
+
+    names = ", ".join(sort_values(rare))
+    warning = (
+        f"fewer than {MIN_VALUE_ROWS} rows have the class {names}. A rare value can identify a person, or be a typing "
+        "error."
+    )
+    return [warning]
+
+
+def _class_order_warnings(name: str, classes: Sequence[str]) -> list[str]:
+    """Return a warning if there are two classes, and their names don't tell which class is positive."""
+    if len(classes) != _BINARY or find_positive(classes) is not None:
+        return []
+
+    first, last = classes
+    warning = (
+        f"check that {last} is the positive class of {name}, which only sorts last. To reverse it: --class {last} "
+        f"--class {first}"
+    )
+    return [warning]
 
 
 def _add_classes(counts: Counter[str], others: list[Counter[str]]) -> None:
-    """Add other tables' counts, unless they seem to use other codes for the same classes: 0 and 1 for no and yes."""
+    """Move the class counts of other tables from ``others`` into ``counts``.
+
+    A table stays in ``others`` if it seems to use other codes for the same classes, such as 0 and 1 for no and yes.
+    """
     while others:
-        spellings = {code_value(normalize_value(value)): value for value in counts}
         for other in others:
-            known = {spellings.get(code_value(normalize_value(value)), value): count for value, count in other.items()}
-            if known.keys() & counts.keys() or min(len(known), len(counts)) < _BINARY:
-                counts.update(known)
+            respelled = _respell(other, counts)
+            shares_class = any(value in counts for value in respelled)
+            either_lacks_classes = len(respelled) < _BINARY or len(counts) < _BINARY
+            if shares_class or either_lacks_classes:
+                counts.update(respelled)
                 others.remove(other)
-                break
+                break  # start again, because a table that was skipped may share one of the new classes
         else:
             return
+
+
+def _respell(counts: Counter[str], known_classes: Iterable[str]) -> dict[str, int]:
+    """Return the counts, with each known class spelled as in ``known_classes``."""
+    spellings = {code_value(normalize_value(value)): value for value in known_classes}
+    respelled = {}
+    for value, count in counts.items():
+        code = code_value(normalize_value(value))
+        spelling = spellings.get(code, value)
+        respelled[spelling] = count
+    return respelled
 
 
 def _unlisted_class_warnings(name: str, classes: Sequence[str], others: Sequence[Table]) -> list[str]:
     warnings = []
     for table in others:
         try:
-            _require_listed(name, value_counts(table, table.file_name(name)), classes)
+            counts = value_counts(table, table.file_name(name))
+            _require_listed(name, counts, classes)
         except OperatorError as error:
             warnings.append(f"in {short_path(table.file.path)}, {error}, or map them in that site's node.toml.")
     return warnings
 
 
 def _is_mostly_numbers(counts: Counter[str]) -> bool:
-    numbers = sum(re.fullmatch(r"\W*\d[\d\W]*", value) is not None for value in counts)
-    return numbers > max(_MAX_NUMERIC_CLASSES, len(counts) // 2)
+    numbers = [value for value in counts if _NUMBER_WITH_SYMBOLS.fullmatch(value)]
+    return len(numbers) > max(_MAX_NUMERIC_CLASSES, len(counts) // 2)
 
 
 def order_classes(counts: Counter[str]) -> list[str]:
-    """Return the classes sorted, but of two the positive one last, if their names tell. Their sizes don't."""
+    """Return the classes sorted by name. Of two classes, the positive class is last if the names identify it."""
     classes = sort_values([*counts])
-    positive = find_positive(classes) if len(classes) == _BINARY else None
-    return sorted(classes, key=lambda each: each == positive)
+    if len(classes) == _BINARY and find_positive(classes) == classes[0]:
+        classes.reverse()
+    return classes
 
 
 def find_positive(values: Sequence[str]) -> str | None:
-    """Return the one of two values that stands for the event, as yes or dead does; None if they don't tell."""
+    """Return which of two values stands for the event, as yes or dead does; None if the values don't tell."""
     words = [canonical_spelling(normalize_value(value)) for value in values]
-    a, b = (bool(_POSITIVE.fullmatch(word)) - bool(_NEGATIVE.fullmatch(word)) for word in words)
-    is_numeric = all(isinstance(code_value(word), Decimal) for word in words)
-    return None if a == b or (is_numeric and a != -b) else values[b > a]
+    first_word, second_word = words
+    first_sign = _polarity(first_word)
+    second_sign = _polarity(second_word)
+    if first_sign == second_sign:
+        return None
+
+    are_numbers = all(isinstance(code_value(word), Decimal) for word in words)
+    are_opposites = first_sign == -second_sign
+    if are_numbers and not are_opposites:  # such as 1 and 2
+        return None
+    return values[0] if first_sign > second_sign else values[1]
+
+
+def _polarity(word: str) -> int:
+    """Return 1 for a word such as yes, -1 for a word such as no, and 0 for any other word."""
+    if _POSITIVE.fullmatch(word):
+        return 1
+    if _NEGATIVE.fullmatch(word):
+        return -1
+    return 0
 
 
 def _require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> None:
-    listed, normalize = CodeList(listed_keys(classes)), normalizer(classes)
-    if unlisted := [value for value in counts if listed.find(normalize(value)) is None]:
-        raise OperatorError(f"{name} also has the values {', '.join(unlisted)[:200]}; give --class once for each class")
+    listed = CodeList(listed_keys(classes))
+    normalize = normalizer(classes)
+    unlisted = [value for value in counts if listed.find(normalize(value)) is None]
+    if unlisted:
+        shown = ", ".join(unlisted)[:_MAX_SHOWN_CHARS]
+        raise OperatorError(f"{name} also has the values {shown}; give --class once for each class")
 
 
 def _missing_label_warnings(table: Table, file_name: str, classes: Sequence[str]) -> list[str]:
     listed = set(map(normalize_value, classes))
-    missing = {
-        cell: count
-        for cell, count in table.raw_value_counts(file_name).items()
-        if is_missing(value := normalize_value(cell)) and value not in listed
-    }
+    missing = Counter[str]()
+    for cell, count in table.raw_value_counts(file_name).items():
+        value = normalize_value(cell)
+        if is_missing(value) and value not in listed:
+            missing[cell] = count
     if not missing:
         return []
-    words = ", ".join(filter(None, missing))
-    hint = f" {words} counts as missing; if it is a class, name all classes with --class." if words else ""
-    return [f"{sum(missing.values())} of {table.num_rows} rows have no label, and are skipped.{hint}"]
+
+    warning = f"{missing.total()} of {table.num_rows} rows have no label, and are skipped."
+    markers = ", ".join(cell for cell in missing if cell)
+    if markers:
+        warning += f" {markers} counts as missing; if it is a class, name all classes with --class."
+    return [warning]

@@ -18,6 +18,9 @@ from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
 
 _MAX_SEED = 2**31 - 1
+_SEED_KEY = re.compile(r"""\bseed["']?[ \t]*=[ \t]*(?P<value>[+\w]+)""")
+_TRAINING_HEADER = re.compile(r"(?m)^[ \t]*\[ *training *\].*\n")
+_INLINE_TRAINING_START = re.compile(r"(?m)^[ \t]*training *= *\{")
 _COMPARED_SUMS = (
     "a member can compare this study's sums with those of a study with other sites, and only epsilon protects against "
     "that. Another seed does not help column sums, trees, analyses or full batches."
@@ -31,14 +34,16 @@ def choose_sites(draft: Draft, sites: Sequence[str], out: Path) -> Draft:
         return draft
 
     text = with_sites(draft.text, sites)
-    former_sites = tomllib.loads(draft.text).get("privacy", {}).get("sites", ())
+    former_privacy = tomllib.loads(draft.text).get("privacy", {})
+    former_sites = former_privacy.get("sites", ())
     if set(former_sites) == set(sites):
         return dataclasses.replace(draft, text=text)
 
     study = parse_study(text, out)
     report = [*draft.report]
     warnings = [*draft.warnings, _COMPARED_SUMS]
-    if study.kind.has_model and not study.is_evaluation_only and _may_use_seed(study):
+    trains_model = study.kind.has_model and not study.is_evaluation_only
+    if trains_model and _may_use_seed(study):
         seed = _derive_seed(study.training.seed, sites)
         text = _with_seed(text, seed)
         report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
@@ -55,7 +60,8 @@ def _may_use_seed(study: Study) -> bool:
 
 def _derive_seed(former: int, sites: Sequence[str]) -> int:
     # Every member reads the seed, so it need not be random. This way, the same command writes the same study.
-    digest = hashlib.sha256(" ".join([str(former), *sorted(sites)]).encode()).digest()
+    seed_and_sites = " ".join([str(former), *sorted(sites)])
+    digest = hashlib.sha256(seed_and_sites.encode()).digest()
     return 1 + int.from_bytes(digest) % _MAX_SEED
 
 
@@ -63,12 +69,15 @@ def _with_seed(text: str, seed: int) -> str:
     expected = tomllib.loads(text)
     expected.setdefault("training", {})["seed"] = seed
 
+    edits = []
+    for match in _SEED_KEY.finditer(text):  # a task's options may have a seed too
+        start, end = match.span("value")
+        edits.append(text[:start] + str(seed) + text[end:])
+
     line = pair("seed", seed, "change it whenever the sites change")
-    values = re.finditer(r"""\bseed["']?[ \t]*=[ \t]*([+\w]+)""", text)  # a task's options may have a seed too
-    edits = [
-        *(f"{text[: value.start(1)]}{seed}{text[value.end(1) :]}" for value in values),
-        re.sub(r"(?m)^[ \t]*\[ *training *\].*\n", lambda header: header[0] + line, text),
-        re.sub(r"(?m)^[ \t]*training *= *\{", lambda table: f"{table[0]} seed = {seed},", text),
+    edits += [
+        _TRAINING_HEADER.sub(lambda header: header[0] + line, text),
+        _INLINE_TRAINING_START.sub(lambda table: f"{table[0]} seed = {seed},", text),
         f"{text}\n[training]\n{line}",
         f"training.{line}{text}",
     ]

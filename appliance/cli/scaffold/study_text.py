@@ -13,9 +13,14 @@ from appliance.config.template import Value, format_key, format_value
 from appliance.protocol.settings import MIN_UPDATES, Training
 from appliance.protocol.versioning import PROTOCOL_VERSION, SCHEMA_VERSION, TABULAR_MODELS_VERSION
 
-_WIDTH, _COMMENT_COLUMN = 80, 26
-ROUNDS, PATIENCE = 30, 5
-TREE_ROUNDS, TREE_PATIENCE = 100, 15
+_WIDTH = 80
+_COMMENT_COLUMN = 26
+_SITES_LINE = re.compile(r"(?m)^sites *= *\[[^]]*\].*\n?")
+_PRIVACY_HEADER = re.compile(r"(?m)^\[privacy\].*\n")
+ROUNDS = 30
+PATIENCE = 5
+TREE_ROUNDS = 100
+TREE_PATIENCE = 15
 _SUM_NOTE = (
     "Secure aggregation hides an update within one sum; against a member that compares sums, only epsilon protects."
 )
@@ -50,73 +55,93 @@ def comment(text: str) -> str:
 
 def pair(key: str, value: Value, note: str = "", *, is_active: bool = True) -> str:
     """Render ``key = value`` with a comment. A long list gets several lines; an inactive pair is commented out."""
-    line = f"{'' if is_active else '# '}{format_key(key)} = {format_value(value)}"
-    if isinstance(value, list) and len(line) > _WIDTH and is_active:
-        line = f"{format_key(key)} = [\n{_wrap_items([*map(format_value, value)])}]"
-    with_note = f"{line:{_COMMENT_COLUMN - 2}}  # {note}"
-    return f"{with_note}\n" if note and len(with_note) <= _WIDTH else f"{comment(note)}{line}\n"
+    line = f"{format_key(key)} = {format_value(value)}"
+    if not is_active:
+        line = f"# {line}"
+    elif isinstance(value, list) and len(line) > _WIDTH:
+        items = _wrap_items([format_value(item) for item in value])
+        line = f"{format_key(key)} = [\n{items}]"
+
+    padded = f"{line}  ".ljust(_COMMENT_COLUMN)
+    with_note = f"{padded}# {note}"
+    if note and len(with_note) <= _WIDTH:
+        return f"{with_note}\n"
+    return f"{comment(note)}{line}\n"
 
 
 def _wrap_items(items: Sequence[str]) -> str:
+    """Render the items of a list as indented lines, with a comma after each item."""
+    indent = "   "
     lines = [""]
     for item in items:
-        if lines[-1] and len(lines[-1]) + len(item) + 5 > _WIDTH:
+        entry = f" {item},"
+        if lines[-1] and len(indent + lines[-1] + entry) > _WIDTH:
             lines.append("")
-        lines[-1] += f" {item},"
-    return "".join(f"   {line}\n" for line in lines)
+        lines[-1] += entry
+    return "".join(f"{indent}{line}\n" for line in lines)
 
 
 def render(name: str, task: str, training: Training | None, watch: str, target: Target) -> str:
-    """Render a study file. ``task`` is the rest of its ``[task]`` section. Trees have no ``training``."""
-    last, patience, interval_s = (ROUNDS, PATIENCE, 1.0) if training else (TREE_ROUNDS, TREE_PATIENCE, 0.0)
-    return "".join(
-        [
-            render_head(name, target),
-            task,
-            _render_training(training) if training else "",
-            "\n[rounds]\n",
-            pair("last", last, "the maximum number of rounds"),
-            pair("watch", watch, "the metric that selects the best model"),
-            pair("patience", patience, "early stopping: rounds without a better model"),
-            pair("interval_s", interval_s, "the minimum time between two rounds"),
-            pair("deadline_s", 600.0, "how long a round waits for a slow site"),
-            pair("grace_s", 120.0, "and for one that is down; default: deadline_s / 5", is_active=False)
-            if target.has_protocol_3
-            else "",
-            "\n[privacy]\n",
-            "" if training else comment("Members see noisy sums of histograms. This is not differential privacy."),
-            render_privacy(target, has_norms=training is not None),
-        ]
-    )
+    """Render a study file. ``task`` is the rest of its ``[task]`` section. For trees, ``training`` is None."""
+    has_trees = training is None
+    text = render_head(name, target) + task
+    if training is not None:
+        text += _render_training(training)
+    text += _render_rounds(watch, target, has_trees=has_trees)
+
+    text += "\n[privacy]\n"
+    if has_trees:
+        text += comment("Members see noisy sums of histograms. This is not differential privacy.")
+    return text + render_privacy(target, has_norms=not has_trees)
+
+
+def _render_rounds(watch: str, target: Target, *, has_trees: bool) -> str:
+    last = TREE_ROUNDS if has_trees else ROUNDS
+    patience = TREE_PATIENCE if has_trees else PATIENCE
+    interval_s = 0.0 if has_trees else 1.0
+
+    parts = [
+        "\n[rounds]\n",
+        pair("last", last, "the maximum number of rounds"),
+        pair("watch", watch, "the metric that selects the best model"),
+        pair("patience", patience, "early stopping: rounds without a better model"),
+        pair("interval_s", interval_s, "the minimum time between two rounds"),
+        pair("deadline_s", 600.0, "how long a round waits for a slow site"),
+    ]
+    if target.has_protocol_3:
+        parts.append(pair("grace_s", 120.0, "and for one that is down; default: deadline_s / 5", is_active=False))
+    return "".join(parts)
 
 
 def render_analysis(name: str, task: str, target: Target) -> str:
-    """Render the study file of an analysis, like ``render``. Raises OperatorError."""
+    """Render the study file of an analysis. ``task`` is the rest of its ``[task]`` section. Raises OperatorError."""
     if not target.has_protocol_2:
         raise OperatorError("an analysis needs protocol 2; once all members are upgraded: p2pfl-node member finalize")
-    is_small = target.members < MIN_UPDATES
-    return "".join(
-        [
-            render_head(name, target),
-            pair("kind", "analysis"),
-            task,
-            "\n",
-            comment("Every member's node sees every total, not only the result: see study show."),
-            "[privacy]\n",
-            pair("exchange", "sum", "secure aggregation: hides a site within one sum"),
-            pair("trusted_sites", True, "the totals reveal each site's own sums") if is_small else "",
-            comment('Each site must approve. Without sites = ["a", ...], they are all members.'),
-        ]
-    )
+
+    parts = [
+        render_head(name, target),
+        pair("kind", "analysis"),
+        task,
+        "\n",
+        comment("Every member's node sees every total, not only the result: see study show."),
+        "[privacy]\n",
+        pair("exchange", "sum", "secure aggregation: hides a site within one sum"),
+    ]
+    if target.members < MIN_UPDATES:
+        parts.append(pair("trusted_sites", True, "the totals reveal each site's own sums"))
+    parts.append(comment('Each site must approve. Without sites = ["a", ...], they are all members.'))
+    return "".join(parts)
 
 
 def with_sites(text: str, sites: Sequence[str]) -> str:
     """Return a study file with ``privacy.sites`` set to these members. Raises OperatorError."""
-    expected, line = tomllib.loads(text), pair("sites", [*sites], "only they take part, and control the study")
+    expected = tomllib.loads(text)
     expected.setdefault("privacy", {})["sites"] = [*sites]
+
+    line = pair("sites", [*sites], "only they take part, and control the study")
     edits = (
-        re.sub(r"(?m)^sites *= *\[[^]]*\].*\n?", lambda _: pair("sites", [*sites]), text),
-        re.sub(r"(?m)^\[privacy\].*\n", lambda header: header[0] + line, text),
+        _SITES_LINE.sub(lambda _: pair("sites", [*sites]), text),
+        _PRIVACY_HEADER.sub(lambda header: header[0] + line, text),
         f"{text}\n[privacy]\n{line}",
     )
     return choose_edit(edits, expected, f"privacy.sites = {format_value([*sites])}")
@@ -163,14 +188,18 @@ def render_privacy(target: Target, *, has_norms: bool) -> str:
                 pair("trusted_sites", True, "a round may close with one or two updates"),
             ]
         )
+
     text = pair("exchange", "sum", _SUM_NOTE)
     if target.has_protocol_2:
-        text += comment(
-            "All members see each site's row count, validation metrics and update norm. Without this key they don't, "
-            "but there are no results by site and no limits on a faulty site."
-            if has_norms
-            else "All members see each site's row count and validation metrics. Without this key they don't, but "
-            "there are no results by site."
-        )
+        if has_norms:
+            text += comment(
+                "All members see each site's row count, validation metrics and update norm. Without this key they "
+                "don't, but there are no results by site and no limits on a faulty site."
+            )
+        else:
+            text += comment(
+                "All members see each site's row count and validation metrics. Without this key they don't, but "
+                "there are no results by site."
+            )
         text += pair("site_metrics", "shared")
     return text
