@@ -15,8 +15,8 @@ class Events:
         rejected: for each site whose sealed update was rejected, the latest reason.
         outliers: for each site whose shared metrics stood apart, the latest evidence.
         unaccounted: for each site that leaves the privacy guarantee unknown, the epsilon that it reported, or 0.
-        removed_samples: for each site that has some, the validation samples that trained the initial model.
-        may_overlap: whether a site can't tell which of its validation samples did.
+        removed_samples: by site, the number of validation samples left out because they trained the initial model.
+        may_overlap: whether some site can't tell which of its validation samples trained the initial model.
         pause: the round and the reason if the study was paused, which ends the run; otherwise empty.
         best_round: the round that produced the best model, if ``rounds.patience`` ended the run.
     """

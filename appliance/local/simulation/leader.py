@@ -25,6 +25,8 @@ _Results = Iterable[tuple[NodeName, LocalResult]]
 
 
 class SimulatedLeader:
+    """The aggregator of every round of a simulated study."""
+
     def __init__(
         self, log: SimulatedLog, group: SiteGroup, sites: Mapping[NodeName, SiteTrainer], behavior: SiteBehavior
     ) -> None:
@@ -43,9 +45,12 @@ class SimulatedLeader:
         orders = {name: log.work_order(name, plan.kind, plan.base) for name in self._sites}
         total = Counts.empty_for(plan.initial)
 
+        def execute_at(name: NodeName) -> Submission:
+            return self._sites[name].execute(orders[name], base)
+
         def results() -> _Results:
             nonlocal total
-            submissions = self._group.map(lambda name: self._sites[name].execute(orders[name], base), list(orders))
+            submissions = self._group.map(execute_at, list(orders))
             for (name, order), submission in zip(orders.items(), submissions, strict=True):
                 self._record_submission(name, order, submission)
                 if plan.kind != "describe":
@@ -55,19 +60,23 @@ class SimulatedLeader:
                 yield name, self._behavior.result(name, plan, base, result)
 
         round_ = 0 if plan.kind == "describe" else log.state.trained_rounds + 1
-        rollback = self._sum(results(), round_) if plan.uses_secagg else self._aggregate(results())
+        if plan.uses_secagg:
+            rollback = self._sum(results(), round_)
+        else:
+            rollback = self._aggregate(results())
         self._record_round(round_, rollback)
         return total
 
     def _aggregate(self, results: _Results) -> str:
-        """Commit a round of the sealed exchange. Return the reason for a rollback, if there is one."""
+        """Commit a round of the sealed exchange. Return the reason for a rollback, or "" if there is none."""
         log = self.log
         sealed = SealedRound(log.plan, log.head, self._residuals)
         for site, result in results:
             sealed.add(site, result)
 
         self.events.rejected |= sealed.rejections
-        if len(self._sites) - len(sealed.rejections) < log.updates_needed:
+        num_accepted = len(self._sites) - len(sealed.rejections)
+        if num_accepted < log.updates_needed:
             name, reason = next(iter(sealed.rejections.items()))
             site = self._group.labels[name]
             raise OperatorError(
@@ -82,13 +91,16 @@ class SimulatedLeader:
         return rollback
 
     def _sum(self, results: _Results, round_: int) -> str:
-        """Like ``_aggregate``, with secure aggregation."""
+        """Commit a round of secure aggregation. Return the reason for a rollback, or "" if there is none."""
         log = self.log
         plan = log.plan
-        secure_sum = SimulatedSum(plan, log.head, self._spool(results) if plan.kind == "train" else dict(results))
+        results_by_site = self._spool(results) if plan.kind == "train" else dict(results)
+        secure_sum = SimulatedSum(plan, log.head, results_by_site)
         log.commit_sum(secure_sum.reports)
+
         if secure_sum.reports:
-            for site in limited_sites(plan.study.of_training_sites(secure_sum.reports), plan.study.aggregation):
+            training_reports = plan.study.of_training_sites(secure_sum.reports)
+            for site in limited_sites(training_reports, plan.study.aggregation):
                 self.events.limited.setdefault(site, []).append(round_)
 
         try:
@@ -99,16 +111,21 @@ class SimulatedLeader:
         return log.commit_result(decoded.model, decoded.metrics)
 
     def _spool(self, results: _Results) -> dict[NodeName, LocalResult]:
-        """Move the updates to a temporary file: none can be encoded until the ranges of all are known."""
+        """Move the updates to a temporary file. No update can be encoded until the ranges of all updates are known."""
         file = SpoolFile(self._group.directory)
         start = 0
         parts = []
         for site, result in results:
             file.write(bytes(result.weights[:]))
-            parts.append((site, slice(start, start + len(result.weights)), result.samples, result.statistics))
-            start += len(result.weights)
+            end = start + len(result.weights)
+            parts.append((site, slice(start, end), result.samples, result.statistics))
+            start = end
+
         content = file.content()
-        return {site: LocalResult(content[part], samples, statistics) for site, part, samples, statistics in parts}
+        spooled = {}
+        for site, byte_range, samples, statistics in parts:
+            spooled[site] = LocalResult(weights=content[byte_range], samples=samples, statistics=statistics)
+        return spooled
 
     def _record_submission(self, site: NodeName, order: WorkOrder, submission: Submission) -> None:
         budget = order.study.privacy.epsilon
@@ -117,7 +134,8 @@ class SimulatedLeader:
             self.events.unaccounted[site] = epsilon
         if submission.removed_samples:
             self.events.removed_samples[site] = submission.removed_samples
-        self.events.may_overlap |= submission.may_overlap
+        if submission.may_overlap:
+            self.events.may_overlap = True
 
     def _record_round(self, round_: int, rollback: str) -> None:
         state = self.log.state
@@ -125,8 +143,11 @@ class SimulatedLeader:
             self.events.rollbacks.append(f"in round {round_}: {rollback}")
         self.events.outliers |= find_outliers(state.progress.sites, state.study)
 
-        is_early = state.trained_rounds < (state.study.rounds.last or 0)
+        last_round = state.study.rounds.last or 0
+        has_stopped_early = state.state == "finished" and state.trained_rounds < last_round
         if state.state == "paused":
             self.events.pause = f"in round {round_}: {state.state_reason}"
-        elif state.state == "finished" and is_early and state.lineage.best:
-            self.events.best_round = dict(state.study_rounds())[state.lineage.best[0].version]
+        elif has_stopped_early and state.lineage.best:
+            best_model, _ = state.lineage.best
+            round_by_version = dict(state.study_rounds())
+            self.events.best_round = round_by_version[best_model.version]

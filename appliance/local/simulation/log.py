@@ -37,9 +37,17 @@ class SimulatedLog:
         self._models = {initial.digest: model}
         self._studies = Studies()
         self._studies.protocol = PROTOCOL_VERSION
-        self.state = StudyState(study, initial, self._sites[0], 0.0, progress=Progress(origin=Origin(UNTRAINED)))
+
+        self.state = StudyState(
+            study=study,
+            initial=initial,
+            started_by=self._sites[0],
+            started_at=0.0,
+            progress=Progress(origin=Origin(UNTRAINED)),
+        )
         self.state.approvals = dict.fromkeys(sites, True)
         self._studies.by_name[study.name] = self.state
+
         self._commit(self._entry(self.plan))
 
     @property
@@ -54,9 +62,11 @@ class SimulatedLog:
 
     @property
     def best(self) -> bytes:
-        """The best model; the newest one if there is none, or it is no longer retained."""
+        """The best model; the newest model if there is no best model, or if it is no longer retained."""
         best = self.state.lineage.tracker.best
-        return self.head if best is None else self._models.get(best.digest, self.head)
+        if best is None:
+            return self.head
+        return self._models.get(best.digest, self.head)
 
     @property
     def updates_needed(self) -> int:
@@ -90,33 +100,49 @@ class SimulatedLog:
         self._studies.apply_masked_sum(masked_sum)
 
     def commit_result(self, model: bytes | None, metrics: Metrics | None) -> str:
-        """Commit the round's model, or a rollback if the base model's metrics call for one. Return its reason, if any.
+        """Commit the round's model, or a rollback if the base model's metrics call for one.
 
         Args:
             model: None if the round only evaluates.
+            metrics: the metrics of the round's base model, if it has any.
+
+        Returns:
+            The reason for the rollback, or "" if there is none.
         """
         plan = self.plan
         entry = replace(self._entry(plan), judged=metrics, is_better=plan.is_better(metrics))
+
         if metrics is not None and plan.kind == "train":
-            head = EvaluatedModel(entry.version - 1, plan.base, metrics, frozenset(), len(self._sites))
+            head = EvaluatedModel(
+                version=entry.version - 1,
+                digest=plan.base,
+                metrics=metrics,
+                absent=frozenset(),
+                members=len(self._sites),
+            )
             if target := rollbacks.for_metrics(self._studies, plan, self._models, head):
                 best = target.model
                 self._commit(replace(entry, digest=best.digest, rolled_back_to=best.version, because=target.reason))
                 return target.reason
+
         if model is not None:
             entry = replace(entry, digest=compute_digest(model))
             self._models[entry.digest] = model
-        self._commit(replace(entry, updates=len(self._sites), roster=_COHORT_ID if plan.uses_secagg else b""))
+        cohort_id = _COHORT_ID if plan.uses_secagg else b""
+        self._commit(replace(entry, updates=len(self._sites), roster=cohort_id))
         return ""
 
     def commit_invalid_sum(self, reason: str) -> None:
         """End the round with its base model."""
         entry = self._entry(self.plan)
-        self._commit(entry if entry.is_tally else replace(entry, rolled_back_to=entry.version - 1, because=reason))
+        if not entry.is_tally:
+            entry = replace(entry, rolled_back_to=entry.version - 1, because=reason)
+        self._commit(entry)
 
     def _entry(self, plan: RoundPlan) -> GlobalModel:
         """Return the round's entry, as if it repeated its base model."""
-        return replace(plan.model_entry(1, self._sites[0], len(self._sites)), study_digest=self.state.digest)
+        entry = plan.model_entry(term=1, leader=self._sites[0], members=len(self._sites))
+        return replace(entry, study_digest=self.state.digest)
 
     def _commit(self, entry: GlobalModel) -> None:
         is_applied = self._studies.apply_model(entry)

@@ -34,67 +34,103 @@ class ProgramSite:
         """Raises OperatorError if the site lacks the study's dataset, or its privacy budget excludes the study."""
         if conflict := find_budget_conflict(study, setup.datasets):
             raise OperatorError(conflict)
-        self.settings = SiteSettings(find_data(study, setup.datasets), setup.machine, setup.code_dir)
+
+        self.settings = SiteSettings(
+            data=find_data(study, setup.datasets), machine=setup.machine, code_dir=setup.code_dir
+        )
         self._study = study
         self._bundle = bundle
         self._name = setup.name
         self._folder = folder
-        self._models, self._updates = ModelStore(folder / "models"), UpdateStore(folder / "update")
+        self._models = ModelStore(folder / "models")
+        self._updates = UpdateStore(folder / "update")
         self._program: Program | None = None
-        self._starter = ThreadPoolExecutor(1)  # the kernel kills a program when the thread that started it ends
+        # The kernel kills a program when the thread that started it ends.
+        self._starter = ThreadPoolExecutor(max_workers=1)
 
     @contextlib.contextmanager
     def serving(self) -> Iterator["ProgramSite"]:
         """Serve the site API in a thread, and end the program afterwards."""
-        started, stop = queue.SimpleQueue[WorkQueue | OperatorError](), threading.Event()
+        started = queue.SimpleQueue[WorkQueue | OperatorError]()
+        stop = threading.Event()
 
-        async def serve() -> None:
-            stores = self._models, self._updates, EvaluationStore(self._folder / "evaluations")
-            try:
-                async with serve_site_api(*stores, state=self._folder, max_bytes=None, clock=system_clock) as work:
-                    work.info = SiteInfo(self._name, {self._study.name: "open"})
-                    work.code = StudyCode(lambda _: self._bundle, list, lambda _: asyncio.sleep(0))
-                    started.put(work)
-                    await asyncio.to_thread(stop.wait)
-            except OperatorError as error:
-                started.put(error)
+        def run_server() -> None:
+            asyncio.run(self._serve(started, stop))
 
-        thread = threading.Thread(target=lambda: asyncio.run(serve()), daemon=True)
+        thread = threading.Thread(target=run_server, daemon=True)
         thread.start()
-        if isinstance(result := started.get(), OperatorError):
-            raise result
-        self._queue = result
+        queue_or_error = started.get()
+        if isinstance(queue_or_error, OperatorError):
+            raise queue_or_error
+        self._queue = queue_or_error
+
         try:
             yield self
         finally:
-            if (work := self._queue.current) is not None:
-                work.cancel("stop")
+            assignment = self._queue.current
+            if assignment is not None:
+                assignment.cancel("stop")
             self._starter.submit(self._close_program).result()  # after any start that is in progress
             self._starter.shutdown()
             stop.set()
             thread.join()
 
+    async def _serve(self, started: queue.SimpleQueue[WorkQueue | OperatorError], stop: threading.Event) -> None:
+        """Serve the site API until ``stop`` is set. Put its work queue, or the error, into ``started``."""
+        evaluations = EvaluationStore(self._folder / "evaluations")
+        try:
+            async with serve_site_api(
+                self._models, self._updates, evaluations, state=self._folder, max_bytes=None, clock=system_clock
+            ) as work:
+                work.info = SiteInfo(name=self._name, studies={self._study.name: "open"})
+                work.code = StudyCode(
+                    read_bundle=lambda _: self._bundle,
+                    followed=list,  # returns no studies
+                    on_outcome=lambda _: asyncio.sleep(0),  # ignores the outcome
+                )
+                started.put(work)
+                await asyncio.to_thread(stop.wait)
+        except OperatorError as error:
+            started.put(error)
+
     def execute(self, order: WorkOrder, base: bytes | None) -> Submission:
         """See ``SiteTrainer.execute``."""
-        digest = None if base is None else self._models.put(base)
+        digest = None
+        if base is not None:
+            digest = self._models.put(base)
         self._models.mark_for_deletion(self._models.digests() - {digest})
         self._models.delete_marked()
+
         assignment = Assignment(order)
         waiter = threading.Thread(target=self._enqueue, args=(assignment,), daemon=True)
         waiter.start()
-        is_new = self._program is None
-        program = self._program or self._starter.submit(self._start).result()
-        while not assignment.is_done:
-            if (status := program.wait(POLL_INTERVAL_S)) is not None and not assignment.is_done:
-                if status or is_new:
-                    raise OperatorError(f"the program fails: {program.failure()}")
-                program.close()
-                program, is_new = self._starter.submit(self._start).result(), True  # it does one unit of work
-        if (result := assignment.wait()) is None:
+        self._run_program(assignment)
+        result = assignment.wait()
+        if result is None:
             raise OperatorError("the program was stopped")
+
         weights = self._updates.weights.require(result.digest, "the program's result")
         self._updates.discard_weights(result.digest)
         return Submission(result=result, weights=weights, may_overlap=assignment.overlap == "unknown")
+
+    def _run_program(self, assignment: Assignment) -> None:
+        """Keep the program running until the assignment is done. Raises OperatorError if the program fails."""
+        program = self._program
+        is_newly_started = program is None
+        if program is None:
+            program = self._starter.submit(self._start).result()
+
+        while not assignment.is_done:
+            exit_status = program.wait(POLL_INTERVAL_S)
+            if exit_status is None or assignment.is_done:
+                continue
+            if exit_status != 0 or is_newly_started:
+                raise OperatorError(f"the program fails: {program.failure()}")
+
+            # The program does one unit of work, and has exited after an earlier assignment.
+            program.close()
+            program = self._starter.submit(self._start).result()
+            is_newly_started = True
 
     def _close_program(self) -> None:
         if self._program is not None:

@@ -32,6 +32,7 @@ class SealedRound:
         self._statistics: list[Counts | ColumnSums] = []
 
     def add(self, site: NodeName, result: LocalResult) -> None:
+        """Add a site's result to the round, or record why its update is rejected."""
         aggregation = self._aggregation
         try:
             content, residual = self._compress(site, result)
@@ -47,12 +48,16 @@ class SealedRound:
             self.residuals[site] = residual
 
     def _compress(self, site: NodeName, result: LocalResult) -> tuple[bytes | memoryview, Arrays | None]:
+        """Return the update as the site would send it, and its compression error; None without compression."""
         layout = self._aggregation.layout
         encoding = self._aggregation.encoding
         if encoding == "float32":
             return result.weights[:], None
+
         weights = parse_update(result.weights[:], layout)
-        return compression.encode(weights, parse_model(self._base, layout), layout, encoding, self.residuals.get(site))
+        base_weights = parse_model(self._base, layout)
+        residual = self.residuals.get(site)
+        return compression.encode(weights, base_weights, layout, encoding, residual)
 
     def finish(self) -> tuple[bytes | None, Metrics | None]:
         """See ``RoundAggregation.finish``."""

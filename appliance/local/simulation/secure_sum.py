@@ -1,7 +1,7 @@
 """One round of secure aggregation in a simulation: a cluster's encoding, range agreement and decoding, without masks.
 
-Masks cancel exactly, so the result is bit for bit that of a cluster with the same updates. With compression, it
-has other rounding noise, which is seeded.
+Masks cancel exactly, so the result equals, bit for bit, a cluster's result for the same updates. With compression,
+only the rounding noise differs, because a simulation seeds it.
 """
 
 import random
@@ -16,6 +16,8 @@ from appliance.federation.secagg.decoding import DecodedSum, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
 from appliance.federation.secagg.ranges import agree_on_ranges
 from appliance.federation.studies.round_plan import RoundPlan
+
+_COHORT_ID = bytes(32)
 
 
 class SiteBehavior:
@@ -40,33 +42,54 @@ class SimulatedSum:
     def __init__(self, plan: RoundPlan, base: bytes, results: Mapping[NodeName, LocalResult]) -> None:
         self._layout = VectorLayout(plan, base)
         self._encoders = {site: InputEncoder(self._layout, results[site]) for site in sorted(results)}
-        is_shared = plan.study.privacy.shares_site_metrics
-        reports = {site: encoder.report() for site, encoder in self._encoders.items() if is_shared}
+
+        reports = {}
+        if plan.study.privacy.shares_site_metrics:
+            reports = {site: encoder.report() for site, encoder in self._encoders.items()}
         self.reports = plan.with_min_limits(reports)
 
     def decode(self, behavior: SiteBehavior) -> DecodedSum[bytes]:
         """Add the sites' inputs, and return the round's result. Raises InvalidSumError."""
-        layout, encoders, ranges = self._layout, self._encoders, None
-        if layout.plan.kind == "train":
-            vectors = (each.range_vector(site, self.reports, secrets.token_bytes) for site, each in encoders.items())
-            ranges = agree_on_ranges(bytes(32), vectors, len(layout.tensors), layout.grid)
-        headers, total = [], np.zeros(layout.words - layout.header.size, np.uint32)
-        parts = [slice(0, layout.header.size), *(slice(block.start, block.stop) for block in layout.blocks)]
-        rounding = random.Random(f"{layout.plan.study.training.seed} {layout.plan.round}")  # noqa: S311 - not a secret
-        trainers = len(layout.plan.study.training_sites(encoders))
-        for site, encoder in encoders.items():
-            vector = encoder.vector(site, self.reports, ranges, trainers, random=rounding.randbytes)
-            chunks, offset = behavior.vector(site, layout.plan, map(vector.__getitem__, parts)), 0
+        layout = self._layout
+        num_sites = len(self._encoders)
+        num_trainers = len(layout.plan.study.training_sites(self._encoders))
+        header, unread = self._add_inputs(behavior, num_trainers)
+
+        def read(count: int) -> Words:
+            nonlocal unread
+            words = unread[:count]
+            unread = unread[count:]
+            return words
+
+        num_validating = num_sites - num_trainers
+        return decode_sum(layout, header, read, num_sites, self.reports, store=b"".join, validating=num_validating)
+
+    def _add_inputs(self, behavior: SiteBehavior, num_trainers: int) -> tuple[Words, Words]:
+        """Return the sum of the sites' headers, and the sum of the words that follow the headers."""
+        layout = self._layout
+        plan = layout.plan
+        ranges = None
+        if plan.kind == "train":
+            range_vectors = (
+                encoder.range_vector(site, self.reports, secrets.token_bytes)
+                for site, encoder in self._encoders.items()
+            )
+            ranges = agree_on_ranges(_COHORT_ID, range_vectors, len(layout.tensors), layout.grid)
+
+        headers = []
+        total = np.zeros(layout.words - layout.header.size, np.uint32)
+        rounding = random.Random(f"{plan.study.training.seed} {plan.round}")  # noqa: S311 - not a secret
+        parts = [slice(0, layout.header.size)]
+        parts += [slice(block.start, block.stop) for block in layout.blocks]
+
+        for site, encoder in self._encoders.items():
+            vector = encoder.vector(site, self.reports, ranges, num_trainers, random=rounding.randbytes)
+            honest_chunks = (vector[part] for part in parts)
+            chunks = behavior.vector(site, plan, honest_chunks)
             headers.append(next(chunks))
+
+            offset = 0
             for chunk in chunks:
                 total[offset : offset + chunk.size] += chunk
                 offset += chunk.size
-
-        def read(count: int) -> Words:
-            nonlocal total
-            words, total = total[:count], total[count:]
-            return words
-
-        header = layout.header.add(headers)
-        validating = len(encoders) - trainers
-        return decode_sum(layout, header, read, len(encoders), self.reports, store=b"".join, validating=validating)
+        return layout.header.add(headers), total

@@ -42,7 +42,7 @@ class Submission:
 
     Attributes:
         may_overlap: whether the validation set may have samples that trained the initial model.
-        removed_samples: the number of validation samples that are left out, because they did.
+        removed_samples: the number of validation samples that are left out, because they trained the initial model.
     """
 
     result: WorkResult
@@ -52,22 +52,27 @@ class Submission:
 
 
 class SiteTrainer(Protocol):
+    """Whatever does a site's work: the built-in trainer, or a bundle's program."""
+
     def execute(self, order: WorkOrder, base: bytes | None) -> Submission:
         """Do the work on the model with the digest ``order.base``. Raises OperatorError."""
 
 
 def create_initial_model(site: SiteTrainer, study: Study, base: BaseModel | None) -> tuple[InitialModel, bytes]:
-    """Have a site create a study's initial model. Raises OperatorError."""
+    """Have a site create a study's initial model. Return its description and its bytes. Raises OperatorError."""
     given = None if base is None else base.content
     digest = None if given is None else compute_digest(given)
-    submission = site.execute(WorkOrder(kind="first", round=0, base=digest, study=study), given)
+    order = WorkOrder(kind="first", round=0, base=digest, study=study)
+    submission = site.execute(order, given)
+
     try:
         model = b"".join(initial_model_chunks(study, given, submission.weights))
     except RemoteError as error:
         raise OperatorError(f"initial: it is not a model of this task: {error.reason}") from None
 
     result = submission.result
-    return describe_initial_model(model, compute_digest(model), result.task, result), model
+    description = describe_initial_model(model, compute_digest(model), result.task, result)
+    return description, model
 
 
 @contextlib.contextmanager

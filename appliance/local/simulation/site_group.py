@@ -24,7 +24,8 @@ class SiteGroup:
     """Gives work to several sites at once.
 
     Attributes:
-        task_sites: the sites, unless a program does their work.
+        task_sites: the sites that use the built-in trainer; empty if a program does the sites' work.
+        labels: what messages call each site.
     """
 
     def __init__(
@@ -51,7 +52,8 @@ class SiteGroup:
 
         if needs_new_process:
             workers.stop_workers()
-        self._parallel_sites = workers.count_workers(needs_new_process=needs_new_process)
+        self._parallel_sites = workers.count_workers(needs_new_process=needs_new_process)  # 0 means in this process
+
         shards = []
         for number, setup in enumerate(setups):
             directory = self.directory / str(number)
@@ -60,7 +62,8 @@ class SiteGroup:
                 study=study, setup=setup, directory=directory, producer=producer, worker=worker
             )
             with naming_site(setup.label):
-                shards.append((builtin.find_data(study, setup.datasets), directory / "data"))
+                data = builtin.find_data(study, setup.datasets)
+            shards.append((data, directory / "data"))
         builtin.prepare_all(shards)
 
     @contextlib.contextmanager
@@ -73,6 +76,7 @@ class SiteGroup:
                     with naming_site(setup.label):
                         site = ProgramSite(self._study, self._program, setup, self.directory / str(number))
                     sites[setup.name] = stack.enter_context(site.serving())
+
             try:
                 yield sites
             except (Exception, KeyboardInterrupt):
@@ -80,7 +84,7 @@ class SiteGroup:
                 raise
 
     def map(self, work: Callable[[NodeName], T], names: Sequence[NodeName]) -> Iterator[T]:
-        """Yield each site's result, in order. Only a few are in memory at once."""
+        """Yield each site's result, in order. Only a few results are in memory at once."""
 
         def run(name: NodeName) -> T:
             with naming_site(self.labels[name]):

@@ -53,6 +53,7 @@ class TaskSite:
         trainer = self.trainer
         model = base or b""
         trainer.set_threads()  # another site in this process may have changed them
+
         try:
             done = self._session.execute(order, fetch=lambda: model, report=lambda *_: "")
             assert done is not None  # noqa: S101 - no report stops the work
@@ -71,8 +72,10 @@ class TaskSite:
             kept=done.kept,
             is_multi_label=trainer.is_multi_label,
         )
+
         if order.kind in ("train", "judge") and not local_counts(order, result).cases:
             result = replace(result, kept=self._evaluate_small_set(model))
+
         return Submission(
             result=result,
             weights=done.weights,
@@ -81,10 +84,14 @@ class TaskSite:
         )
 
     def _evaluate_small_set(self, model: bytes) -> bytes:
-        """Return the statistics of a validation set that is too small to share any. They are only displayed."""
+        """Return the statistics of a validation set that is too small to share them. They are only displayed.
+
+        The result is b"" if the study has a privacy budget, or if the site's local layers don't fit the model.
+        """
         trainer = self.trainer
         if trainer.has_privacy_budget or not trainer.local_layers.fit_model:
             return b""
+
         network = trainer.network.load(model)
         trainer.local_layers.load(model)
         return trainer.evaluator.evaluate(network).encode()
@@ -92,7 +99,9 @@ class TaskSite:
     def gain(self, global_model: bytes) -> tuple[Gain, int]:
         """Compare a global model with the site's local-only model. Return the result and the training set size."""
         gains: list[Gain] = []
-        local_model = LocalModel(self.trainer, self._study, self._directory, save_interval_s=0, clock=system_clock)
+        local_model = LocalModel(
+            trainer=self.trainer, study=self._study, directory=self._directory, save_interval_s=0, clock=system_clock
+        )
         local_model.enqueue(compute_digest(global_model))
         local_model.run(Event(), lambda _: global_model, gains.append)
         return gains[0], self.trainer.samples

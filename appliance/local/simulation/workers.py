@@ -1,4 +1,4 @@
-"""The worker processes of a simulation. A site always has the same one, so its task keeps its state between rounds."""
+"""The worker processes of a simulation. A site stays in one worker, so its task keeps its state between rounds."""
 
 import contextlib
 import functools
@@ -7,6 +7,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -31,7 +32,7 @@ _PARENT_POLL_INTERVAL_S = 1.0
 T = TypeVar("T")
 
 _workers: dict[int, loky.ProcessPoolExecutor] = {}
-"""They outlive a run, because each takes seconds to import PyTorch."""
+"""The workers, by number. They outlive a run, because each takes seconds to import PyTorch."""
 _workers_lock = threading.Lock()
 _loaded: dict[Path, "TaskSite"] = {}
 
@@ -41,7 +42,10 @@ def count_cores() -> int:
 
 
 def count_workers(*, needs_new_process: bool) -> int:
-    """Return 0 if the sites run in this process: on one core, or if ``joblib.parallel_config`` rules out others."""
+    """Return the number of worker processes to use.
+
+    With 0, the sites run in this process: on one core, or if ``joblib.parallel_config`` rules out other processes.
+    """
     backend, _ = parallel.get_active_backend()
     if not isinstance(backend, parallel.LokyBackend):
         return 0
@@ -84,12 +88,12 @@ class WorkerSite:
             return function()
 
         try:
-            result: T = _get_worker(self.worker).submit(function).result()
+            future: Future[T] = _get_worker(self.worker).submit(function)
+            return future.result()
         except loky.BrokenProcessPool:
             raise OperatorError(
                 "the process that trains has ended, perhaps for lack of memory; try p2pfl-node check, or fewer sites"
             ) from None
-        return result
 
 
 def _get_worker(number: int) -> loky.ProcessPoolExecutor:
