@@ -27,7 +27,9 @@ class ConsoleDisplay:
         """Use colours and a live table only if ``console`` is a terminal."""
         self._console = console
         self._started = time.monotonic()
-        self._live = Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
+        self._live: Live | None = None
+        if console.is_terminal:
+            self._live = Live(console=console, auto_refresh=False, transient=True)
 
     def __enter__(self) -> Self:
         if self._live is not None:
@@ -40,13 +42,15 @@ class ConsoleDisplay:
 
     def log(self, text: str, *, important: bool = False) -> None:
         """Print an event with the elapsed time."""
-        line = f"{time.monotonic() - self._started:6.1f} s  {text}"
+        elapsed_s = time.monotonic() - self._started
+        line = f"{elapsed_s:6.1f} s  {text}"
         self._console.print(line, style="bold" if important else None, highlight=False, soft_wrap=True)
 
     def show_statuses(self, states: dict[NodeName, Status | None]) -> None:
         """Redraw the table of nodes."""
         if self._live is None:
             return
+
         table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
         for heading in ("node", "role", "term", "round", "accuracy", "training", "peers"):
             table.add_column(heading, no_wrap=True)
@@ -57,12 +61,14 @@ class ConsoleDisplay:
 
 def _node_cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBar, ...]:
     if state is None:
-        return (Text(name, style="red"), Text("no response", style="red"), *[Text("")] * 5)
+        empty_cells = [Text("")] * 5
+        return (Text(name, style="red"), Text("no response", style="red"), *empty_cells)
+
     accuracy = "" if state.judged is None else f"{state.judged.metrics.accuracy:.2%}"
     training: Text | ProgressBar = Text("")
     if state.progress is not None:
         training = ProgressBar(total=1.0, completed=state.progress, width=14, complete_style="green")
-    peers_up = sum(peer_state == "up" for peer_state in state.peers.values())
+    peers_up = list(state.peers.values()).count("up")
     return (
         Text(name, style="bold"),
         Text(state.role, style=_ROLE_STYLES[state.role]),
@@ -82,6 +88,7 @@ def table_one(
     table.add_column("model")
     for heading in ("samples", "accuracy", "loss", "paper (MNIST)"):
         table.add_column(heading, justify="right")
+
     table.add_row(
         "initial global model",
         "",
@@ -91,6 +98,7 @@ def table_one(
     )
     for name, update in sorted(updates.items()):
         table.add_row(name, str(update.samples), f"{update.accuracy:.2%}", f"{update.loss:.4f}", "")
+
     mean_accuracy = sum(update.accuracy for update in updates.values()) / len(updates)
     mean_loss = sum(update.loss for update in updates.values()) / len(updates)
     table.add_row(
@@ -104,6 +112,7 @@ def table_one(
         f"{paper_results.AGGREGATED_ACCURACY:.2%}",
         style="bold",
     )
+
     if not is_mnist:
         table.caption = "Bundled digits, not MNIST: compare the trend, not the values."
         table.caption_justify = "left"
@@ -118,15 +127,26 @@ def table_two(rows: list[TimelineRow]) -> Table:
     table.add_column("term", justify="right")
     for name in rows[0].states:
         table.add_column(name, justify="center")
+
     previous_leaders: set[NodeName] = set()
     for row in rows:
         leaders = {name for name, letter in row.states.items() if letter == ROLE_LETTERS["leader"]}
-        # Show a stale leader, which has not yet seen its successor's term, as a follower.
-        current_leaders = leaders - previous_leaders or leaders
+        new_leaders = leaders - previous_leaders
         previous_leaders = leaders
-        letters = {**row.states, **dict.fromkeys(leaders - current_leaders, ROLE_LETTERS["follower"])}
-        states = [
-            Text(letter, style="bold green" if name in current_leaders else "") for name, letter in letters.items()
-        ]
-        table.add_row(f"{row.after_s:.1f} s", row.event, str(row.term), *states)
+
+        cells = _role_cells(row, current_leaders=new_leaders or leaders)
+        table.add_row(f"{row.after_s:.1f} s", row.event, str(row.term), *cells)
     return table
+
+
+def _role_cells(row: TimelineRow, current_leaders: set[NodeName]) -> list[Text]:
+    cells = []
+    for name, letter in row.states.items():
+        if name in current_leaders:
+            cells.append(Text(letter, style="bold green"))
+        elif letter == ROLE_LETTERS["leader"]:
+            # Show a stale leader, which has not yet seen its successor's term, as a follower.
+            cells.append(Text(ROLE_LETTERS["follower"]))
+        else:
+            cells.append(Text(letter))
+    return cells

@@ -53,15 +53,19 @@ class NodeSupervisor:
             for node in self._cluster.nodes:
                 if node.is_running:
                     self._dead_since.pop(node.name, None)
-                elif now - self._dead_since.setdefault(node.name, now) > RESTART_DELAY_S:
+                    continue
+                dead_since = self._dead_since.setdefault(node.name, now)
+                if now - dead_since > RESTART_DELAY_S:
                     self.start(node.name)
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def start(self, name: NodeName) -> None:
         """Start a node unless it is running. Raises OperatorError if the name is unknown."""
-        node = next((node for node in self._cluster.nodes if node.name == name), None)
+        nodes_by_name = {node.name: node for node in self._cluster.nodes}
+        node = nodes_by_name.get(name)
         if node is None:
             raise OperatorError(f"there is no node {name}")
+
         if not node.is_running:
             node.start()
             self._started_at[name] = time.monotonic()
@@ -80,30 +84,37 @@ class NodeSupervisor:
         if len(reports) <= quorum:
             raise OperatorError(
                 f"{leader.name} was not killed: {len(reports)} of {len(self._cluster.nodes)} nodes are up, "
-                "and a quorum "
-                f"needs {quorum}. The others restart in a few seconds."
+                f"and a quorum needs {quorum}. The others restart in a few seconds."
             )
+
         term = max(status.term for status in reports)
         killed_at = time.monotonic()
         leader.kill()
         self._report(f"killed the leader, {leader.name}")
+
         find_successor = partial(self._find_successor, term)
         successor = await asyncio.to_thread(wait_until, find_successor, "a new leader", ELECTION_TIMEOUT_S)
-        text = f"{successor} took over {time.monotonic() - killed_at:.2f} s after {leader.name} was killed."
+        failover_s = time.monotonic() - killed_at
+        text = f"{successor} took over {failover_s:.2f} s after {leader.name} was killed."
         self._report(text)
         return text
 
     def _find_leader(self, reports: list[Status]) -> NodeProcess:
-        newest = max((status for status in reports if status.leader), key=lambda status: status.term, default=None)
-        leader = None if newest is None or newest.leader is None else self._cluster[newest.leader]
-        if leader is None or not leader.is_running:
-            raise OperatorError("There is no leader: wait for the election.")
-        return leader
+        """Return the leader of the highest term that has one. Raises OperatorError unless that leader is running."""
+        with_leader = [status for status in reports if status.leader]
+        newest = max(with_leader, key=lambda status: status.term, default=None)
+        if newest is not None and newest.leader is not None:
+            leader = self._cluster[newest.leader]
+            if leader.is_running:
+                return leader
+        raise OperatorError("There is no leader: wait for the election.")
 
     def _find_successor(self, term: int) -> NodeName | None:
         """Return the leader of a term after ``term``, if there is one."""
-        statuses = fetch_statuses(self.running_nodes())
-        return next((status.leader for status in statuses if status.term > term and status.leader), None)
+        for status in fetch_statuses(self.running_nodes()):
+            if status.term > term and status.leader:
+                return status.leader
+        return None
 
 
 PORT = 7070
@@ -112,6 +123,8 @@ RETRY_INTERVAL_S = 0.05
 READ_TIMEOUT_S = 4.0
 """A node sends an event every two seconds, so it is considered dead after this long without one."""
 MAX_EVENT_BYTES = 1 << 20
+_EVENT_END = b"\n\n"
+_ANY_PORT = 0
 
 
 @contextlib.asynccontextmanager
@@ -120,7 +133,8 @@ async def serve_console(supervisor: NodeSupervisor) -> AsyncIterator[str]:
     try:
         listener = tcp_listener("the demo console's port", LOOPBACK, PORT)
     except OperatorError:
-        listener = tcp_listener("the demo console's port", LOOPBACK, 0)
+        listener = tcp_listener("the demo console's port", LOOPBACK, _ANY_PORT)
+
     timeout = aiohttp.ClientTimeout(total=None, sock_read=READ_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout, read_bufsize=MAX_EVENT_BYTES) as session:
         proxy = _NodeProxy(supervisor, session)
@@ -131,7 +145,8 @@ async def serve_console(supervisor: NodeSupervisor) -> AsyncIterator[str]:
             *_control_routes(supervisor),
         ]
         async with serve_routes(listener, routes, reject_cross_origin):
-            yield f"http://{LOOPBACK}:{listener.getsockname()[1]}"
+            port = listener.getsockname()[1]
+            yield f"http://{LOOPBACK}:{port}"
 
 
 def _control_routes(supervisor: NodeSupervisor) -> list[web.RouteDef]:
@@ -139,7 +154,8 @@ def _control_routes(supervisor: NodeSupervisor) -> list[web.RouteDef]:
 
     async def kill(_: web.Request) -> web.Response:
         try:
-            return web.Response(text=await supervisor.kill_leader())
+            message = await supervisor.kill_leader()
+            return web.Response(text=message)
         except OperatorError as error:
             return web.Response(status=409, text=str(error))
 
@@ -182,7 +198,10 @@ class _NodeProxy:
         """Yield a node's events until it dies. Drop a truncated event, which would corrupt the next node's stream."""
         with contextlib.suppress(aiohttp.ClientError, TimeoutError):
             async with self._session.get(f"{_node_url(node)}/v1/events") as upstream:
-                while upstream.ok and (event := await upstream.content.readuntil(b"\n\n")).endswith(b"\n\n"):
+                while upstream.ok:
+                    event = await upstream.content.readuntil(_EVENT_END)
+                    if not event.endswith(_EVENT_END):
+                        break
                     yield event
 
     async def proxy_get(self, request: web.Request) -> web.Response:
@@ -221,8 +240,10 @@ def startup_message(address: str, environment: Mapping[str, str]) -> str:
         "Kill the leader on this page, and watch training continue.",
         f"A dead node restarts automatically after {RESTART_DELAY_S:.0f} s. Press Ctrl-C to stop.",
     ]
+
     if connection := environment.get("SSH_CONNECTION"):
-        url, host = urlsplit(address), connection.split()[2]
+        url = urlsplit(address)
+        host = connection.split()[2]  # after the client's address and port
         lines.append(f"On your own machine, first run: ssh -L {url.port}:{url.netloc} {host}")
     return "\n".join([*lines, ""])
 

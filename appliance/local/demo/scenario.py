@@ -25,7 +25,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import Status, UpdateView
 
-PAPER_PRIVACY = Privacy("sealed", trusted_sites=True)
+PAPER_PRIVACY = Privacy(exchange="sealed", trusted_sites=True)
 """The update exchange of Behera et al.: each update is encrypted to the aggregator, which can read it."""
 
 
@@ -39,16 +39,19 @@ def demo_plan(nodes: int, mnist: Path | None = None, *, interactive: bool = Fals
             ``PAPER_PRIVACY`` instead.
     """
     rounds = Rounds(interval_s=0.0, deadline_s=60.0, grace_s=0.0)
-    privacy, delivery = PAPER_PRIVACY, Delivery(window_s=0.2)
+    privacy = PAPER_PRIVACY
+    delivery = Delivery(window_s=0.2)
     if interactive:
         rounds = Rounds(interval_s=3.0, deadline_s=20.0, grace_s=0.0)
-        privacy, delivery = default_privacy(nodes), Delivery()
+        privacy = default_privacy(nodes)
+        delivery = Delivery()
         training = Training(epochs=1, batch_size=32, learning_rate=1e-5)
     elif mnist:
         training = Training()
     else:
         # The dataset is small, so use many epochs to make a round long enough to watch and to kill the leader in.
         training = Training(epochs=15, batch_size=32)
+
     return ClusterPlan(
         nodes=nodes,
         base_port=find_free_base_port(nodes),
@@ -77,13 +80,14 @@ class DemoScenario:
         self._cluster = cluster
         self._rounds = rounds
         self._display = display
-        self._pool = ThreadPoolExecutor(len(cluster.nodes), "poll")
+        self._pool = ThreadPoolExecutor(max_workers=len(cluster.nodes), thread_name_prefix="poll")
         self._statuses: dict[NodeName, Status | None] = {}
-        self._version = -1
+        self._version = -1  # the newest model version that was observed; the initial model has version 0
         self.timeline = Timeline([node.name for node in cluster.nodes], time.time())
         self.updates: dict[Round, dict[NodeName, UpdateView]] = defaultdict(dict)
         self.lineage: list[LineageEntry] = []
-        self.election_s = self.recovery_s = 0.0
+        self.election_s = 0.0
+        self.recovery_s = 0.0
         self.killed_in_round = 0
 
     def run(self) -> None:
@@ -91,10 +95,12 @@ class DemoScenario:
         leader = self._wait_until("a leader", self._agreed_leader)
         self._display.log(f"{leader} is elected leader and becomes the aggregator")
         self.wait_for_round(ROUNDS_BEFORE_KILL)
+
         victim = self._kill_leader_in_mid_round()
         self._wait_for_recovery()
         self._restart(victim)
         self._resign()
+
         self.wait_for_round(self._rounds)
         self._wait_until(f"{self._rounds} rounds on every node", self.is_finished)
         self.check_lineages()
@@ -108,6 +114,7 @@ class DemoScenario:
         """Kill the leader after it has received some, but not all, updates of a round."""
 
         def leader_with_partial_round() -> tuple[NodeProcess, int, int] | None:
+            """Return the leader, its round and the number of updates that it has; None until it has an update."""
             name = self._agreed_leader()
             if name is None:
                 return None
@@ -115,14 +122,17 @@ class DemoScenario:
             if status is None or status.study_round is None:
                 return None
             received = sum(wait.updates for wait in status.waiting)
-            return (self._cluster[name], status.study_round, received) if received else None
+            if not received:
+                return None
+            return self._cluster[name], status.study_round, received
 
         victim, round_, received = self._wait_until("a round with some updates received", leader_with_partial_round)
         self._collect_elections(victim)
-        at = time.time()
+        killed_at = time.time()
         victim.kill()
+
         self.killed_in_round = round_
-        self.timeline.add(at, victim.name, "dead", f"{victim.name} is killed")
+        self.timeline.add(killed_at, victim.name, "dead", f"{victim.name} is killed")
         members = len(self._cluster.nodes)
         self._display.log(
             f"kill -9 {victim.name}, the leader, which has {received} of {members} updates of round {round_}",
@@ -139,6 +149,7 @@ class DemoScenario:
         self._display.log(
             f"{leader} is leader after {self.election_s:.2f} s, and reopens round {round_}", important=True
         )
+
         self.wait_for_round(round_)
         self.recovery_s = time.monotonic() - killed_at
         self._display.log(f"recovered {self.recovery_s:.2f} s after the kill: nothing is lost", important=True)
@@ -150,8 +161,9 @@ class DemoScenario:
 
         def caught_up() -> bool:
             newest = self._newest_model()
-            state = self._statuses.get(victim.name)
-            return newest is not None and newest.updates == len(self._cluster.nodes) and state is not None
+            have_all_trained = newest is not None and newest.updates == len(self._cluster.nodes)
+            is_responding = self._statuses.get(victim.name) is not None
+            return have_all_trained and is_responding
 
         self._wait_until(f"{victim.name} to rejoin", caught_up)
         self._display.log(f"{victim.name} has caught up and participates again")
@@ -176,7 +188,7 @@ class DemoScenario:
 
     def table_round(self) -> Round | None:
         """Return the latest evaluated round in which every node's update was observed, for Table I of Behera et al."""
-        self._newest_model()
+        self._newest_model()  # refreshes the lineage
         evaluated = {model.round for model in self.lineage if model.metrics is not None}
         complete = {round_ for round_, updates in self.updates.items() if len(updates) == len(self._cluster.nodes)}
         return max(evaluated & complete, default=None)
@@ -186,11 +198,14 @@ class DemoScenario:
         lineages = {node.name: node.lineage() for node in self._cluster.nodes}
         shortest = min(len(lineage) for lineage in lineages.values())
         self.lineage = most_complete_lineage(lineages.values())
+
         for name, lineage in lineages.items():
-            if any(model.digest != other.digest for model, other in zip(lineage, self.lineage, strict=False)):
+            pairs = zip(lineage, self.lineage, strict=False)
+            if any(model.digest != other.digest for model, other in pairs):
                 raise OperatorError(f"the lineage of {name} differs from that of the other nodes")
         if shortest <= self._rounds:
-            raise OperatorError(f"a node has only {shortest - 1} of {self._rounds} rounds")
+            completed_rounds = shortest - 1  # a lineage starts with the initial model
+            raise OperatorError(f"a node has only {completed_rounds} of {self._rounds} rounds")
 
     def _stop(self) -> None:
         codes = self._cluster.stop()
@@ -204,8 +219,11 @@ class DemoScenario:
     def wait_for_round(self, last: Round) -> None:
         """Wait until round ``last`` is committed. The timeout is per round, since the total depends on the machine."""
         while self._version < last:
-            next_round = self._version + 1
-            self._wait_until(f"round {next_round}", lambda: self._version >= next_round)  # noqa: B023 - called immediately
+            self._wait_for_next_round()
+
+    def _wait_for_next_round(self) -> None:
+        next_round = self._version + 1
+        self._wait_until(f"round {next_round}", lambda: self._version >= next_round)
 
     def _wait_until(self, description: str, condition: Callable[[], T | None]) -> T:
         """Poll all nodes until ``condition`` returns a truthy value, and return that."""
@@ -220,44 +238,57 @@ class DemoScenario:
         """Fetch every node's status once, and display it along with any new events."""
         nodes = self._cluster.nodes
         reports = self._pool.map(lambda node: node.status(), nodes)
-        self._statuses = dict(zip((node.name for node in nodes), reports, strict=True))
-        for name, state in self._statuses.items():
-            if state is not None and is_retraining(state):
+        self._statuses = {node.name: status for node, status in zip(nodes, reports, strict=True)}
+
+        for name, status in self._responses().items():
+            if is_retraining(status):
                 raise OperatorError(f"{name} is retraining: its pending update was lost")
-            if state is not None and state.update is not None:
-                self.updates[state.update.round][name] = state.update
+            if status.update is not None:
+                self.updates[status.update.round][name] = status.update
         self._display.show_statuses(self._statuses)
+
         newest = self._newest_model()
         if newest is not None and newest.version > self._version:
             self._version = newest.version
-            text = f"round {newest.study_round} is committed: {newest.updates} of {newest.members} updates"
-            if newest.version:
-                text += f"; version {newest.version - 1} has accuracy {self.lineage[-2].accuracy:.2%}"
-            else:
-                text = "the initial model is committed as version 0"
-            self._display.log(text)
+            self._display.log(self._describe_commit(newest))
+
+    def _responses(self) -> dict[NodeName, Status]:
+        """Return the status of each node that responded to the last poll."""
+        return {name: status for name, status in self._statuses.items() if status is not None}
+
+    def _describe_commit(self, newest: LineageEntry) -> str:
+        if newest.version == 0:
+            return "the initial model is committed as version 0"
+
+        previous = self.lineage[-2]
+        return (
+            f"round {newest.study_round} is committed: {newest.updates} of {newest.members} updates; "
+            f"version {newest.version - 1} has accuracy {previous.accuracy:.2%}"
+        )
 
     def _newest_model(self) -> LineageEntry | None:
-        """Return the newest committed model that any node has in its lineage."""
-        versions = {
-            state.model.version: name for name, state in self._statuses.items() if state is not None and state.model
-        }
-        if not versions:
+        """Return the newest model that any node has committed. If the model is new, fetch ``lineage`` again."""
+        node_by_version = {status.model.version: name for name, status in self._responses().items() if status.model}
+        if not node_by_version:
             return None
-        if max(versions) == self._version and self.lineage:
+
+        newest_version = max(node_by_version)
+        if newest_version == self._version and self.lineage:
             return self.lineage[-1]
+
+        name = node_by_version[newest_version]
         try:
-            self.lineage = self._cluster[versions[max(versions)]].lineage()
+            self.lineage = self._cluster[name].lineage()
         except OperatorError:
             return None  # the node just died
         return self.lineage[-1] if self.lineage else None
 
     def _agreed_leader(self) -> NodeName | None:
         """Return the leader that all running nodes follow, or None if they don't agree."""
-        leaders = {state.leader for state in self._statuses.values() if state is not None}
+        responses = self._responses()
+        leaders = {status.leader for status in responses.values()}
         running = {node.name for node in self._cluster.nodes if node.is_running}
-        responding = {name for name, state in self._statuses.items() if state is not None}
-        if len(leaders) != 1 or responding != running:
+        if len(leaders) != 1 or set(responses) != running:
             return None
         leader = leaders.pop()
         return leader if leader in running else None

@@ -24,8 +24,10 @@ SEEDS = (11, 12, 13, 14, 15)
 MISLABELLED_FRACTION = 0.1
 MISSING_FRAUD_TYPES = ((0,), (1,), (2,), (3,), (0, 2))
 """The fraud types missing from each bank's training data, as indices into ``FRAUD_TYPES``."""
-MIN_FRAUD_RATE, MAX_FRAUD_RATE = 0.001, 0.005
+MIN_FRAUD_RATE = 0.001
+MAX_FRAUD_RATE = 0.005
 """Bounds for the fraction of payments that have a given fraud type. The fractions differ between banks."""
+_LEGITIMATE = -1
 
 Columns = dict[str, NDArray[np.float64]]
 COUNTRIES = ("ch", "de", "fr", "it", "at", "es", "uk", "us")
@@ -90,7 +92,8 @@ class Payments:
         """Write the payments as a CSV file."""
         label = np.where(self.label, "yes", "no")
         numbers = {name: column.round(3) for name, column in self.columns.items()}
-        pyarrow.csv.write_csv(pa.table({**numbers, **self.categorical, "fraud": label}), path)
+        table = pa.table({**numbers, **self.categorical, "fraud": label})
+        pyarrow.csv.write_csv(table, path)
 
 
 def generate_payments(bank: int, seed: int, *, held_out: bool) -> Payments:
@@ -100,11 +103,16 @@ def generate_payments(bank: int, seed: int, *, held_out: bool) -> Payments:
     """
     rng = np.random.default_rng((seed, bank, int(held_out)))
     count = VALIDATION_SIZE if held_out else TRAIN_SIZE
+
     # A bank has the same fraud rates in its training and validation sets.
-    fraud_rates = np.random.default_rng((seed, bank)).uniform(MIN_FRAUD_RATE, MAX_FRAUD_RATE, len(FRAUD_TYPES))
+    bank_rng = np.random.default_rng((seed, bank))
+    fraud_rates = bank_rng.uniform(MIN_FRAUD_RATE, MAX_FRAUD_RATE, len(FRAUD_TYPES))
     if not held_out:
         fraud_rates[list(MISSING_FRAUD_TYPES[bank])] = 0.0
-    fraud_type = rng.choice(np.arange(-1, len(FRAUD_TYPES)), count, p=[1 - fraud_rates.sum(), *fraud_rates])
+    payment_types = np.arange(_LEGITIMATE, len(FRAUD_TYPES))
+    legitimate_rate = 1 - fraud_rates.sum()
+    fraud_type = rng.choice(payment_types, count, p=[legitimate_rate, *fraud_rates])
+
     columns = _legitimate_payments(rng, count, bank)
     for index, inject_fraud in enumerate(FRAUD_TYPES.values()):
         mask = fraud_type == index
@@ -112,8 +120,11 @@ def generate_payments(bank: int, seed: int, *, held_out: bool) -> Payments:
         inject_fraud(rng, subset)
         for name, column in subset.items():
             columns[name][mask] = column
+
     categorical = {"country": rng.choice(COUNTRIES, count), "shop": rng.choice(SHOPS, count)}
-    return Payments(columns, categorical, fraud_type, (fraud_type >= 0) & (rng.random(count) >= MISLABELLED_FRACTION))
+    is_fraud = fraud_type != _LEGITIMATE
+    is_noticed = rng.random(count) >= MISLABELLED_FRACTION
+    return Payments(columns=columns, categorical=categorical, fraud_type=fraud_type, label=is_fraud & is_noticed)
 
 
 def _legitimate_payments(rng: np.random.Generator, count: int, bank: int) -> Columns:
@@ -123,17 +134,22 @@ def _legitimate_payments(rng: np.random.Generator, count: int, bank: int) -> Col
     hours = rng.exponential(24 / usual)
     dormant = rng.random(count) < 0.01
     hours[dormant] = rng.uniform(24 * 150, 24 * 700, dormant.sum())
+
     # Legitimate customers had enough time to travel.
     travels = rng.random(count) < 0.05
     distance = rng.exponential(8.0, count)
     distance[travels] = rng.uniform(100, 10_000, travels.sum())
-    hours[travels] = np.maximum(hours[travels], distance[travels] / rng.uniform(60, 700, travels.sum()))
+    km_per_hour = rng.uniform(60, 700, travels.sum())
+    hours[travels] = np.maximum(hours[travels], distance[travels] / km_per_hour)
+
     amount = rng.lognormal(3.4 + 0.1 * bank, 1.1, count)
     large = rng.random(count) < 0.01
     amount[large] = rng.uniform(1000, 9000, large.sum())
     age = rng.uniform(1, 6000, count)
     age[large] = rng.uniform(200, 6000, large.sum())
-    amount[dormant] = np.minimum(amount[dormant], rng.uniform(5, 300, dormant.sum()))
+    max_dormant_amount = rng.uniform(5, 300, dormant.sum())
+    amount[dormant] = np.minimum(amount[dormant], max_dormant_amount)
+
     return {
         "amount": amount,
         "account_days": age,

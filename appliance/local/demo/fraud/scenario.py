@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
@@ -14,7 +15,6 @@ from appliance.common.errors import OperatorError
 from appliance.local.cluster import LocalCluster, find_free_base_port
 from appliance.local.cluster_checks import (
     agreed_leader,
-    all_have_version,
     fetch_statuses,
     most_complete_lineage,
     wait_until,
@@ -59,10 +59,12 @@ def write_datasets(directory: Path, seed: int) -> list[Data]:
     directory.mkdir(parents=True, exist_ok=True)
     datasets = []
     for bank in range(BANKS):
-        files = [directory / f"bank{bank + 1}.csv", directory / f"bank{bank + 1}-tests.csv"]
-        for file, held_out in zip(files, (False, True), strict=True):
-            generate_payments(bank, seed, held_out=held_out).write(file)
-        datasets.append(Data("table", files[0], files[1]))
+        name = f"bank{bank + 1}"
+        training_file = directory / f"{name}.csv"
+        validation_file = directory / f"{name}-tests.csv"
+        generate_payments(bank, seed, held_out=False).write(training_file)
+        generate_payments(bank, seed, held_out=True).write(validation_file)
+        datasets.append(Data(source="table", path=training_file, held_out=validation_file))
     return datasets
 
 
@@ -80,29 +82,49 @@ def train_federated(directory: Path, banks: Sequence[Data], report: _Report) -> 
         privacy=default_privacy(BANKS),
     )
     started_at = time.monotonic()
+
+    def log(text: str) -> None:
+        elapsed_s = time.monotonic() - started_at
+        report(f"{elapsed_s:5.1f} s  {text}")
+
     with LocalCluster.running(create_cluster(directory, plan)) as cluster:
         report(f"{BANKS} banks with one node each; no payment data leaves a bank")
         for round_ in range(1, ROUNDS + 1):
-            # Version 1 comes from the round that pools column statistics, so training round n produces version n + 1.
-            wait_until(lambda: _is_round_committed(cluster, round_), f"round {round_}")  # noqa: B023 - called in this iteration
-            model = _lineage(cluster)[round_ + 1]
-            report(f"{time.monotonic() - started_at:5.1f} s  round {round_}: {model.updates} banks have trained")
-            if round_ + 1 in KILL_ROUNDS:
-                leader = wait_until(lambda: agreed_leader(cluster), "a leader")
-                leader.kill()
-                report(f"         kill -9 {leader.name}, the leader, in round {round_ + 1}")
-                wait_until(lambda: _is_round_committed(cluster, round_ + 1), "the next leader's round")  # noqa: B023 - as above
-                leader.start()
+            wait_until(partial(_is_round_committed, cluster, round_), f"round {round_}")
+            model = _lineage(cluster)[_version_of(round_)]
+            log(f"round {round_}: {model.updates} banks have trained")
+
+            next_round = round_ + 1
+            if next_round in KILL_ROUNDS:
+                _kill_leader(cluster, next_round, report)
+
         wait_until(lambda: _is_finished(cluster), "the final model to be evaluated")
-        report(f"{time.monotonic() - started_at:5.1f} s  all banks have evaluated the final model")
+        log("all banks have evaluated the final model")
         return _lineage(cluster)
 
 
+def _kill_leader(cluster: LocalCluster, round_: int, report: _Report) -> None:
+    """Kill the leader, and restart it once its successor has committed the round."""
+    leader = wait_until(lambda: agreed_leader(cluster), "a leader")
+    leader.kill()
+    report(f"         kill -9 {leader.name}, the leader, in round {round_}")
+
+    wait_until(lambda: _is_round_committed(cluster, round_), "the next leader's round")
+    leader.start()
+
+
+def _version_of(round_: int) -> int:
+    """Return the model version that a training round produces. Version 1 comes from the statistics round."""
+    return round_ + 1
+
+
 def _is_round_committed(cluster: LocalCluster, round_: int) -> bool:
-    return any(all_have_version(round_ + 1, [status]) for status in fetch_statuses(cluster.nodes))
+    versions = [status.model.version for status in fetch_statuses(cluster.nodes) if status.model is not None]
+    return any(version >= _version_of(round_) for version in versions)
 
 
 def _lineage(cluster: LocalCluster) -> list[LineageEntry]:
+    """Return the most complete lineage that any node has; an empty list if no node responds."""
     lineages: list[list[LineageEntry]] = [[]]
     for node in cluster.nodes:
         with contextlib.suppress(OperatorError):  # a node was killed, or is starting
@@ -111,7 +133,11 @@ def _lineage(cluster: LocalCluster) -> list[LineageEntry]:
 
 
 def _is_finished(cluster: LocalCluster) -> bool:
-    return any(study.state == "finished" for status in fetch_statuses(cluster.nodes) for study in status.studies)
+    for status in fetch_statuses(cluster.nodes):
+        for study in status.studies:
+            if study.state == "finished":
+                return True
+    return False
 
 
 def train_baselines(directory: Path, banks: Sequence[Data]) -> tuple[list[float], float]:
@@ -119,27 +145,29 @@ def train_baselines(directory: Path, banks: Sequence[Data]) -> tuple[list[float]
     study = Study(name="fraud", task=TASK, training=TRAINING)
     simulation = Simulation(study, banks, directory)
     local_only = [metrics.f1 or 0.0 for metrics in simulation.train_local_only(ROUNDS)]
+
     pooled_file = directory / "all.csv"
     tables = [pyarrow.csv.read_csv(bank.path) for bank in banks]
     pyarrow.csv.write_csv(pa.concat_tables(tables), pooled_file)
-    return local_only, simulation.train_centralized(Data("table", pooled_file, banks[0].held_out), ROUNDS).f1 or 0.0
+    pooled = Data(source="table", path=pooled_file, held_out=banks[0].held_out)
+    centralized = simulation.train_centralized(pooled, ROUNDS)
+    return local_only, centralized.f1 or 0.0
 
 
 def comparison_table(local_only: Sequence[float], federated: float, centralized: float) -> Table:
     """Return the table that compares the models."""
-    result = Table(box=SIMPLE_HEAD, title="Fraud detection (F1 score)", title_justify="left")
-    result.add_column("training")
-    result.add_column("fraud types never seen")
-    result.add_column("F1", justify="right")
-    kinds = list(FRAUD_TYPES)
+    table = Table(box=SIMPLE_HEAD, title="Fraud detection (F1 score)", title_justify="left")
+    table.add_column("training")
+    table.add_column("fraud types never seen")
+    table.add_column("F1", justify="right")
+
+    fraud_names = list(FRAUD_TYPES)
     for bank, f1 in enumerate(local_only):
-        result.add_row(
-            f"bank {bank + 1} alone", ", ".join(kinds[kind] for kind in MISSING_FRAUD_TYPES[bank]), f"{f1:.3f}"
-        )
-    result.add_row("all banks, federated", "", f"{federated:.3f}", style="bold")
-    result.add_row("centralized", "(banks may not pool their data)", f"{centralized:.3f}")
-    result.caption = (
-        f"A tenth of all fraud is labelled as legitimate, so a perfect detector reaches about {PERFECT_F1}."
-    )
-    result.caption_justify = "left"
-    return result
+        never_seen = ", ".join(fraud_names[index] for index in MISSING_FRAUD_TYPES[bank])
+        table.add_row(f"bank {bank + 1} alone", never_seen, f"{f1:.3f}")
+    table.add_row("all banks, federated", "", f"{federated:.3f}", style="bold")
+    table.add_row("centralized", "(banks may not pool their data)", f"{centralized:.3f}")
+
+    table.caption = f"A tenth of all fraud is labelled as legitimate, so a perfect detector reaches about {PERFECT_F1}."
+    table.caption_justify = "left"
+    return table

@@ -13,6 +13,7 @@ from rich.table import Table
 from appliance.analysis.result import ResultTable
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName
 from appliance.local.cluster import LocalCluster, NodeProcess, find_free_base_port
 from appliance.local.cluster_checks import agreed_leader, fetch_statuses, wait_until
 from appliance.local.demo.survival import pooled
@@ -47,37 +48,31 @@ _Report = Callable[[str], None]
 
 def analyze_federated(directory: Path, hospitals: Sequence[Columns], report: _Report) -> ResultView:
     """Run one node per hospital until all have the result, killing the leader once. Raises OperatorError."""
-    files = [directory / "invented-patients" / f"node{number}.csv" for number in range(len(hospitals))]
-    files[0].parent.mkdir(parents=True, exist_ok=True)
-    for patients, file in zip(hospitals, files, strict=True):
-        write_patients(patients, file)
-    plan = ClusterPlan(
-        nodes=len(files),
-        base_port=find_free_base_port(len(files)),
-        name="hospitals",
-        data=Data("table", files[0]),
-        each=tuple(Data("table", file.absolute()) for file in files),
-        task=TASK,
-        rounds=Rounds(interval_s=SUM_INTERVAL_S),
-        privacy=Privacy("sum"),
-    )
+    plan = _prepare_hospitals(directory, hospitals)
     started_at = time.monotonic()
 
     def log(text: str) -> None:
-        report(f"{time.monotonic() - started_at:5.1f} s  {text}")
+        elapsed_s = time.monotonic() - started_at
+        report(f"{elapsed_s:5.1f} s  {text}")
 
-    log(f"starting {len(files)} nodes, which then read their tables")
+    log(f"starting {len(hospitals)} nodes, which then read their tables")
     with LocalCluster.running(create_cluster(directory / "cluster", plan)) as cluster:
-        sums, is_killed = 0, False
-        while not (study := _wait_for_progress(cluster.nodes, sums)).has_result:
-            for sums in range(sums + 1, study.sums + 1):  # noqa: B020 - continues from the last reported sum
-                log(f"sum {sums} is committed")
-            if sums >= KILL_AFTER_SUMS and not is_killed:
+        reported_sums = 0
+        is_killed = False
+        study = _wait_for_progress(cluster.nodes, reported_sums)
+        while not study.has_result:
+            while reported_sums < study.sums:
+                reported_sums += 1
+                log(f"sum {reported_sums} is committed")
+            if reported_sums >= KILL_AFTER_SUMS and not is_killed:
                 _kill_leader(cluster, log)
                 is_killed = True
+            study = _wait_for_progress(cluster.nodes, reported_sums)
+
         for node in cluster.nodes:
-            _wait_for_progress([node], math.inf)
+            _wait_for_progress([node], sums=math.inf)  # only the result ends this wait
         results = [NodeApi(node.config.state).result(study.name) for node in cluster.nodes]
+
     if not is_killed:
         raise OperatorError("the analysis ended before its leader could be killed; run the demo again")
     if len({result.digest for result in results}) > 1:
@@ -86,15 +81,39 @@ def analyze_federated(directory: Path, hospitals: Sequence[Columns], report: _Re
     return results[0]
 
 
+def _prepare_hospitals(directory: Path, hospitals: Sequence[Columns]) -> ClusterPlan:
+    """Write each hospital's table, and return the plan of a cluster that analyzes the tables."""
+    files = [directory / "invented-patients" / f"node{number}.csv" for number in range(len(hospitals))]
+    files[0].parent.mkdir(parents=True, exist_ok=True)
+    for patients, file in zip(hospitals, files, strict=True):
+        write_patients(patients, file)
+
+    datasets = tuple(Data(source="table", path=file.absolute()) for file in files)
+    return ClusterPlan(
+        nodes=len(files),
+        base_port=find_free_base_port(len(files)),
+        name="hospitals",
+        data=Data(source="table", path=files[0]),
+        each=datasets,
+        task=TASK,
+        rounds=Rounds(interval_s=SUM_INTERVAL_S),
+        privacy=Privacy(exchange="sum"),
+    )
+
+
 def _wait_for_progress(nodes: Sequence[NodeProcess], sums: float) -> StudyView:
-    """Wait until one of these nodes has more sums, or the result. Raises OperatorError if the analysis fails."""
+    """Wait until a node has more than ``sums`` sums, or the result. Raises OperatorError if the analysis fails."""
 
-    def find() -> StudyView | None:
-        studies = (study for status in fetch_statuses(nodes) for study in status.studies)
-        return next((study for study in studies if study.sums > sums or study.state == "finished"), None)
+    def find_progress() -> StudyView | None:
+        for status in fetch_statuses(nodes):
+            for study in status.studies:
+                if study.sums > sums or study.state == "finished":
+                    return study
+        return None
 
-    study = wait_until(find, "the next sum", interval_s=0.1)
-    if study.has_failed or (study.state == "finished" and not study.has_result):
+    study = wait_until(find_progress, "the next sum", interval_s=0.1)
+    ended_without_result = study.state == "finished" and not study.has_result
+    if study.has_failed or ended_without_result:
         raise OperatorError(f"the analysis {study.text}")
     return study
 
@@ -103,74 +122,115 @@ def _kill_leader(cluster: LocalCluster, log: _Report) -> None:
     leader = wait_until(lambda: agreed_leader(cluster), "a leader")
     leader.kill()
     log(f"kill -9 {leader.name}, the leader")
-    successor = wait_until(
-        lambda: next((status.node for status in fetch_statuses(cluster.nodes) if status.role == "leader"), None),
-        "a new leader",
-    )
+
+    successor = wait_until(lambda: _find_leader(cluster), "a new leader")
     log(f"{successor} leads, and waits: a sum without {leader.name} would expose its data")
+
     leader.start()
     wait_until(leader.status, f"{leader.name} to restart")
     log(f"{leader.name} is back")
 
 
+def _find_leader(cluster: LocalCluster) -> NodeName | None:
+    for status in fetch_statuses(cluster.nodes):
+        if status.role == "leader":
+            return status.node
+    return None
+
+
 def cox_comparison(cox: ResultTable, hospitals: Sequence[Columns]) -> Table:
-    """Return the federated hazard ratios beside those of the pooled rows, and of the smallest hospital."""
-    strata = [(design_matrix(each), each["months"], each["death"]) for each in hospitals]
+    """Return a table of the hazard ratios: federated, from the pooled rows, and from the smallest hospital alone."""
+    strata = [_stratum(patients) for patients in hospitals]
+    smallest_hospital = min(hospitals, key=lambda patients: len(patients["months"]))
+    smallest_stratum = _stratum(smallest_hospital)
+
+    # Each fit has a row of estimates and a row of standard errors.
     federated = np.array([cox.columns["estimate"], cox.columns["std_error"]], float)
     reference = np.array(pooled.stratified_cox(strata))
-    alone = np.array(pooled.stratified_cox([min(strata, key=lambda stratum: len(stratum[0]))]))
+    local_only = np.array(pooled.stratified_cox([smallest_stratum]))
+    fits = (federated, reference, local_only)
+
     table = _table("Hazard ratios of death (95 % interval), stratified by hospital", "term")
     for heading in ("federated", "pooled rows", "smallest alone"):
         table.add_column(heading, justify="right")
     for index, term in enumerate(cox.columns["term"]):
-        table.add_row(str(term), *(_format_ratio(*fit[:, index]) for fit in (federated, reference, alone)))
-    table.caption = f"Largest relative difference from the pooled rows: {np.abs(federated / reference - 1).max():.0e}"
+        cells = [_format_ratio(estimates[index], std_errors[index]) for estimates, std_errors in fits]
+        table.add_row(str(term), *cells)
+
+    largest_difference = np.abs(federated / reference - 1).max()
+    table.caption = f"Largest relative difference from the pooled rows: {largest_difference:.0e}"
     return table
 
 
+def _stratum(patients: Columns) -> pooled.Stratum:
+    return design_matrix(patients), patients["months"], patients["death"]
+
+
 def _format_ratio(estimate: float, std_error: float) -> str:
-    ratio, lower, upper = np.exp(estimate + np.array([0, -_Z_95, _Z_95]) * std_error)
+    margin = _Z_95 * std_error
+    ratio = np.exp(estimate)
+    lower = np.exp(estimate - margin)
+    upper = np.exp(estimate + margin)
     return f"{ratio:.3f} ({lower:.2f}-{upper:.2f})"
 
 
 def survival_comparison(curves: ResultTable, hospitals: Sequence[Columns]) -> Table:
-    """Return the federated survival at the end of each year, beside that of the pooled rows."""
-    months, death, therapy = (
-        np.concatenate([each[key] for each in hospitals]) for key in ("months", "death", "therapy")
-    )
+    """Return a table of the survival at the end of each year: federated, and from the pooled rows."""
+    months = np.concatenate([patients["months"] for patients in hospitals])
+    death = np.concatenate([patients["death"] for patients in hospitals])
+    therapy = np.concatenate([patients["therapy"] for patients in hospitals])
+
     table = _table("Survival in %: federated (pooled rows)", "therapy")
     for year in range(1, YEARS + 1):
         table.add_column(f"year {year}", justify="right")
+
     for name in THERAPIES:
-        rows = months[therapy == name], death[therapy == name]
-        ends = range(12, 12 * YEARS + 1, 12)
-        pairs = ((_survival_at(curves, name, end), pooled.kaplan_meier(*rows, end)) for end in ends)
-        table.add_row(name, *(f"{100 * ours:.1f} ({100 * theirs:.1f})" for ours, theirs in pairs))
+        in_group = therapy == name
+        cells = []
+        for year in range(1, YEARS + 1):
+            month = 12 * year
+            federated_percent = 100 * _survival_at(curves, name, month)
+            pooled_percent = 100 * pooled.kaplan_meier(months[in_group], death[in_group], until=month)
+            cells.append(f"{federated_percent:.1f} ({pooled_percent:.1f})")
+        table.add_row(name, *cells)
     return table
 
 
 def draw_curves(curves: ResultTable) -> Iterator[str]:
     """Yield the lines of a text plot with one column for each month."""
-    percents = [[100 * _survival_at(curves, name, month) for month in range(12 * YEARS + 1)] for name in THERAPIES]
-    heights = np.rint(np.array(percents) / _PERCENT_PER_LINE).astype(int)
+    heights = np.array([_curve_heights(curves, name) for name in THERAPIES])
     legend = ", ".join(f"{mark} {name}" for mark, name in zip(_CURVE_MARKS, THERAPIES, strict=True))
     yield f"Kaplan-Meier curves by therapy: {legend}"
+
     for height in range(heights.max(), heights.min() - 1, -1):
-        marks = (
-            _CURVE_MARKS[1] if new == height else _CURVE_MARKS[0] if old == height else " " for old, new in heights.T
-        )
-        yield f"{height * _PERCENT_PER_LINE:4} % |{''.join(marks)}".rstrip()
-    yield " " * 8 + "+-----------" * YEARS + "+"
-    yield " " * 8 + "".join(f"{year:<12}" for year in range(YEARS)) + f"{YEARS} years"
+        marks = np.full(heights.shape[1], " ")
+        for mark, curve in zip(_CURVE_MARKS, heights, strict=True):
+            marks[curve == height] = mark  # where the curves meet, the last curve is shown
+        percent = height * _PERCENT_PER_LINE
+        line = "".join(marks)
+        yield f"{percent:4} % |{line}".rstrip()
+
+    indent = " " * 8
+    axis = "+-----------" * YEARS
+    labels = "".join(f"{year:<12}" for year in range(YEARS))
+    yield f"{indent}{axis}+"
+    yield f"{indent}{labels}{YEARS} years"
     yield f"log-rank test: p = {curves.details['log_rank_p']:.1g}"
 
 
+def _curve_heights(curves: ResultTable, group: str) -> list[int]:
+    """Return a therapy's survival in each month, in lines of the plot."""
+    percents = [100 * _survival_at(curves, group, month) for month in range(12 * YEARS + 1)]
+    return [round(percent / _PERCENT_PER_LINE) for percent in percents]
+
+
 def _survival_at(curves: ResultTable, group: str, month: int) -> float:
+    """Return the fraction of a therapy's patients who survive beyond ``month``."""
     columns: dict[str, list[Any]] = curves.columns
     rows = zip(columns["group"], columns["time"], columns["survival"], strict=True)
-    return float(
-        min((survival for name, at, survival in rows if name == f"therapy={group}" and at <= month), default=1.0)
-    )
+    group_name = f"therapy={group}"
+    earlier_values = [survival for name, row_month, survival in rows if name == group_name and row_month <= month]
+    return float(min(earlier_values, default=1.0))  # a survival curve never rises
 
 
 def _table(title: str, first_heading: str) -> Table:
