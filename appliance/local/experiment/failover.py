@@ -10,13 +10,14 @@ from appliance.common.ids import NodeName
 from appliance.local import paper_results
 from appliance.local.cluster import LocalCluster, NodeProcess
 from appliance.local.cluster_checks import SafetyChecker, agreed_leader, fetch_statuses, wait_until
-from appliance.local.experiment.result import Histogram, HistogramSeries, ReportTable, Result
+from appliance.local.experiment.result import Cell, Histogram, HistogramSeries, ReportTable, Result
 from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.experiment.statistics import DurationStats
 
 MAX_KILL_DELAY_S = 3.0
 """Upper bound of the random delay before each leader is killed."""
-LEADER_BIN_WIDTH_S, MODEL_BIN_WIDTH_S = 0.1, 0.25
+LEADER_BIN_WIDTH_S = 0.1
+MODEL_BIN_WIDTH_S = 0.25
 
 
 class FailoverSample(Struct, frozen=True):
@@ -29,9 +30,12 @@ class FailoverSample(Struct, frozen=True):
 
 def failover(runner: ExperimentRunner, kills: int, seed: int) -> Result:
     """Kill the leader ``kills`` times and measure each failover. Raises OperatorError."""
-    rng, safety = random.Random(seed), SafetyChecker()  # noqa: S311 - only used for the kill times
+    rng = random.Random(seed)  # noqa: S311 - only used for the kill times
+    safety = SafetyChecker()
     samples = []
-    with runner.running(runner.new_cluster(runner.continuous_training_plan())) as cluster:
+
+    files = runner.new_cluster(runner.continuous_training_plan())
+    with runner.running(files) as cluster:
         for number in range(kills):
             runner.reporter.step("kill -9 the leader", number, kills)
             victim = leader_to_kill(cluster, rng, safety)
@@ -41,6 +45,7 @@ def failover(runner: ExperimentRunner, kills: int, seed: int) -> Result:
             )
             victim.start()
             samples.append(kill)
+
         wait_until(lambda: agreed_leader(cluster, version=1), "all nodes to be up again")
         safety.check(cluster.nodes)
     return build_result(samples, safety.violations, data=runner.data.source, seed=seed)
@@ -73,7 +78,8 @@ def kill_and_time(cluster: LocalCluster, victim: NodeProcess) -> FailoverSample:
     wait_until(has_new_leader, "a new leader")
     election_s = time.monotonic() - killed_at
     wait_until(has_new_model, "the next committed model")
-    return FailoverSample(victim.name, election_s, time.monotonic() - killed_at)
+    model_s = time.monotonic() - killed_at
+    return FailoverSample(victim=victim.name, leader_s=election_s, model_s=model_s)
 
 
 # --- analysis (no I/O) ------------------------------------------------------------------------------------------------
@@ -81,9 +87,16 @@ def kill_and_time(cluster: LocalCluster, victim: NodeProcess) -> FailoverSample:
 
 def build_result(kills: Sequence[FailoverSample], violations: Sequence[str], *, data: str, seed: int) -> Result:
     """Summarize the failovers."""
-    leader_s, model_s = [kill.leader_s for kill in kills], [kill.model_s for kill in kills]
-    leaders, models = DurationStats.from_values(leader_s), DurationStats.from_values(model_s)
-    safety_summary = "no lineage forked and no term had two leaders" if not violations else "; ".join(violations)
+    leader_s = [kill.leader_s for kill in kills]
+    model_s = [kill.model_s for kill in kills]
+    leaders = DurationStats.from_values(leader_s)
+    models = DurationStats.from_values(model_s)
+
+    if violations:
+        safety_summary = "; ".join(violations)
+    else:
+        safety_summary = "no lineage forked and no term had two leaders"
+
     return Result(
         name="failover",
         title="Failover: killing the leader during training",
@@ -103,40 +116,46 @@ def build_result(kills: Sequence[FailoverSample], violations: Sequence[str], *, 
         ],
         reached=not violations and leaders.worst < paper_results.NEW_LEADER_S,
         settings={"data": data, "kills": len(kills), "seed": seed},
+        rows=[_measurement(number, kill) for number, kill in enumerate(kills, start=1)],
+        tables=[_table(leaders, models, num_kills=len(kills))],
+        figures=[_histogram(leader_s, model_s)],
+    )
+
+
+def _measurement(number: int, kill: FailoverSample) -> dict[str, Cell]:
+    return {
+        "kill": number,
+        "victim": kill.victim,
+        "leader_s": round(kill.leader_s, 3),
+        "model_s": round(kill.model_s, 3),
+    }
+
+
+def _table(leaders: DurationStats, models: DurationStats, num_kills: int) -> ReportTable:
+    return ReportTable(
+        title=f"Seconds after the kill, {num_kills} kills",
+        headings=("until", "min", "median", "p90", "max", "paper"),
         rows=[
-            {
-                "kill": number,
-                "victim": kill.victim,
-                "leader_s": round(kill.leader_s, 3),
-                "model_s": round(kill.model_s, 3),
-            }
-            for number, kill in enumerate(kills, start=1)
-        ],
-        tables=[
-            ReportTable(
-                f"Seconds after the kill, {len(kills)} kills",
-                ("until", "min", "median", "p90", "max", "paper"),
-                [
-                    _row("a new leader", leaders, f"{paper_results.NEW_LEADER_S:.0f}"),
-                    _row("the next committed model", models, ""),
-                ],
-            )
-        ],
-        figures=[
-            Histogram(
-                name="failover",
-                title=f"{len(kills)} leaders killed with -9 while five nodes train",
-                x_label="seconds after the kill",
-                y_label="kills",
-                series=[
-                    HistogramSeries("until a new leader", leader_s, LEADER_BIN_WIDTH_S),
-                    HistogramSeries("until the next committed model", model_s, MODEL_BIN_WIDTH_S),
-                ],
-            )
+            _row("a new leader", leaders, paper_value=f"{paper_results.NEW_LEADER_S:.0f}"),
+            _row("the next committed model", models, paper_value=""),
         ],
     )
 
 
 def _row(label: str, seconds: DurationStats, paper_value: str) -> tuple[str, ...]:
     measured = seconds.least, seconds.median, seconds.p90, seconds.worst
-    return (label, *(f"{value:.2f}" for value in measured), paper_value)
+    cells = [f"{value:.2f}" for value in measured]
+    return (label, *cells, paper_value)
+
+
+def _histogram(leader_s: Sequence[float], model_s: Sequence[float]) -> Histogram:
+    return Histogram(
+        name="failover",
+        title=f"{len(leader_s)} leaders killed with -9 while five nodes train",
+        x_label="seconds after the kill",
+        y_label="kills",
+        series=[
+            HistogramSeries(label="until a new leader", values=leader_s, step=LEADER_BIN_WIDTH_S),
+            HistogramSeries(label="until the next committed model", values=model_s, step=MODEL_BIN_WIDTH_S),
+        ],
+    )

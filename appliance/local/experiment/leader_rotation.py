@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from appliance.common.ids import NodeName, Term
 from appliance.local import paper_results
+from appliance.local.cluster import LocalCluster
 from appliance.local.cluster_checks import agreed_leader, fetch_elections, most_complete_lineage, wait_until
 from appliance.local.experiment.result import Cell, GanttChart, ReportTable, Result, Span
 from appliance.local.experiment.runner import ExperimentRunner
@@ -45,26 +46,32 @@ class Tenure(Struct, frozen=True):
     @property
     def is_full_period(self) -> bool:
         """Whether the tenure lasted a full period, instead of being cut short by an unplanned election."""
-        return self.end is not None and self.end - self.begin >= FULL_PERIOD_FRACTION * PERIOD_S
+        return self.duration_s >= FULL_PERIOD_FRACTION * PERIOD_S
+
+    @property
+    def duration_s(self) -> float:
+        """The length of the tenure; 0 until it has ended."""
+        return 0.0 if self.end is None else self.end - self.begin
 
 
 def rotation(runner: ExperimentRunner, periods: int) -> Result:
     """Run five nodes for ``periods`` full leadership periods. Raises OperatorError."""
-    plan = msgspec.structs.replace(
-        runner.continuous_training_plan(DIGITS_EPOCHS), consensus=Consensus(period_s=PERIOD_S)
-    )
+    training_plan = runner.continuous_training_plan(DIGITS_EPOCHS)
+    plan = msgspec.structs.replace(training_plan, consensus=Consensus(period_s=PERIOD_S))
     reported = 0
 
     def completed_tenures() -> list[Tenure] | None:
         nonlocal reported
-        tenures = extract_tenures(
-            [change for node in cluster.nodes for change in fetch_elections(node) if change.node == node.name]
-        )
-        completed = first_full_periods([tenure for tenure in tenures if tenure.end is not None], periods)
+        tenures = extract_tenures(_fetch_own_changes(cluster))
+        ended = [tenure for tenure in tenures if tenure.end is not None]
+        completed = first_full_periods(ended, periods)
         for tenure in completed[reported:]:
-            runner.reporter.log(f"{tenure.node} was leader for {(tenure.end or 0) - tenure.begin:.1f} s")
-        reported, full_periods = len(completed), sum(tenure.is_full_period for tenure in completed)
-        runner.reporter.step(f"leader: {tenures[-1].node if tenures else 'none'}", full_periods, periods)
+            runner.reporter.log(f"{tenure.node} was leader for {tenure.duration_s:.1f} s")
+        reported = len(completed)
+
+        full_periods = sum(1 for tenure in completed if tenure.is_full_period)
+        leader = tenures[-1].node if tenures else "none"
+        runner.reporter.step(f"leader: {leader}", full_periods, periods)
         return completed if full_periods == periods else None
 
     with runner.running(runner.new_cluster(plan)) as cluster:
@@ -74,6 +81,14 @@ def rotation(runner: ExperimentRunner, periods: int) -> Result:
         names = [node.name for node in cluster.nodes]
         lineage = most_complete_lineage(node.lineage() for node in cluster.nodes)
     return build_result(tenures, names, lineage, data=runner.data.source)
+
+
+def _fetch_own_changes(cluster: LocalCluster) -> list[RoleChange]:
+    """Return the role changes that each node reports about itself."""
+    changes = []
+    for node in cluster.nodes:
+        changes += [change for change in fetch_elections(node) if change.node == node.name]
+    return changes
 
 
 # --- analysis (no I/O) ------------------------------------------------------------------------------------------------
@@ -86,16 +101,21 @@ def extract_tenures(changes: Iterable[RoleChange]) -> list[Tenure]:
     for change in sorted(changes, key=lambda change: change.at):
         if change.after == "leader":
             open_tenures[change.node] = change
-        elif change.before == "leader" and (start := open_tenures.pop(change.node, None)) is not None:
-            tenures.append(Tenure(change.node, start.term, start.at, change.at))
-    tenures += [Tenure(node, start.term, start.at, None) for node, start in open_tenures.items()]
+        elif change.before == "leader" and change.node in open_tenures:
+            start = open_tenures.pop(change.node)
+            tenures.append(Tenure(node=change.node, term=start.term, begin=start.at, end=change.at))
+
+    tenures += [Tenure(node=node, term=start.term, begin=start.at, end=None) for node, start in open_tenures.items()]
     return sorted(tenures, key=lambda tenure: tenure.begin)
 
 
 def first_full_periods(tenures: Sequence[Tenure], periods: int) -> list[Tenure]:
     """Return the shortest prefix of tenures that has ``periods`` full periods, or all tenures if there are fewer."""
     indices = [index for index, tenure in enumerate(tenures) if tenure.is_full_period]
-    return list(tenures[: indices[periods - 1] + 1] if len(indices) >= periods else tenures)
+    if len(indices) < periods:
+        return list(tenures)
+    last = indices[periods - 1]
+    return list(tenures[: last + 1])
 
 
 def build_result(
@@ -103,18 +123,25 @@ def build_result(
 ) -> Result:
     """Summarize the completed tenures."""
     models = Counter(model.term for model in lineage)
-    counts = {node: sum(tenure.node == node for tenure in tenures) for node in nodes}
+    num_models = sum(models[tenure.term] for tenure in tenures)
+    full_periods = sum(1 for tenure in tenures if tenure.is_full_period)
+
+    leaders = [tenure.node for tenure in tenures]
+    counts = {node: leaders.count(node) for node in nodes}
     fair_share = len(tenures) / len(nodes)
     max_count = max(counts.values())
-    fair = max_count <= MAX_SHARE_FACTOR * fair_share or max_count == 1
-    full_periods = sum(tenure.is_full_period for tenure in tenures)
-    interrupted = len(tenures) - full_periods
-    interrupted_note = (
-        f", and {interrupted} turn{'s' if interrupted > 1 else ''} cut short by an unplanned election"
-        if interrupted
-        else ""
-    )
+    is_fair = max_count <= MAX_SHARE_FACTOR * fair_share or max_count == 1
+
     limit = "once" if max_count == 1 else f"twice its fair share of {fair_share:.1f}"
+    if is_fair:
+        turns = _describe_turns(full_periods, interrupted=len(tenures) - full_periods)
+        fairness = (
+            f"{turns}; each node led {_format_range(counts)} times, none more than {limit}; "
+            f"paper: {paper_results.PERIODS} resignations in seven days, in rotation."
+        )
+    else:
+        fairness = f"NOT fair: a node led {max_count} of {len(tenures)} times, more than {limit}."
+
     return Result(
         name="rotation",
         title="Leader rotation: nodes take turns as aggregator",
@@ -123,71 +150,79 @@ def build_result(
             "after which the leader resigns and transfers leadership. Leadership times come from each node's own "
             "/v1/elections, and the leader that committed each model comes from the lineage.",
         ],
-        findings=[
-            f"{full_periods} periods, {full_periods} resignations{interrupted_note}; "
-            f"each node led {_format_range(counts)} times, none more than "
-            f"{limit}; paper: {paper_results.PERIODS} resignations in seven days, in rotation."
-            if fair
-            else f"NOT fair: a node led {max_count} of {len(tenures)} times, more than {limit}.",
-            f"{sum(models[tenure.term] for tenure in tenures)} global models were committed during these periods.",
-        ],
-        reached=fair,
+        findings=[fairness, f"{num_models} global models were committed during these periods."],
+        reached=is_fair,
         settings={"data": data, "nodes": len(nodes), "periods": full_periods, "period_s": PERIOD_S},
         rows=_rows(tenures, models),
         tables=[_table(tenures, counts, models)],
-        figures=[
-            GanttChart(
-                name="rotation",
-                title=f"Leader over time: {full_periods} periods of {PERIOD_S:g} s",
-                x_label="seconds",
-                rows=list(nodes),
-                spans=[
-                    Span(tenure.node, tenure.begin - tenures[0].begin, _end_time(tenure) - tenures[0].begin)
-                    for tenure in tenures
-                ],
-            )
-        ],
+        figures=[_chart(tenures, nodes, full_periods)],
+    )
+
+
+def _describe_turns(full_periods: int, interrupted: int) -> str:
+    text = f"{full_periods} periods, {full_periods} resignations"
+    if interrupted:
+        noun = "turns" if interrupted > 1 else "turn"
+        text += f", and {interrupted} {noun} cut short by an unplanned election"
+    return text
+
+
+def _chart(tenures: Sequence[Tenure], nodes: Sequence[NodeName], full_periods: int) -> GanttChart:
+    return GanttChart(
+        name="rotation",
+        title=f"Leader over time: {full_periods} periods of {PERIOD_S:g} s",
+        x_label="seconds",
+        rows=list(nodes),
+        spans=[_span(tenure, origin=tenures[0].begin) for tenure in tenures],
     )
 
 
 def _format_range(counts: Mapping[NodeName, int]) -> str:
-    min_count, max_count = min(counts.values()), max(counts.values())
+    min_count = min(counts.values())
+    max_count = max(counts.values())
     if min_count == max_count:
         return str(min_count)
-    return f"{min_count} {'or' if max_count - min_count == 1 else 'to'} {max_count}"
+    if max_count == min_count + 1:
+        return f"{min_count} or {max_count}"
+    return f"{min_count} to {max_count}"
 
 
-def _end_time(tenure: Tenure) -> float:
-    return tenure.begin if tenure.end is None else tenure.end
+def _span(tenure: Tenure, origin: float) -> Span:
+    """Return a tenure in seconds since ``origin``. A tenure that has not ended has no length."""
+    end = tenure.begin if tenure.end is None else tenure.end
+    return Span(row=tenure.node, begin=tenure.begin - origin, end=end - origin)
 
 
 def _rows(tenures: Sequence[Tenure], models: Mapping[Term, int]) -> list[dict[str, Cell]]:
-    return [
-        {
+    rows = []
+    for number, tenure in enumerate(tenures, start=1):
+        span = _span(tenure, origin=tenures[0].begin)
+        row: dict[str, Cell] = {
             "turn": number,
             "leader": tenure.node,
             "term": tenure.term,
-            "begin_s": round(tenure.begin - tenures[0].begin, 3),
-            "end_s": round(_end_time(tenure) - tenures[0].begin, 3),
+            "begin_s": round(span.begin, 3),
+            "end_s": round(span.end, 3),
             "is_whole": "yes" if tenure.is_full_period else "no",
             "models": models[tenure.term],
         }
-        for number, tenure in enumerate(tenures, start=1)
-    ]
+        rows.append(row)
+    return rows
 
 
 def _table(tenures: Sequence[Tenure], counts: Mapping[NodeName, int], models: Mapping[Term, int]) -> ReportTable:
-    total_s = sum(_end_time(tenure) - tenure.begin for tenure in tenures)
+    total_s = sum(tenure.duration_s for tenure in tenures)
 
     def row(node: NodeName) -> tuple[str, ...]:
         node_tenures = [tenure for tenure in tenures if tenure.node == node]
-        seconds = sum(_end_time(tenure) - tenure.begin for tenure in node_tenures)
+        seconds = sum(tenure.duration_s for tenure in node_tenures)
+        fraction = seconds / total_s
         numbers = ", ".join(str(number) for number, tenure in enumerate(tenures, start=1) if tenure.node == node)
         model_count = sum(models[tenure.term] for tenure in node_tenures)
-        return (node, str(counts[node]), numbers, f"{seconds:.1f}", f"{seconds / total_s:.0%}", str(model_count))
+        return (node, str(counts[node]), numbers, f"{seconds:.1f}", f"{fraction:.0%}", str(model_count))
 
     return ReportTable(
-        f"{len(tenures)} turns",
-        ("node", "turns", "turn numbers", "seconds", "share", "models"),
-        [row(node) for node in counts],
+        title=f"{len(tenures)} turns",
+        headings=("node", "turns", "turn numbers", "seconds", "share", "models"),
+        rows=[row(node) for node in counts],
     )

@@ -16,7 +16,7 @@ MAX_EPOCHS = 100
 def pretrain_initial_model(runner: ExperimentRunner, data: Data, training: Training) -> Path:
     """Train a new network on one shard, epoch by epoch, until it reaches the initial accuracy of Behera et al.
 
-    It is evaluated on all held-out images, because a single node's share is only a few hundred.
+    The network is evaluated on the whole validation set, because a single node's part has only a few hundred images.
 
     Args:
         data: selects the shard. It must differ from every participant's, so that their training data does not overlap.
@@ -35,8 +35,11 @@ def pretrain_initial_model(runner: ExperimentRunner, data: Data, training: Train
 
     cache_dir = runner.directory / "start"
     shard = datasets.load(data, cache_dir)
-    full_dataset = datasets.load(msgspec.structs.replace(data, shard=0, shards=1), cache_dir)
-    trainer = Trainer(training, AnnTask(Shard(shard.number, shard.training, full_dataset.held_out)))
+    all_data = msgspec.structs.replace(data, shard=0, shards=1)
+    full_dataset = datasets.load(all_data, cache_dir)
+    pretraining_shard = Shard(number=shard.number, training=shard.training, held_out=full_dataset.held_out)
+    trainer = Trainer(training, AnnTask(pretraining_shard))
+
     model = trainer.initial_model()
     for epoch in range(1, MAX_EPOCHS + 1):
         trained = trainer.train(model, round=epoch, stop=Event())

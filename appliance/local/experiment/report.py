@@ -39,11 +39,15 @@ def write(result: Result, directory: Path, environment: Mapping[str, Cell], now:
     """
     base = directory / result.name
     try:
-        plot_files = plots.draw_all(result.figures, directory) if plots.is_available() else []
+        plot_files = []
+        if plots.is_available():
+            plot_files = plots.draw_all(result.figures, directory)
+        plot_names = [file.name for file in plot_files]
+
         contents = {
             base.with_suffix(".json"): to_json(result, environment, now),
             base.with_suffix(".csv"): to_csv(result),
-            base.with_suffix(".md"): to_markdown(result, environment, now, [file.name for file in plot_files]),
+            base.with_suffix(".md"): to_markdown(result, environment, now, plot_names),
         }
         for file, content in contents.items():
             file.write_text(content, encoding="utf-8")
@@ -62,11 +66,13 @@ def show(result: Result, files: list[Path], console: Console) -> None:
             rich_table.add_row(*map(Text, row))
         console.print()
         console.print(rich_table)
+
     console.print()
     for finding in result.findings:
         console.print(finding, highlight=False, markup=False)
     if not plots.is_available():
         console.print(NO_PLOTS, highlight=False, markup=False)
+
     names = ", ".join(file.name for file in files)
     console.print(f"\nIn {files[0].parent}: {names}", highlight=False, markup=False)
 
@@ -92,7 +98,7 @@ def to_json(result: Result, environment: Mapping[str, Cell], now: datetime) -> s
 def to_csv(result: Result) -> str:
     """Return all measurements as CSV."""
     text = io.StringIO()
-    writer = csv.DictWriter(text, list(result.rows[0]), lineterminator="\n")
+    writer = csv.DictWriter(text, fieldnames=list(result.rows[0]), lineterminator="\n")
     writer.writeheader()
     writer.writerows(result.rows)
     return text.getvalue()
@@ -100,30 +106,40 @@ def to_csv(result: Result) -> str:
 
 def to_markdown(result: Result, environment: Mapping[str, Cell], now: datetime, plot_names: list[str]) -> str:
     """Return the Markdown report, which links to plots in the same directory."""
-    parts = [f"# {result.title}", "\n".join(f"- {finding}" for finding in result.findings)]
+    findings = "\n".join(f"- {finding}" for finding in result.findings)
+    parts = [f"# {result.title}", findings]
     parts += [_markdown_table(table) for table in result.tables]
     parts += [f"![{Path(name).stem}]({name})" for name in plot_names if name.endswith(".png")]
     if not plot_names:
         parts.append(NO_PLOTS + ".")
+
     parts += ["## Method", *result.method]
-    facts, settings = _format_values(environment), _format_values(result.settings)
+    facts = _format_values(environment)
+    settings = _format_values(result.settings)
     parts.append(f"Run by p2pfl-node, {_format_time(now)}: {facts}. Settings: {settings}.")
     parts.append(f"All measurements are in `{result.name}.csv` and `{result.name}.json`.")
     return "\n\n".join(parts) + "\n"
 
 
 def _markdown_table(table: ReportTable) -> str:
-    lines = [f"**{table.title}**", "", _markdown_row(table.headings)]
-    lines.append("|" + "|".join("---" if index == 0 else "---:" for index in range(len(table.headings))) + "|")
-    return "\n".join([*lines, *(_markdown_row(row) for row in table.rows)])
+    alignments = ["---" if index == 0 else "---:" for index in range(len(table.headings))]
+    separator = "|" + "|".join(alignments) + "|"
+    lines = [f"**{table.title}**", "", _markdown_row(table.headings), separator]
+    lines += [_markdown_row(row) for row in table.rows]
+    return "\n".join(lines)
 
 
 def _markdown_row(cells: Sequence[str]) -> str:
-    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+    escaped = [cell.replace("|", "\\|") for cell in cells]
+    return "| " + " | ".join(escaped) + " |"
 
 
 def _format_values(values: Mapping[str, Cell]) -> str:
-    return ", ".join(f"{key.replace('_', ' ')} {value}" for key, value in values.items())
+    texts = []
+    for key, value in values.items():
+        label = key.replace("_", " ")
+        texts.append(f"{label} {value}")
+    return ", ".join(texts)
 
 
 def _format_time(now: datetime) -> str:

@@ -48,7 +48,8 @@ class ProgressReporter:
 
     def log(self, text: str) -> None:
         """Print an event with the elapsed time."""
-        line = f"{time.monotonic() - self._started:6.1f} s  {text}"
+        elapsed_s = time.monotonic() - self._started
+        line = f"{elapsed_s:6.1f} s  {text}"
         self._console.print(line, highlight=False, markup=False, soft_wrap=True)
 
     def step(self, description: str, done: int, total: int) -> None:
@@ -94,11 +95,16 @@ class ExperimentRunner:
 
         The digits dataset is small. Many epochs make a round long enough that a kill often lands in the middle of it.
         """
+        if self.is_mnist:
+            training = Training()
+        else:
+            training = Training(epochs=digits_epochs, batch_size=32)
+
         return ClusterPlan(
             nodes=NODES,
             data=self.data,
             rounds=Rounds(interval_s=0.0, deadline_s=60.0, grace_s=0.0),
-            training=Training() if self.is_mnist else Training(epochs=digits_epochs, batch_size=32),
+            training=training,
             delivery=Delivery(window_s=0.0),
         )
 
@@ -129,5 +135,6 @@ class ExperimentRunner:
 def _all_nodes_respond(cluster: LocalCluster) -> bool:
     for node in cluster.nodes:
         if not node.is_running:
-            raise OperatorError(f"{node.name} failed to start: {node.tail_log(1).removeprefix('Error: ')}")
+            reason = node.tail_log(count=1).removeprefix("Error: ")
+            raise OperatorError(f"{node.name} failed to start: {reason}")
     return len(fetch_statuses(cluster.nodes)) == len(cluster.nodes)

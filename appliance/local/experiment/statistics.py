@@ -25,7 +25,8 @@ class SummaryStats(Struct, frozen=True):
     def from_values(cls, values: Sequence[float]) -> "SummaryStats":
         """Summarize one or more values."""
         deviation = statistics.stdev(values) if len(values) > 1 else 0.0
-        return cls(len(values), statistics.fmean(values), deviation, min(values), max(values))
+        mean = statistics.fmean(values)
+        return cls(count=len(values), mean=mean, deviation=deviation, least=min(values), most=max(values))
 
 
 class DurationStats(Struct, frozen=True):
@@ -40,5 +41,7 @@ class DurationStats(Struct, frozen=True):
     def from_values(cls, seconds: Sequence[float]) -> "DurationStats":
         """Summarize one or more durations, rounded to 0.01 s."""
         ordered = sorted(seconds)
-        p90 = ordered[math.ceil(len(ordered) * 0.9) - 1]
-        return cls(*(round(value, 2) for value in (ordered[0], statistics.median(ordered), p90, ordered[-1])))
+        median = statistics.median(ordered)
+        p90_rank = math.ceil(len(ordered) * 0.9)
+        p90 = ordered[p90_rank - 1]
+        return cls(least=round(ordered[0], 2), median=round(median, 2), p90=round(p90, 2), worst=round(ordered[-1], 2))

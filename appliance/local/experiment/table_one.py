@@ -64,6 +64,12 @@ class Run(Struct, frozen=True):
     aggregated: LineageEntry
 
     @property
+    def images_each(self) -> int:
+        """The number of training images of the first participant. The participants' shards are equal."""
+        updates = list(self.updates.values())
+        return updates[0].samples
+
+    @property
     def accuracy(self) -> float:
         """The participants' mean accuracy."""
         return sum(update.accuracy for update in self.updates.values()) / len(self.updates)
@@ -86,6 +92,7 @@ def table_one(runner: ExperimentRunner, seeds: int) -> Result:
     for seed in range(seeds):
         runner.reporter.step(f"seed {seed}: pretraining", seed, seeds)
         start = _pretrain(runner, settings, seed)
+
         runner.reporter.step(f"seed {seed}: five participants", seed, seeds)
         run = _run_seed(runner, settings, seed, start)
         runner.reporter.log(
@@ -110,26 +117,30 @@ def _run_seed(runner: ExperimentRunner, settings: Settings, seed: int, start: Pa
         initial=start,
         rounds=Rounds(last=1, quorum=NODES),
     )
+
     with runner.running(runner.new_cluster(plan)) as cluster:
         updates = wait_until(lambda: _collect_updates(cluster), "all updates", TIMEOUT_S)
         initial, aggregated = wait_until(
             lambda: _evaluated_models(cluster), "the aggregated model to be evaluated", TIMEOUT_S
         )
-    return Run(seed, initial, updates, aggregated)
+    return Run(seed=seed, start=initial, updates=updates, aggregated=aggregated)
 
 
 def _evaluated_models(cluster: LocalCluster) -> list[LineageEntry] | None:
     """Return the initial and the aggregated model once the sites have evaluated both."""
     models = cluster.nodes[0].lineage()
-    return models if len(models) == 2 and models[1].metrics is not None else None
+    if len(models) != 2:
+        return None
+    _, aggregated = models
+    return None if aggregated.metrics is None else models
 
 
 def _collect_updates(cluster: LocalCluster) -> dict[NodeName, UpdateView] | None:
     """Return every participant's update once all have finished training."""
-    reports = fetch_statuses(cluster.nodes)
-    updates = {
-        status.node: status.update for status in reports if status.update is not None and status.update.round == 1
-    }
+    updates = {}
+    for status in fetch_statuses(cluster.nodes):
+        if status.update is not None and status.update.round == 1:
+            updates[status.node] = status.update
     return updates if len(updates) == NODES else None
 
 
@@ -141,16 +152,25 @@ def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> 
     accuracy = SummaryStats.from_values([run.aggregated.accuracy for run in runs])
     gain = SummaryStats.from_values([run.gain for run in runs])
     local = SummaryStats.from_values([run.accuracy for run in runs])
+
+    reached = gain.mean > 0
+    if is_mnist and not _matches_paper(accuracy, local, gain):
+        reached = False
+
+    rows = []
+    for run in runs:
+        rows += _rows(run)
+
     return Result(
         name="table1",
         title="Table I: participants and aggregated model",
         method=_method(runs, settings, is_mnist=is_mnist),
         findings=_findings(accuracy, local, gain, is_mnist=is_mnist),
-        reached=gain.mean > 0 and (not is_mnist or _matches_paper(accuracy, local, gain)),
+        reached=reached,
         settings={
             "data": "mnist" if is_mnist else "digits",
             "seeds": len(runs),
-            "images_each": next(iter(runs[0].updates.values())).samples,
+            "images_each": runs[0].images_each,
             "shards": settings.shards,
             "epochs": settings.training.epochs,
             "batch_size": settings.training.batch_size,
@@ -159,7 +179,7 @@ def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> 
             "start_batch_size": settings.start_training.batch_size,
             "start_learning_rate": settings.start_training.learning_rate,
         },
-        rows=[row for run in runs for row in _rows(run)],
+        rows=rows,
         tables=[_table(runs, gain)],
         figures=[_chart(runs, is_mnist=is_mnist)],
     )
@@ -167,19 +187,31 @@ def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> 
 
 def _matches_paper(accuracy: SummaryStats, local: SummaryStats, gain: SummaryStats) -> bool:
     """Return whether the results match or exceed those of Behera et al., when rounded to the same precision."""
-    meets_targets = round(accuracy.mean, 4) >= paper_results.AGGREGATED_ACCURACY and round(gain.mean, 4) >= round(
-        paper_results.GAIN, 4
-    )
-    return meets_targets and COMPARABLE_ACCURACY_RANGE[0] <= local.mean <= COMPARABLE_ACCURACY_RANGE[1]
+    meets_accuracy = round(accuracy.mean, 4) >= paper_results.AGGREGATED_ACCURACY
+    meets_gain = round(gain.mean, 4) >= round(paper_results.GAIN, 4)
+    lowest, highest = COMPARABLE_ACCURACY_RANGE
+    is_comparable = lowest <= local.mean <= highest
+    return meets_accuracy and meets_gain and is_comparable
 
 
 def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[str]:
-    training, start = settings.training, settings.start_training
-    images = next(iter(runs[0].updates.values())).samples
-    dataset = "MNIST" if is_mnist else "the bundled digits, not MNIST: compare the trend, not the values"
+    training = settings.training
+    start = settings.start_training
+    images = runs[0].images_each
+    last_seed = len(runs) - 1
+
+    if is_mnist:
+        dataset = "MNIST"
+        validation_images = "10,000"
+        tuning_note = "Our hyperparameters were selected on different seeds (100 to 102), using the same images."
+    else:
+        dataset = "the bundled digits, not MNIST: compare the trend, not the values"
+        validation_images = "360"
+        tuning_note = ""
+
     return [
-        f"Data: {dataset}. The split, initial weights and image order depend on the seed (0 to {len(runs) - 1}). Each "
-        f"node evaluates models on its own shard, one of {settings.shards}, of the {'10,000' if is_mnist else '360'} "
+        f"Data: {dataset}. The split, initial weights and image order depend on the seed (0 to {last_seed}). Each "
+        f"node evaluates models on its own shard, one of {settings.shards}, of the {validation_images} "
         "held-out images.",
         f"Initial model: a new network is pretrained on the last of {settings.start_shards} equal shards of the "
         f"training images (Adam, learning rate {start.learning_rate:g}, batch size {start.batch_size}), one epoch at "
@@ -189,64 +221,61 @@ def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[
         f"pretraining data, for {training.epochs} epochs (Adam, learning rate {training.learning_rate:g}, batch size "
         f"{training.batch_size}), and the leader averages the five updates (FedAvg).",
         "The paper does not state its number of images, epochs or batch size, nor how its losses are summed, so they "
-        "can't be compared with ours, which are mean cross entropy. "
-        + (
-            "Our hyperparameters were selected on different seeds (100 to 102), using the same images."
-            if is_mnist
-            else ""
-        ),
+        f"can't be compared with ours, which are mean cross entropy. {tuning_note}",
     ]
 
 
 def _findings(accuracy: SummaryStats, local: SummaryStats, gain: SummaryStats, *, is_mnist: bool) -> list[str]:
-    seeds = f"mean of {accuracy.count} seed{'s' if accuracy.count > 1 else ''}"
+    noun = "seeds" if accuracy.count > 1 else "seed"
+    seeds = f"mean of {accuracy.count} {noun}"
     findings = [
         f"The aggregated model reaches {accuracy.mean:.2%} ({seeds}, from {accuracy.least:.2%} to "
-        f"{accuracy.most:.2%}); "
-        f"paper: {paper_results.AGGREGATED_ACCURACY:.2%}.",
+        f"{accuracy.most:.2%}); paper: {paper_results.AGGREGATED_ACCURACY:.2%}.",
         f"That is {_format_points(gain.mean)} points above the participants' mean ({local.mean:.2%}); paper: "
         f"{_format_points(paper_results.GAIN)} points, at {paper_results.PARTICIPANTS_MEAN:.2%}.",
     ]
     if not is_mnist:
         return [*findings, "These are the bundled digits, not MNIST: compare the trend, not the values."]
-    reached = _matches_paper(accuracy, local, gain)
-    target = (
-        "at least the paper's accuracy and gain, "
-        f"with local models of {COMPARABLE_ACCURACY_RANGE[0]:.0%} to {COMPARABLE_ACCURACY_RANGE[1]:.0%}"
-    )
-    return [*findings, f"The target, {target}, is {'' if reached else 'NOT '}reached."]
+
+    lowest, highest = COMPARABLE_ACCURACY_RANGE
+    target = f"at least the paper's accuracy and gain, with local models of {lowest:.0%} to {highest:.0%}"
+    verdict = "reached" if _matches_paper(accuracy, local, gain) else "NOT reached"
+    return [*findings, f"The target, {target}, is {verdict}."]
 
 
 def _rows(run: Run) -> list[dict[str, Cell]]:
     def row(model: str, samples: int, accuracy: float, loss: float) -> dict[str, Cell]:
         return {"seed": run.seed, "model": model, "samples": samples, "accuracy": accuracy, "loss": loss}
 
-    return [
-        row("start", 0, run.start.accuracy, run.start.loss),
-        *(row(name, update.samples, update.accuracy, update.loss) for name, update in sorted(run.updates.items())),
-        row("aggregated", run.aggregated.samples, run.aggregated.accuracy, run.aggregated.loss),
-    ]
+    rows = [row("start", samples=0, accuracy=run.start.accuracy, loss=run.start.loss)]
+    for name, update in sorted(run.updates.items()):
+        rows.append(row(name, update.samples, update.accuracy, update.loss))
+    rows.append(row("aggregated", run.aggregated.samples, run.aggregated.accuracy, run.aggregated.loss))
+    return rows
 
 
 def _table(runs: Sequence[Run], gain: SummaryStats) -> ReportTable:
     def row(
         model: str, by_seed: Sequence[Run | LineageEntry | UpdateView], paper_accuracy: float, paper_loss: str = ""
     ) -> tuple[str, ...]:
-        accuracy = SummaryStats.from_values([each.accuracy for each in by_seed])
-        loss = SummaryStats.from_values([each.loss for each in by_seed])
+        accuracy = SummaryStats.from_values([result.accuracy for result in by_seed])
+        loss = SummaryStats.from_values([result.loss for result in by_seed])
         cells = f"{accuracy.mean:.2%}", _format_points(accuracy.deviation), f"{loss.mean:.4f}", f"{loss.deviation:.4f}"
         return (model, *cells, f"{paper_accuracy:.2%}", paper_loss)
 
-    initial, aggregated = [run.start for run in runs], [run.aggregated for run in runs]
-    participants = [
-        row(name, [run.updates[name] for run in runs], paper_accuracy)
-        for name, paper_accuracy in zip(sorted(runs[0].updates), paper_results.PARTICIPANTS, strict=True)
-    ]
+    participants = []
+    names = sorted(runs[0].updates)
+    for name, paper_accuracy in zip(names, paper_results.PARTICIPANTS, strict=True):
+        updates = [run.updates[name] for run in runs]
+        participants.append(row(name, updates, paper_accuracy))
+
+    initial = [run.start for run in runs]
+    aggregated = [run.aggregated for run in runs]
     gain_cells = _format_points(gain.mean), _format_points(gain.deviation)
     return ReportTable(
-        f"Table I, mean of {len(runs)} seeds",
-        ("model", "accuracy", "± sd", "loss", "± sd", "paper", "loss"),
-        [
+        title=f"Table I, mean of {len(runs)} seeds",
+        headings=("model", "accuracy", "± sd", "loss", "± sd", "paper", "loss"),
+        rows=[
             row("initial global model", initial, paper_results.INITIAL_ACCURACY, str(paper_results.INITIAL_LOSS)),
             *participants,
             row("participants, mean", runs, paper_results.PARTICIPANTS_MEAN),
@@ -263,7 +292,17 @@ def _format_points(fraction: float) -> str:
 
 def _chart(runs: Sequence[Run], *, is_mnist: bool) -> Chart:
     seeds = [run.seed for run in runs]
-    points = [(run.seed, update.accuracy) for run in runs for update in run.updates.values()]
+    initial_percents = [100 * run.start.accuracy for run in runs]
+    aggregated_percents = [100 * run.aggregated.accuracy for run in runs]
+
+    update_seeds = []
+    update_percents = []
+    for run in runs:
+        for update in run.updates.values():
+            update_seeds.append(run.seed)
+            update_percents.append(100 * update.accuracy)
+
+    dataset = "MNIST" if is_mnist else "the bundled digits"
     references = {
         "paper: initial": 100 * paper_results.INITIAL_ACCURACY,
         "paper: participants, mean": 100 * paper_results.PARTICIPANTS_MEAN,
@@ -271,15 +310,13 @@ def _chart(runs: Sequence[Run], *, is_mnist: bool) -> Chart:
     }
     return Chart(
         name="table1",
-        title=f"Table I on {'MNIST' if is_mnist else 'the bundled digits'}",
+        title=f"Table I on {dataset}",
         x_label="seed",
         y_label="accuracy on held-out images, %",
         lines=[
-            Line("aggregated", seeds, [100 * run.aggregated.accuracy for run in runs], joined=False),
-            Line(
-                "participants", [seed for seed, _ in points], [100 * accuracy for _, accuracy in points], joined=False
-            ),
-            Line("initial", seeds, [100 * run.start.accuracy for run in runs], joined=False),
+            Line(label="aggregated", x=seeds, y=aggregated_percents, joined=False),
+            Line(label="participants", x=update_seeds, y=update_percents, joined=False),
+            Line(label="initial", x=seeds, y=initial_percents, joined=False),
         ],
         references=references if is_mnist else {},
     )

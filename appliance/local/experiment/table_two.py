@@ -9,13 +9,17 @@ from msgspec import Struct
 from appliance.common.ids import NodeName
 from appliance.local.cluster import NodeProcess
 from appliance.local.cluster_checks import agreed_leader, fetch_elections, wait_until
-from appliance.local.experiment.result import ReportTable, Result
+from appliance.local.experiment.result import Cell, ReportTable, Result
 from appliance.local.experiment.runner import ExperimentRunner
 from appliance.local.role_timeline import ROLE_LETTERS, Timeline, TimelineRow
 from appliance.sdk.client import NodeApi
 
-START, ELECTION, RESIGNATION, RE_ELECTION = "start", "election", "resignation", "re-election"
-LEADER, CANDIDATE = ROLE_LETTERS["leader"], ROLE_LETTERS["candidate"]
+START = "start"
+ELECTION = "election"
+RESIGNATION = "resignation"
+RE_ELECTION = "re-election"
+LEADER = ROLE_LETTERS["leader"]
+CANDIDATE = ROLE_LETTERS["candidate"]
 STEP_COUNT = 3
 
 
@@ -29,17 +33,19 @@ class TableRow(Struct, frozen=True):
 def table_two(runner: ExperimentRunner) -> Result:
     """Start a cluster, ask its leader to resign, and record all nodes' roles. Raises OperatorError."""
     reporter = runner.reporter
-    reporter.step("starting five nodes", 0, STEP_COUNT)
-    files, started_at = runner.new_cluster(runner.continuous_training_plan()), time.time()
+    reporter.step("starting five nodes", done=0, total=STEP_COUNT)
+    files = runner.new_cluster(runner.continuous_training_plan())
+    started_at = time.time()
     with runner.running(files) as cluster:
         timeline = Timeline([node.name for node in cluster.nodes], started_at)
         first = wait_until(lambda: agreed_leader(cluster), "all nodes to agree on a leader")
         reporter.log(f"{first.name} is elected")
-        reporter.step("waiting for a committed round", 1, STEP_COUNT)
+
+        reporter.step("waiting for a committed round", done=1, total=STEP_COUNT)
         wait_until(lambda: agreed_leader(cluster, version=1), "a committed round")
         NodeApi(first.config.state).resign()
         reporter.log(f"{first.name} is asked to resign")
-        reporter.step("electing a new leader", 2, STEP_COUNT)
+        reporter.step("electing a new leader", done=2, total=STEP_COUNT)
 
         def successor() -> NodeProcess | None:
             leader = agreed_leader(cluster)
@@ -57,14 +63,21 @@ def table_two(runner: ExperimentRunner) -> Result:
 
 def label_steps(rows: Sequence[TimelineRow]) -> list[TableRow]:
     """Label each row with its step: start, election, resignation or re-election."""
-    steps = [TableRow(START, rows[0])]
-    elected = False  # True once there has been a leader and no candidate
+    steps = [TableRow(name=START, row=rows[0])]
+    has_had_leader = False
     for before, after in pairwise(rows):
-        changed = next((node for node in after.states if before.states[node] != after.states[node]), None)
-        resigned = changed is not None and before.states[changed] == LEADER
-        steps.append(TableRow(RESIGNATION if resigned else RE_ELECTION if elected else ELECTION, after))
-        states = after.states.values()
-        elected = elected or (LEADER in states and CANDIDATE not in states)
+        changed = [node for node in after.states if before.states[node] != after.states[node]]
+        if changed and before.states[changed[0]] == LEADER:
+            name = RESIGNATION
+        elif has_had_leader:
+            name = RE_ELECTION
+        else:
+            name = ELECTION
+        steps.append(TableRow(name=name, row=after))
+
+        roles = after.states.values()
+        if LEADER in roles and CANDIDATE not in roles:
+            has_had_leader = True
     return steps
 
 
@@ -73,12 +86,10 @@ def build_result(rows: Sequence[TimelineRow], *, data: str) -> Result:
     steps = label_steps(rows)
     leaders = _leaders(rows)
     final_roles = list(rows[-1].states.values())
-    reached = (
-        len(leaders) == 2
-        and leaders[0] != leaders[1]
-        and final_roles.count(LEADER) == 1
-        and CANDIDATE not in final_roles
-    )
+    has_changed_leader_once = len(leaders) == 2 and leaders[0] != leaders[1]
+    has_settled = final_roles.count(LEADER) == 1 and CANDIDATE not in final_roles
+    reached = has_changed_leader_once and has_settled
+
     nodes = list(rows[0].states)
     return Result(
         name="table2",
@@ -94,49 +105,49 @@ def build_result(rows: Sequence[TimelineRow], *, data: str) -> Result:
         findings=_findings(steps, leaders, reached=reached),
         reached=reached,
         settings={"data": data, "nodes": len(nodes)},
-        rows=[
-            {
-                "after_s": round(step.row.after_s, 3),
-                "step": step.name,
-                "what": step.row.event,
-                "term": step.row.term,
-                **step.row.states,
-            }
-            for step in steps
-        ],
-        tables=[
-            ReportTable(
-                "Table II: F follower, C candidate, L leader",
-                ("step", "after", "term", *nodes),
-                [
-                    (step.name, f"{step.row.after_s:.2f} s", str(step.row.term), *step.row.states.values())
-                    for step in steps
-                ],
-            )
-        ],
+        rows=[_measurement(step) for step in steps],
+        tables=[_table(steps, nodes)],
         figures=[],
     )
 
 
+def _measurement(step: TableRow) -> dict[str, Cell]:
+    row = step.row
+    return {"after_s": round(row.after_s, 3), "step": step.name, "what": row.event, "term": row.term, **row.states}
+
+
+def _table(steps: Sequence[TableRow], nodes: Sequence[NodeName]) -> ReportTable:
+    rows = []
+    for step in steps:
+        roles = step.row.states.values()
+        rows.append((step.name, f"{step.row.after_s:.2f} s", str(step.row.term), *roles))
+
+    headings = ("step", "after", "term", *nodes)
+    return ReportTable(title="Table II: F follower, C candidate, L leader", headings=headings, rows=rows)
+
+
 def _leaders(rows: Sequence[TimelineRow]) -> list[NodeName]:
     """Return the nodes that became leader, in order."""
-    return [
-        node
-        for before, after in pairwise(rows)
-        for node, state in after.states.items()
-        if state == LEADER and before.states[node] != LEADER
-    ]
+    leaders = []
+    for before, after in pairwise(rows):
+        for node, role in after.states.items():
+            if role == LEADER and before.states[node] != LEADER:
+                leaders.append(node)
+    return leaders
 
 
 def _findings(steps: Sequence[TableRow], leaders: Sequence[NodeName], *, reached: bool) -> list[str]:
     if not reached:
-        return [f"NOT as in the paper: leaders were {', '.join(leaders) or 'none'}; see the table."]
+        names = ", ".join(leaders) or "none"
+        return [f"NOT as in the paper: leaders were {names}; see the table."]
+
+    first, second = leaders
     resigned_at = next(step.row.after_s for step in steps if step.name in (RESIGNATION, RE_ELECTION))
-    reelected_at = next(
-        step.row.after_s for step in steps if step.name == RE_ELECTION and step.row.states[leaders[1]] == LEADER
-    )
+    reelection_rows = [step.row for step in steps if step.name == RE_ELECTION]
+    reelected_at = next(row.after_s for row in reelection_rows if row.states[second] == LEADER)
+    reelection_s = max(0.0, reelected_at - resigned_at)
     return [
-        f"All nodes start as followers; {leaders[0]} is elected; when it resigns, {leaders[1]} is elected, and all "
+        f"All nodes start as followers; {first} is elected; when it resigns, {second} is elected, and all "
         "others follow it: the paper's sequence of follower, candidate and leader.",
-        f"The re-election took {max(0.0, reelected_at - resigned_at):.2f} s.",
+        f"The re-election took {reelection_s:.2f} s.",
     ]
