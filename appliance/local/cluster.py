@@ -20,8 +20,11 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import Status
 
-FIRST_PORT, LAST_PORT, PORT_STEP = 17_000, 32_000, 100
+FIRST_PORT = 17_000
+LAST_PORT = 32_000
+PORT_STEP = 100
 PORTS_PER_NODE = 10
+_USED_PORTS_PER_NODE = 3
 _HOST = "127.0.0.1"
 
 
@@ -33,13 +36,20 @@ def find_free_base_port(nodes: int) -> int:
     Raises:
         OperatorError: no free port range was found.
     """
-    bases = list(range(FIRST_PORT, LAST_PORT, PORT_STEP * (1 + nodes * PORTS_PER_NODE // PORT_STEP)))
+    steps_per_cluster = 1 + nodes * PORTS_PER_NODE // PORT_STEP
+    bases = list(range(FIRST_PORT, LAST_PORT, PORT_STEP * steps_per_cluster))
     random.SystemRandom().shuffle(bases)
+
     for base in bases:
-        ports = [base + PORTS_PER_NODE * node + offset for node in range(nodes) for offset in range(3)]
-        if all(map(_is_port_free, ports)):
+        if all(_is_port_free(port) for port in _cluster_ports(base, nodes)):
             return base
     raise OperatorError(f"no free ports for {nodes} nodes between {FIRST_PORT} and {LAST_PORT} on {_HOST}")
+
+
+def _cluster_ports(base: int, nodes: int) -> Iterator[int]:
+    for node in range(nodes):
+        first = base + PORTS_PER_NODE * node
+        yield from range(first, first + _USED_PORTS_PER_NODE)
 
 
 def _is_port_free(port: int) -> bool:
@@ -59,7 +69,10 @@ def exit_on_interrupt() -> Iterator[None]:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    previous_handlers = {signum: signal.signal(signum, interrupt) for signum in (signal.SIGTERM, signal.SIGHUP)}
+    previous_handlers = {}
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        previous_handlers[signum] = signal.signal(signum, interrupt)
+
     try:
         yield
     except KeyboardInterrupt:
@@ -84,7 +97,7 @@ class NodeProcess:
     @classmethod
     def from_config(cls, file: Path) -> Self:
         """Load a node's configuration without starting the node."""
-        return cls(file, load(file))
+        return cls(config_path=file, config=load(file))
 
     @property
     def name(self) -> NodeName:
@@ -108,8 +121,9 @@ class NodeProcess:
             in_terminal: log to this process's stderr instead of the node's log file.
         """
         command = cli_command("run", "--no-trainer", "--config", self.config_path)
+        log = None if in_terminal else self.log_path
         with _defer_signals():
-            self.process = _spawn(command, None if in_terminal else self.log_path)
+            self.process = _spawn(command, log)
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, so that it can't notify its peers."""
@@ -134,7 +148,8 @@ class NodeProcess:
 
     def tail_log(self, count: int) -> str:
         """Return the last ``count`` lines of the node's log."""
-        return "\n".join(self.log_path.read_text(errors="replace").splitlines()[-count:])
+        lines = self.log_path.read_text(errors="replace").splitlines()
+        return "\n".join(lines[-count:])
 
 
 def cli_command(*arguments: object) -> list[str]:
@@ -145,7 +160,9 @@ def cli_command(*arguments: object) -> list[str]:
 
 
 def _spawn(command: Sequence[str], log: Path | None) -> subprocess.Popen[bytes]:
-    with contextlib.nullcontext() if log is None else log.open("ab") as file:
+    """Start a command in a new session. It appends to ``log``, or shares this process's output if that is None."""
+    output = contextlib.nullcontext() if log is None else log.open("ab")
+    with output as file:
         return subprocess.Popen(  # noqa: S603 - our own program
             command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
         )
@@ -165,10 +182,14 @@ def _stop_trainer(trainer: subprocess.Popen[bytes]) -> None:
 def _defer_signals() -> Iterator[None]:
     """Defer SIGINT and SIGTERM while spawning a process, so that an interrupt can't leave it untracked."""
     pending: list[int] = []
-    previous_handlers = {
-        signum: signal.signal(signum, lambda signum, _: pending.append(signum))
-        for signum in (signal.SIGINT, signal.SIGTERM)
-    }
+
+    def defer(signum: int, _frame: object) -> None:
+        pending.append(signum)
+
+    previous_handlers = {}
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        previous_handlers[signum] = signal.signal(signum, defer)
+
     try:
         yield
     finally:
@@ -192,21 +213,28 @@ class LocalCluster:
     @contextlib.contextmanager
     def running(cls, files: Sequence[Path], *, in_terminal: bool = False, with_trainer: bool = True) -> Iterator[Self]:
         """Start a node for each configuration file. On exit from the context, kill any that are still running."""
-        cluster = cls([NodeProcess.from_config(file) for file in files])
+        cluster = cls(nodes=[NodeProcess.from_config(file) for file in files])
         try:
             for node in cluster.nodes:
                 node.start(in_terminal=in_terminal)
             if with_trainer:
-                config_args = [part for file in files for part in ("--config", file)]
-                log = None if in_terminal else files[0].parent.with_name("trainer.log")
-                with _defer_signals():
-                    cluster.trainer = _spawn(cli_command("trainer", *config_args, "--parent", os.getpid()), log)
+                cluster._start_trainer(files, in_terminal=in_terminal)
             yield cluster
         finally:
             for node in cluster.nodes:
                 node.kill()
             if cluster.trainer is not None:
                 _stop_trainer(cluster.trainer)
+
+    def _start_trainer(self, files: Sequence[Path], *, in_terminal: bool) -> None:
+        config_args: list[str | Path] = []
+        for file in files:
+            config_args += ["--config", file]
+        command = cli_command("trainer", *config_args, "--parent", os.getpid())
+
+        log = None if in_terminal else files[0].parent.with_name("trainer.log")
+        with _defer_signals():
+            self.trainer = _spawn(command, log)
 
     def __getitem__(self, name: NodeName) -> NodeProcess:
         return next(node for node in self.nodes if node.name == name)
@@ -222,14 +250,20 @@ class LocalCluster:
                 node.process.send_signal(signal.SIGTERM)
         if self.trainer is not None:
             self.trainer.terminate()  # lets it save a checkpoint
+
         deadline = time.monotonic() + STOP_TIMEOUT_S
         codes: dict[NodeName, int | None] = {}
         for node in self.nodes:
             if node.process is not None:
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    node.process.wait(max(0.0, deadline - time.monotonic()))
+                _wait_for_exit(node.process, deadline)
                 codes[node.name] = node.process.returncode
         if self.trainer is not None:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                self.trainer.wait(max(0.0, deadline - time.monotonic()))
+            _wait_for_exit(self.trainer, deadline)
         return codes
+
+
+def _wait_for_exit(process: subprocess.Popen[bytes], deadline: float) -> None:
+    """Wait until the process has exited, or the monotonic clock has reached ``deadline``."""
+    remaining_s = max(0.0, deadline - time.monotonic())
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(remaining_s)

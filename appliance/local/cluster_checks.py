@@ -40,40 +40,58 @@ def wait_until(
 
 def fetch_statuses(nodes: Iterable[NodeProcess]) -> list[Status]:
     """Return the status of every node that responds."""
-    return [status for status in (node.status() for node in nodes) if status is not None]
+    statuses = [node.status() for node in nodes]
+    return [status for status in statuses if status is not None]
 
 
 def all_have_version(version: Version, reports: Iterable[Status | None]) -> bool:
     """Return whether every node responded with at least this model version. Commits reach nodes at different times."""
-    return all(
-        status is not None and status.model is not None and status.model.version >= version for status in reports
-    )
+    for status in reports:
+        if status is None or status.model is None:
+            return False
+        if status.model.version < version:
+            return False
+    return True
 
 
 def most_complete_lineage(lineages: Iterable[list[LineageEntry]]) -> list[LineageEntry]:
     """Return the lineage with the most models, then the most metrics. Both reach the nodes at different times."""
-    return max(lineages, key=lambda models: (len(models), sum(model.metrics is not None for model in models)))
+
+    def completeness(lineage: list[LineageEntry]) -> tuple[int, int]:
+        evaluated = [model for model in lineage if model.metrics is not None]
+        return len(lineage), len(evaluated)
+
+    return max(lineages, key=completeness)
 
 
 def is_retraining(status: Status) -> bool:
     """Return whether a node is training for a round for which it already has an update. That must never happen."""
-    return status.progress is not None and status.update is not None and status.update.round == status.round
+    is_training = status.progress is not None
+    has_update = status.update is not None and status.update.round == status.round
+    return is_training and has_update
 
 
 def fetch_elections(node: NodeProcess) -> list[RoleChange]:
     """Return the role changes that a node has observed. Raises OperatorError if it does not respond."""
-    return msgspec.json.decode(NodeApi(node.config.state).get("/v1/elections"), type=list[RoleChange])
+    body = NodeApi(node.config.state).get("/v1/elections")
+    return msgspec.json.decode(body, type=list[RoleChange])
 
 
 def agreed_leader(cluster: LocalCluster, version: Version | None = None) -> NodeProcess | None:
     """Return the leader if all nodes follow it, see no peer down, and have at least model ``version``; else None."""
     reports = fetch_statuses(cluster.nodes)
+    if len(reports) != len(cluster.nodes):
+        return None
+    if any("down" in status.peers.values() for status in reports):
+        return None
+    if version is not None and not all_have_version(version, reports):
+        return None
+
     leaders = {status.leader for status in reports}
-    leader = leaders.pop() if len(leaders) == 1 else None
-    converged = len(reports) == len(cluster.nodes) and all("down" not in status.peers.values() for status in reports)
-    if version is not None:
-        converged = converged and all_have_version(version, reports)
-    return cluster[leader] if leader is not None and converged else None
+    if len(leaders) != 1:
+        return None
+    leader = leaders.pop()
+    return None if leader is None else cluster[leader]
 
 
 class SafetyChecker:
@@ -109,7 +127,8 @@ class SafetyChecker:
                     )
 
     def _check_lineage(self, name: NodeName, lineage: list[Digest]) -> None:
-        if lineage[: len(self._longest_lineage)] != self._longest_lineage[: len(lineage)]:
+        common_length = min(len(lineage), len(self._longest_lineage))
+        if lineage[:common_length] != self._longest_lineage[:common_length]:
             self.violations.append(
                 f"the lineage of {name} forks from another node's: {lineage} and {self._longest_lineage}"
             )

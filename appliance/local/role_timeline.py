@@ -48,20 +48,22 @@ class Timeline:
         for election in elections:
             if election.node == node:
                 event = f"{node} {_describe_change(election)}"
-                self._changes.add(_Change(election.at, node, election.after, event, election.term))
+                change = _Change(at=election.at, node=node, state=election.after, event=event, term=election.term)
+                self._changes.add(change)
 
     def add(self, at: float, node: NodeName, state: str, event: str) -> None:
         """Add an external event, such as a kill."""
-        self._changes.add(_Change(at, node, state, event))
+        self._changes.add(_Change(at=at, node=node, state=state, event=event))
 
     def rows(self) -> list[TimelineRow]:
         """Return the table, oldest first."""
         states = dict.fromkeys(self._nodes, "F")
-        rows = [TimelineRow(0.0, "start", 0, dict(states))]
+        rows = [TimelineRow(after_s=0.0, event="start", term=0, states=dict(states))]
         for change in sorted(self._changes, key=lambda change: change.at):
             states[change.node] = ROLE_LETTERS[change.state]
             term = max(change.term, rows[-1].term)
-            rows.append(TimelineRow(max(0.0, change.at - self._started_at), change.event, term, dict(states)))
+            after_s = max(0.0, change.at - self._started_at)
+            rows.append(TimelineRow(after_s=after_s, event=change.event, term=term, states=dict(states)))
         return rows
 
 
