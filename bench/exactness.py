@@ -103,7 +103,7 @@ class ExampleCase:
 
 
 class ScikitLearnCase(ExampleCase):
-    source = (EXAMPLES / "scikit_learn.py").read_text().replace("[:-100]", "")  # train on all rows
+    source = (EXAMPLES / "scikit_learn.py").read_text().replace("[:-VALIDATION_ROWS]", "")  # train on all rows
 
     def _run_site(self, node: NodeProcess, shard: int) -> None:
         del sys.modules["torch"]  # so that the site API returns NumPy arrays

@@ -23,9 +23,8 @@ for name, rate in rates.items():
         node.start(study)
 
 # %% The cluster trains one study at a time. Pause the others: a new cluster's first study never ends.
-others = [
-    row["study"] for row in node.studies() if row["state"] in ("training", "waiting") and row["study"] not in rates
-]
+active = [row["study"] for row in node.studies() if row["state"] in ("training", "waiting")]
+others = [name for name in active if name not in rates]
 for name in others:
     node.pause(name)
 
@@ -61,11 +60,16 @@ drawn = """
     .....##.......
     ..............
 """
+dots = np.array([list(line) for line in drawn.split()])
+pixels = np.kron(dots == "#", np.ones((2, 2)))  # each dot becomes 2 x 2 of the 28 x 28 pixels
+
 weights = node.weights(best["study"])  # for PyTorch: model.load_state_dict(weights)
-values = np.kron([[dot == "#" for dot in line] for line in drawn.split()], np.ones((2, 2))).ravel()  # 28 x 28 pixels
+values = pixels.ravel()
 for layer in ("hidden1", "hidden2"):
-    values = np.maximum(weights[f"{layer}.weight"] @ values + weights[f"{layer}.bias"], 0)
-prediction = (weights["output.weight"] @ values + weights["output.bias"]).argmax()
+    linear = weights[f"{layer}.weight"] @ values + weights[f"{layer}.bias"]
+    values = np.maximum(linear, 0)
+logits = weights["output.weight"] @ values + weights["output.bias"]
+prediction = logits.argmax()
 print(f"{best['study']} predicts {prediction}")
 
 # %% Resume the other studies

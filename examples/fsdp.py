@@ -18,17 +18,24 @@ from torch.distributed.fsdp import fully_shard
 
 from p2pfl_node import Site, Work
 
-VALIDATION_ROWS, BATCH_SIZE, LEARNING_RATE = 100, 64, 0.1
+VALIDATION_ROWS = 100
+BATCH_SIZE = 64
+LEARNING_RATE = 0.1
 
 shard, shards = map(int, sys.argv[1:])
 dist.init_process_group("gloo")
-rank, workers = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+workers = dist.get_world_size()
 # The next round may be days away, but a collective times out after 30 minutes by default.
 control = dist.new_group(backend="gloo", timeout=timedelta(days=365))
-images, labels = (torch.tensor(values)[shard::shards] for values in load_digits(return_X_y=True))
-images = images.float() / 16
-images, validation_images = images[:-VALIDATION_ROWS], images[-VALIDATION_ROWS:]
-labels, validation_labels = labels[:-VALIDATION_ROWS], labels[-VALIDATION_ROWS:]
+
+digits = load_digits()
+site_images = torch.tensor(digits.data[shard::shards]).float() / 16
+site_labels = torch.tensor(digits.target[shard::shards])
+images = site_images[:-VALIDATION_ROWS]
+labels = site_labels[:-VALIDATION_ROWS]
+validation_images = site_images[-VALIDATION_ROWS:]
+validation_labels = site_labels[-VALIDATION_ROWS:]
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
@@ -62,25 +69,37 @@ def evaluate() -> dict[str, torch.Tensor]:
 def train(work: Work | None, epochs: int) -> None:
     """Train on all ranks, until the last epoch or until the node ends the work."""
     optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE, momentum=0.9)
+    steps = len(labels) // BATCH_SIZE  # whole batches only
     for epoch in range(epochs):
-        order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(epoch))
-        for batch in order[: len(order) // BATCH_SIZE * BATCH_SIZE].view(-1, BATCH_SIZE):
+        generator = torch.Generator().manual_seed(epoch)
+        batches = torch.randperm(len(labels), generator=generator).split(BATCH_SIZE)
+        for batch in batches[:steps]:
             part = batch[rank::workers]  # FSDP averages the ranks' gradients, so the parts must be equal in size
             optimizer.zero_grad()
-            nn.functional.cross_entropy(model(images[part]), labels[part]).backward()
+            loss = nn.functional.cross_entropy(model(images[part]), labels[part])
+            loss.backward()
             optimizer.step()
-        if from_rank_0(work is not None and work.progress((epoch + 1) / epochs) != ""):
+
+        ending = ""
+        if work is not None:
+            ending = work.progress((epoch + 1) / epochs)
+        must_stop = from_rank_0(ending != "")
+        if must_stop:
             return
 
 
 def run_round(work: Work | None) -> None:
     """Evaluate and train on all ranks. Only rank 0 has the work."""
-    epochs = from_rank_0(2 * work.epochs if work else 0)
+    requested_epochs = 2 * work.epochs if work else 0
+    epochs = from_rank_0(requested_epochs)
+    weights = work.weights if work else {}
     options = StateDictOptions(full_state_dict=True, broadcast_from_rank0=True)
-    set_model_state_dict(model, work.weights if work else {}, options=options)
+    set_model_state_dict(model, weights, options=options)
+
     metrics = evaluate()  # of the global model, so before training
     train(work, epochs)
     trained = gather()
+
     held = sum(parameter.to_local().numel() for parameter in model.parameters())
     total = sum(parameter.numel() for parameter in model.parameters())
     print(f"rank {rank} holds {held} of {total} parameters", flush=True)
@@ -89,8 +108,9 @@ def run_round(work: Work | None) -> None:
 
 
 initial = gather()
-while rank:
-    run_round(None)
+if rank != 0:
+    while True:
+        run_round(work=None)
 
 with Site() as site:
     for work in site.work(first=initial):

@@ -16,9 +16,11 @@ declare_operators()  # transformers imports torchvision, which otherwise fails w
 import transformers  # noqa: E402 - see above
 
 shard = int(sys.argv[1])
-words = torch.randint(97, 123, (600, 12), generator=torch.Generator().manual_seed(shard))
+rng = torch.Generator().manual_seed(shard)
+words = torch.randint(ord("a"), ord("z") + 1, (600, 12), generator=rng)
 rows = [{"input_ids": word, "labels": int(ord("a") in word)} for word in words]  # does the word have an "a"?
-training, validation = rows[:500], rows[500:]
+training = rows[:500]
+validation = rows[500:]
 
 torch.manual_seed(0)
 model = transformers.BertForSequenceClassification(
@@ -48,6 +50,7 @@ with Site() as site, tempfile.TemporaryDirectory() as output_dir:
         trainer = transformers.Trainer(
             model, arguments, train_dataset=training, eval_dataset=validation, compute_metrics=compute_metrics
         )
+
         results = trainer.evaluate()  # of the global model, so before training
         metrics = {name: results[name] for name in ("eval_loss", "eval_accuracy")}
         if work.epochs:

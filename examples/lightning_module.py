@@ -26,17 +26,21 @@ class Classifier(lightning.LightningModule):
     def validation_step(self, batch: list[torch.Tensor]) -> None:
         images, labels = batch
         logits = self.layers(images)
+        accuracy = (logits.argmax(1) == labels).float().mean()
         self.log("val_loss", nn.functional.cross_entropy(logits, labels))
-        self.log("val_acc", (logits.argmax(1) == labels).float().mean())
+        self.log("val_acc", accuracy)
 
     def configure_optimizers(self) -> torch.optim.Optimizer:
         return torch.optim.Adam(self.parameters(), lr=1e-2)
 
 
 shard, shards = map(int, sys.argv[1:])
-images, labels = (torch.tensor(values)[shard::shards] for values in load_digits(return_X_y=True))
+digits = load_digits()
+images = torch.tensor(digits.data[shard::shards]).float() / 16
+labels = torch.tensor(digits.target[shard::shards])
+
 torch.manual_seed(0)
-training, validation = random_split(TensorDataset(images.float() / 16, labels), [0.8, 0.2])
+training, validation = random_split(TensorDataset(images, labels), [0.8, 0.2])
 model = Classifier()
 
 with Site() as site:
@@ -51,6 +55,7 @@ with Site() as site:
             enable_progress_bar=False,
             enable_model_summary=False,
         )
+
         [metrics] = trainer.validate(model, DataLoader(validation, batch_size=64))  # the global model: before fit
         trainer.fit(model, DataLoader(training, batch_size=32, shuffle=True))
         work.submit(model.state_dict(), samples=len(training), metrics=metrics, validation_samples=len(validation))

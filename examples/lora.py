@@ -29,9 +29,9 @@ model = get_peft_model(
 )
 
 rng = torch.Generator().manual_seed(shard)
-texts = torch.randint(97, 123, (300, 12), generator=rng)
+texts = torch.randint(ord("a"), ord("z") + 1, (300, 12), generator=rng)
 labels = (texts == ord("a")).any(1).long()  # does the word have an "a"?
-validation_texts = torch.randint(97, 123, (100, 12), generator=rng)
+validation_texts = torch.randint(ord("a"), ord("z") + 1, (100, 12), generator=rng)
 validation_labels = (validation_texts == ord("a")).any(1).long()
 
 
@@ -42,23 +42,28 @@ def adapters() -> dict[str, torch.Tensor]:
 
 @torch.no_grad()
 def evaluate() -> dict[str, torch.Tensor]:
-    output = model.eval()(input_ids=validation_texts, labels=validation_labels)
-    return {"loss": output.loss, "accuracy": (output.logits.argmax(1) == validation_labels).float().mean()}
+    model.eval()
+    output = model(input_ids=validation_texts, labels=validation_labels)
+    accuracy = (output.logits.argmax(1) == validation_labels).float().mean()
+    return {"loss": output.loss, "accuracy": accuracy}
 
 
 def train(epochs: int) -> None:
     model.train()
-    optimizer = torch.optim.AdamW((param for param in model.parameters() if param.requires_grad), lr=5e-3)
+    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = torch.optim.AdamW(trainable, lr=5e-3)
     for _ in range(epochs):
         for batch in torch.randperm(len(labels)).split(30):
             optimizer.zero_grad()
-            model(input_ids=texts[batch], labels=labels[batch]).loss.backward()
+            output = model(input_ids=texts[batch], labels=labels[batch])
+            output.loss.backward()
             optimizer.step()
 
 
 # The study's models keep the initial model's metadata, so any site can export the adapter with its configuration.
 adapter_config = {**model.peft_config["default"].to_dict(), "base_model_name_or_path": None}  # may be a local path
-first = safetensors.torch.save(adapters(), {"adapter_config": json.dumps(adapter_config, default=sorted)})
+metadata = {"adapter_config": json.dumps(adapter_config, default=sorted)}  # a set becomes a sorted list
+first = safetensors.torch.save(adapters(), metadata)
 
 # A site with another base model is refused.
 frozen = {name: parameter for name, parameter in model.named_parameters() if not parameter.requires_grad}
@@ -68,6 +73,7 @@ with Site() as site:
         set_peft_model_state_dict(model, work.weights)
         metrics = evaluate()  # of the global model, so before training
         train(work.epochs)
+
         size = sum(tensor.numel() for tensor in adapters().values())
         print(f"round {work.study_round}: loss {metrics['loss']:.3f}; {size} parameters sent", flush=True)
         work.submit(adapters(), samples=len(labels), metrics=metrics, validation_samples=len(validation_labels))

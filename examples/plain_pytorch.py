@@ -11,10 +11,13 @@ from p2pfl_node import Site
 VALIDATION_ROWS = 100
 
 shard, shards = map(int, sys.argv[1:])
-images, labels = (torch.tensor(values)[shard::shards] for values in load_digits(return_X_y=True))
-images = images.float() / 16
-images, validation_images = images[:-VALIDATION_ROWS], images[-VALIDATION_ROWS:]
-labels, validation_labels = labels[:-VALIDATION_ROWS], labels[-VALIDATION_ROWS:]
+digits = load_digits()
+site_images = torch.tensor(digits.data[shard::shards]).float() / 16
+site_labels = torch.tensor(digits.target[shard::shards])
+images = site_images[:-VALIDATION_ROWS]
+labels = site_labels[:-VALIDATION_ROWS]
+validation_images = site_images[-VALIDATION_ROWS:]
+validation_labels = site_labels[-VALIDATION_ROWS:]
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
@@ -34,7 +37,8 @@ def train(epochs: int) -> None:
     for _ in range(epochs):
         for batch in torch.randperm(len(labels)).split(32):
             optimizer.zero_grad()
-            nn.functional.cross_entropy(model(images[batch]), labels[batch]).backward()
+            loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
+            loss.backward()
             optimizer.step()
 
 

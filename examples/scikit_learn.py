@@ -9,16 +9,22 @@ from sklearn.metrics import f1_score, log_loss
 
 from p2pfl_node import Site
 
+VALIDATION_ROWS = 100
+
 shard, shards = map(int, sys.argv[1:])
-images, labels = (values[shard::shards] for values in load_digits(return_X_y=True))
-images = images / 16
-validation_images, validation_labels = images[-100:], labels[-100:]
-images, labels = images[:-100], labels[:-100]
+digits = load_digits()
+site_images = digits.data[shard::shards] / 16
+site_labels = digits.target[shard::shards]
+images = site_images[:-VALIDATION_ROWS]
+labels = site_labels[:-VALIDATION_ROWS]
+validation_images = site_images[-VALIDATION_ROWS:]
+validation_labels = site_labels[-VALIDATION_ROWS:]
 
 # The default schedule starts with steps so large that a change in the last digit of a weight changes the result.
 model = SGDClassifier(loss="log_loss", alpha=1e-4, learning_rate="constant", eta0=0.1, random_state=shard)
 model.partial_fit(images, labels, classes=np.arange(10))
-model.coef_, model.intercept_ = np.zeros((10, 64)), np.zeros(10)
+model.coef_ = np.zeros((10, 64))
+model.intercept_ = np.zeros(10)
 
 
 def weights() -> dict[str, np.ndarray]:
@@ -41,6 +47,7 @@ with Site() as site:
         model.intercept_ = work.weights["intercept"].astype(float)
         metrics = evaluate()  # of the global model, so before training
         print(f"round {work.study_round}: global model accuracy on local data: {metrics['accuracy']:.1%}", flush=True)
+
         for _ in range(5 * work.epochs):
             model.partial_fit(images, labels)
         work.submit(weights(), samples=len(labels), metrics=metrics, validation_samples=len(validation_labels))

@@ -14,18 +14,24 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pfl_node import Site
 
-VALIDATION_ROWS, BATCH_SIZE = 100, 32
+VALIDATION_ROWS = 100
+BATCH_SIZE = 32
 
 shard, shards = map(int, sys.argv[1:])
 dist.init_process_group("gloo")
-rank, workers = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+workers = dist.get_world_size()
 # The next round may be days away, but a collective times out after 30 minutes by default.
 control = dist.new_group(backend="gloo", timeout=timedelta(days=365))
-images, labels = (torch.tensor(values)[shard::shards] for values in load_digits(return_X_y=True))
-images = images.float() / 16
-validation_images, validation_labels = images[-VALIDATION_ROWS:], labels[-VALIDATION_ROWS:]
-samples = len(labels) - VALIDATION_ROWS
-images, labels = images[:samples][rank::workers], labels[:samples][rank::workers]
+
+digits = load_digits()
+site_images = torch.tensor(digits.data[shard::shards]).float() / 16
+site_labels = torch.tensor(digits.target[shard::shards])
+validation_images = site_images[-VALIDATION_ROWS:]
+validation_labels = site_labels[-VALIDATION_ROWS:]
+samples = len(site_labels) - VALIDATION_ROWS
+images = site_images[:samples][rank::workers]
+labels = site_labels[:samples][rank::workers]
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
@@ -47,17 +53,21 @@ def train(epochs: int = 0) -> None:
     dist.broadcast(shared_epochs, src=0, group=control)
     for tensor in model.state_dict().values():
         dist.broadcast(tensor, src=0)
+
     optimizer = torch.optim.Adam(ddp_model.parameters(), lr=1e-2)
     steps = samples // workers // BATCH_SIZE  # the same on every rank, because each step is a collective
     for _ in range(shared_epochs):
-        for batch in torch.randperm(len(labels)).split(BATCH_SIZE)[:steps]:
+        batches = torch.randperm(len(labels)).split(BATCH_SIZE)
+        for batch in batches[:steps]:
             optimizer.zero_grad()
-            nn.functional.cross_entropy(ddp_model(images[batch]), labels[batch]).backward()
+            loss = nn.functional.cross_entropy(ddp_model(images[batch]), labels[batch])
+            loss.backward()
             optimizer.step()
 
 
-while rank:
-    train()
+if rank != 0:
+    while True:
+        train()
 
 with Site() as site:
     for work in site.work(first=model.state_dict()):

@@ -11,13 +11,21 @@ import numpy as np
 from safetensors.numpy import load_file, save_file
 from sklearn.datasets import load_digits
 
-VALIDATION_ROWS, STEPS_PER_EPOCH, LEARNING_RATE = 100, 50, 0.5
+VALIDATION_ROWS = 100
+STEPS_PER_EPOCH = 50
+LEARNING_RATE = 0.5
 
 shard, shards = map(int, sys.argv[1:])
-images, labels = (values[shard::shards] for values in load_digits(return_X_y=True))
-images, validation_images = images[:-VALIDATION_ROWS] / 16, images[-VALIDATION_ROWS:] / 16
-labels, validation_labels = labels[:-VALIDATION_ROWS], labels[-VALIDATION_ROWS:]
-work, weights = json.loads(Path("work.json").read_text()), load_file("base.safetensors")
+digits = load_digits()
+site_images = digits.data[shard::shards] / 16
+site_labels = digits.target[shard::shards]
+images = site_images[:-VALIDATION_ROWS]
+labels = site_labels[:-VALIDATION_ROWS]
+validation_images = site_images[-VALIDATION_ROWS:]
+validation_labels = site_labels[-VALIDATION_ROWS:]
+
+work = json.loads(Path("work.json").read_text())
+weights = load_file("base.safetensors")
 
 
 def predict(rows: np.ndarray) -> np.ndarray:
@@ -27,12 +35,14 @@ def predict(rows: np.ndarray) -> np.ndarray:
 
 
 probabilities = predict(validation_images)  # of the global model, so before training
-metrics = {
-    "loss": float(-np.log(probabilities[np.arange(VALIDATION_ROWS), validation_labels]).mean()),
-    "accuracy": float(np.mean(probabilities.argmax(axis=1) == validation_labels)),
-}
+true_class_probabilities = probabilities[np.arange(VALIDATION_ROWS), validation_labels]
+loss = -np.log(true_class_probabilities).mean()
+accuracy = np.mean(probabilities.argmax(axis=1) == validation_labels)
+metrics = {"loss": float(loss), "accuracy": float(accuracy)}
+
+one_hot_labels = np.eye(10)[labels]
 for _ in range(STEPS_PER_EPOCH * work["epochs"]):
-    errors = (predict(images) - np.eye(10)[labels]) / len(labels)
+    errors = (predict(images) - one_hot_labels) / len(labels)
     weights["coef"] -= LEARNING_RATE * images.T @ errors
     weights["intercept"] -= LEARNING_RATE * errors.sum(axis=0)
 

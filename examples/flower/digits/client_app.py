@@ -17,16 +17,21 @@ def received_model(message):
 
 @app.train()
 def train(message, context):
-    model, config = received_model(message), message.content["config"]
+    model = received_model(message)
+    config = message.content["config"]
     (images, labels), _ = task.read_partition(context.node_config)
+
     torch.manual_seed(config["server-round"])
-    task.train(model, images, labels, context.run_config["local-epochs"], config["lr"])
+    task.train(model, images, labels, epochs=context.run_config["local-epochs"], learning_rate=config["lr"])
+
+    arrays = ArrayRecord(model.state_dict())
     metrics = MetricRecord({"num-examples": len(labels)})
-    return Message(RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics}), reply_to=message)
+    return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
 
 @app.evaluate()
 def evaluate(message, context):
     _, (images, labels) = task.read_partition(context.node_config)
-    metrics = MetricRecord({**task.evaluate(received_model(message), images, labels), "num-examples": len(labels)})
+    results = task.evaluate(received_model(message), images, labels)
+    metrics = MetricRecord({**results, "num-examples": len(labels)})
     return Message(RecordDict({"metrics": metrics}), reply_to=message)

@@ -13,15 +13,19 @@ app = ServerApp()
 def evaluate_centrally(_, arrays):
     model = task.network()
     model.load_state_dict(arrays.to_torch_state_dict())
-    return MetricRecord(task.evaluate(model, *task.read_rows(slice(task.CENTRAL_ROWS))))
+    images, labels = task.read_rows(slice(task.CENTRAL_ROWS))
+    return MetricRecord(task.evaluate(model, images, labels))
 
 
 @app.main()
 def main(grid, context):
     torch.manual_seed(0)
-    result = FedAvg(min_train_nodes=3, min_available_nodes=3).start(
+    strategy = FedAvg(min_train_nodes=3, min_available_nodes=3)
+    initial_arrays = ArrayRecord(task.network().state_dict())
+
+    result = strategy.start(
         grid=grid,
-        initial_arrays=ArrayRecord(task.network().state_dict()),
+        initial_arrays=initial_arrays,
         train_config=ConfigRecord({"lr": context.run_config["learning-rate"]}),
         num_rounds=context.run_config["num-server-rounds"],
         evaluate_fn=evaluate_centrally,

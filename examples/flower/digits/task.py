@@ -5,6 +5,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 CENTRAL_ROWS = 200
+VALIDATION_ROWS = 100
 
 
 def network():
@@ -12,27 +13,38 @@ def network():
 
 
 def read_rows(rows):
-    images, labels = (torch.tensor(values)[rows] for values in load_digits(return_X_y=True))
+    digits = load_digits()
+    images = torch.tensor(digits.data)[rows]
+    labels = torch.tensor(digits.target)[rows]
     return images.float().view(-1, 1, 8, 8) / 16, labels
 
 
 def read_partition(node_config):
     """Return a site's training set and validation set. A real app would read the site's own files."""
-    images, labels = read_rows(slice(CENTRAL_ROWS + node_config["partition-id"], None, node_config["num-partitions"]))
-    return (images[100:], labels[100:]), (images[:100], labels[:100])
+    first_row = CENTRAL_ROWS + node_config["partition-id"]
+    rows = slice(first_row, None, node_config["num-partitions"])
+    images, labels = read_rows(rows)
+
+    training = images[VALIDATION_ROWS:], labels[VALIDATION_ROWS:]
+    validation = images[:VALIDATION_ROWS], labels[:VALIDATION_ROWS]
+    return training, validation
 
 
 def train(model, images, labels, epochs, learning_rate):
-    optimizer = torch.optim.SGD(model.train().parameters(), learning_rate)
+    model.train()
+    optimizer = torch.optim.SGD(model.parameters(), learning_rate)
     for _ in range(epochs):
         for batch in torch.randperm(len(labels)).split(32):
             optimizer.zero_grad()
-            nn.functional.cross_entropy(model(images[batch]), labels[batch]).backward()
+            loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
+            loss.backward()
             optimizer.step()
 
 
 @torch.no_grad()
 def evaluate(model, images, labels):
-    logits = model.eval()(images)
+    model.eval()
+    logits = model(images)
+    loss = nn.functional.cross_entropy(logits, labels)
     accuracy = (logits.argmax(1) == labels).float().mean()
-    return {"loss": nn.functional.cross_entropy(logits, labels).item(), "accuracy": accuracy.item()}
+    return {"loss": loss.item(), "accuracy": accuracy.item()}
