@@ -55,12 +55,18 @@ def format_participation(members: int, updates: int, absent: Mapping[NodeName, S
 
     Rejected and lost updates are only counted: updates are anonymous, so their senders are unknown.
     """
-    text = f"{members} member{'' if members == 1 else 's'}, {updates} update{'' if updates == 1 else 's'}"
+    members_noun = "member" if members == 1 else "members"
+    updates_noun = "update" if updates == 1 else "updates"
+    text = f"{members} {members_noun}, {updates} {updates_noun}"
+
     if absent:
-        text += ": missing " + ", ".join(f"{node} ({SITE_ABSENCE_TEXTS[why]})" for node, why in sorted(absent.items()))
+        missing = [f"{node} ({SITE_ABSENCE_TEXTS[reason]})" for node, reason in sorted(absent.items())]
+        text += ": missing " + ", ".join(missing)
+
     unaccounted = members - updates - len(absent)
     if unaccounted > 0:
-        text += f"{', and' if absent else ':'} {unaccounted} rejected or lost in transit"
+        separator = ", and" if absent else ":"
+        text += f"{separator} {unaccounted} rejected or lost in transit"
     return text
 
 
@@ -69,19 +75,32 @@ def format_training_progress(expected: int, training: Collection[NodeName], kind
 
     ``training`` holds the sites that have not finished yet. ``kind`` is a ``RoundKind``.
     """
-    done = {"judge": "evaluated the model", "analyze": "computed their part"}.get(kind, "finished training")
-    text = f"{expected - len(training)} of {expected} have {done}"
-    return f"{text}, not yet {format_names(training)}" if training else text
+    if kind == "judge":
+        action = "evaluated the model"
+    elif kind == "analyze":
+        action = "computed their part"
+    else:
+        action = "finished training"
+
+    finished = expected - len(training)
+    text = f"{finished} of {expected} have {action}"
+    if training:
+        text += f", not yet {format_names(training)}"
+    return text
 
 
 def format_names(nodes: Collection[NodeName], conjunction: str = "and") -> str:
     """Return the sorted names as a list in prose, such as "node1, node2 and node3"."""
-    *first, last = sorted(nodes)
-    return f"{', '.join(first)} {conjunction} {last}" if first else last
+    *others, last = sorted(nodes)
+    if not others:
+        return last
+    return f"{', '.join(others)} {conjunction} {last}"
 
 
 def format_any_of(nodes: Collection[NodeName], needed: int) -> str:
     """Return a text such as "2 of node1, node2 and node3", or only the names if all of them are needed."""
     if needed >= len(nodes):
         return format_names(nodes)
-    return f"{'one' if needed == 1 else needed} of {format_names(nodes)}"
+    if needed == 1:
+        return f"one of {format_names(nodes)}"
+    return f"{needed} of {format_names(nodes)}"

@@ -10,6 +10,8 @@ import msgspec
 from appliance.common.text_sanitizing import escape_unprintable
 
 _MSGSPEC_ERROR = re.compile(r"(?P<problem>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
+_QUOTED_TYPES = r"`([a-z]+(?: \| [a-z]+)*)`"
+"""A type or a union in msgspec's messages, such as `int | null`."""
 _PATTERN_MESSAGES = {
     "^[a-z0-9][a-z0-9.-]": "a node name is 1 to 63 lowercase letters, digits, dots and hyphens, as in a host name",
     "^[a-z0-9][a-z0-9._-]": "a name is 1 to 63 lowercase letters, digits, dots, hyphens and underscores",
@@ -41,55 +43,88 @@ def format_validation_error(
         content: the data that failed to convert to the struct type ``root``.
         hook: the ``dec_hook`` of that conversion.
     """
-    match = _MSGSPEC_ERROR.fullmatch(str(error))
-    problem, raw_path = (match["problem"], match["place"] or "") if match else (str(error), "")
+    problem, raw_path = _split_message(str(error))
     parts = _resolve_path(raw_path, content, root, hook)
     path = escape_unprintable(".".join(parts))
+
     if unknown := re.fullmatch(r"Object contains unknown field `(.*)`", problem, re.DOTALL):
-        return (
-            f"{escape_unprintable('.'.join([*parts, unknown[1]]))}: unknown key; "
-            f"{_suggest_keys(parts, unknown[1], root)}"
-        )
+        key = unknown[1]
+        key_path = ".".join([*parts, key])
+        return f"{escape_unprintable(key_path)}: unknown key; {_suggest_keys(parts, key, root)}"
+
     if missing := re.fullmatch(r"Object missing required field `(.*)`", problem):
-        return f"{'.'.join([*parts, missing[1]])}: is missing"
-    if re.match(r"Invalid enum value", problem):
-        options = ", ".join(msgspec.json.encode(option).decode() for option in get_args(_type_at(parts, root)))
+        key_path = ".".join([*parts, missing[1]])
+        return f"{key_path}: is missing"
+
+    if problem.startswith("Invalid enum value"):
+        choices = get_args(_type_at(parts, root))
+        options = ", ".join(msgspec.json.encode(choice).decode() for choice in choices)
         return f"{path}: must be one of {options}"
+
     if length := re.fullmatch(r"Expected `array` of length ([<>])= (\d+)", problem):
-        limit = f"at most {length[2]} are allowed" if length[1] == "<" else f"at least {length[2]} are needed"
-        return f"{path}: has {len(_value_at(parts, content))} entries; {limit}"
+        comparison, limit = length.groups()
+        count = len(_value_at(parts, content))
+        if comparison == "<":
+            return f"{path}: has {count} entries; at most {limit} are allowed"
+        return f"{path}: has {count} entries; at least {limit} are needed"
+
+    return f"{path}: {_reword(problem)}"
+
+
+def _split_message(message: str) -> tuple[str, str]:
+    """Return the problem and the key path of msgspec's message. The path is empty at the top level."""
+    match = _MSGSPEC_ERROR.fullmatch(message)
+    if match is None:
+        return message, ""
+    return match["problem"], match["place"] or ""
+
+
+def _reword(problem: str) -> str:
+    """Return msgspec's description of a wrong type or a violated constraint in the terms of a TOML file."""
     for pattern, text in _PATTERN_MESSAGES.items():
         if f"matching regex '{pattern}" in problem:
-            return f"{path}: {text}"
-    problem = re.sub(r"`([a-z]+(?: \| [a-z]+)*)`", _describe_types, problem)
-    return f"{path}: {escape_unprintable(problem.replace('Expected', 'must be').replace(', got', ', but is'))}"
+            return text
+
+    problem = re.sub(_QUOTED_TYPES, _describe_types, problem)
+    problem = problem.replace("Expected", "must be")
+    problem = problem.replace(", got", ", but is")
+    return escape_unprintable(problem)
 
 
 def _describe_types(match: re.Match[str]) -> str:
     """Describe a union type, such as "an integer or a quoted string". The null of an optional key is omitted."""
     names = match[1].split(" | ")
-    names = [name for name in names if name != "null" or len(names) == 1]
-    names = [name for name in names if name != "int" or "float" not in names]
-    return (", or " if len(names) > 2 else " or ").join(_TYPE_NAMES.get(name, name) for name in names)
+    if len(names) > 1:
+        names = [name for name in names if name != "null"]
+    if "float" in names:  # "a number" includes the integers
+        names = [name for name in names if name != "int"]
+
+    separator = ", or " if len(names) > 2 else " or "
+    return separator.join(_TYPE_NAMES.get(name, name) for name in names)
 
 
 def _resolve_path(path: str, content: Mapping[str, object], root: type, hook: DecodeHook | None) -> list[str]:
     """Split an error path into keys, filling in the keys of invalid dict entries, which msgspec does not report."""
+    if not path:
+        return []
+
+    # msgspec writes a dict entry as "[...]", whose dots must not split the path.
+    segments = path.replace("[...]", "[]").split(".")
     parts: list[str] = []
-    for part in path.replace("[...]", "[]").split(".") if path else ():
-        key, *tables = part.split("[]")
+    for segment in segments:
+        key, _, _ = segment.partition("[]")
         parts.append(key)
-        for _ in tables:
+        for _entry in range(segment.count("[]")):
             parts.append(_find_invalid_key(content, parts, root, hook))
     return parts
 
 
 def _find_invalid_key(content: Mapping[str, object], path: Sequence[str], root: type, hook: DecodeHook | None) -> str:
+    """Return the key of the first invalid entry in the dict at ``path``."""
     key_type, value_type = get_args(_type_at(path, root))
     for key, value in _value_at(path, content).items():
         try:
-            # The type is built at run time.
-            msgspec.convert({key: value}, dict[key_type, value_type], dec_hook=hook)  # type: ignore[valid-type]
+            msgspec.convert({key: value}, dict[key_type, value_type], dec_hook=hook)  # type: ignore[valid-type]  # built at run time
         except msgspec.ValidationError:
             return str(key)
     raise AssertionError("no invalid entry found")
@@ -102,20 +137,26 @@ def _value_at(path: Sequence[str], content: Any) -> Any:
 
 
 def _suggest_keys(path: Sequence[str], key: str, root: type) -> str:
-    keys = [field.name for field in msgspec.structs.fields(_type_at(path, root))]
+    struct_type = _type_at(path, root)
+    keys = [field.name for field in msgspec.structs.fields(struct_type)]
     suggestions = difflib.get_close_matches(key.lower(), keys, n=1)
-    return f"did you mean {suggestions[0]}?" if suggestions else f"allowed keys: {', '.join(keys)}"
+    if suggestions:
+        return f"did you mean {suggestions[0]}?"
+    return f"allowed keys: {', '.join(keys)}"
 
 
 def _type_at(path: Sequence[str], root: type) -> type:
-    """Return the declared type at a key path."""
+    """Return the declared type at a key path. Of an optional key's types, prefer a struct, and else take the first."""
     current: Any = root
     for part in path:
         if get_origin(current) is dict:
-            current = get_args(current)[1]
+            _key_type, current = get_args(current)
         else:
-            current = next(field.type for field in msgspec.structs.fields(current) if field.name == part)
-        if msgspec.UnsetType in get_args(current):  # an optional key
-            choices = get_args(current)
-            current = next((choice for choice in choices if hasattr(choice, "__struct_fields__")), choices[0])
+            fields = msgspec.structs.fields(current)
+            current = next(field.type for field in fields if field.name == part)
+
+        choices = get_args(current)
+        if msgspec.UnsetType in choices:  # an optional key
+            structs = [choice for choice in choices if hasattr(choice, "__struct_fields__")]
+            current = structs[0] if structs else choices[0]
     return current  # type: ignore[no-any-return]  # introspection returns Any

@@ -23,6 +23,7 @@ ExceptionType = Literal[
 
 
 def is_failure(problem: DataProblem | None) -> bool:
+    """Return whether there is a problem that keeps the site from training."""
     return problem not in (None, "merged-categories")
 
 

@@ -21,4 +21,11 @@ def escape_invisible(text: str) -> str:
     """Return the text as one line, with Python's escape sequence for each character that is not visible."""
     if is_visible(text):
         return text
-    return "".join(char if is_visible(char) else char.encode("unicode_escape").decode() for char in text)
+
+    escaped = []
+    for char in text:
+        if is_visible(char):
+            escaped.append(char)
+        else:
+            escaped.append(char.encode("unicode_escape").decode())
+    return "".join(escaped)

@@ -13,6 +13,7 @@ class Throttle:
 
     def __init__(self, interval_s: float) -> None:
         self._interval_s = interval_s
+        # For each key: when it was last allowed, and how often it was denied since.
         self._allowed: OrderedDict[Hashable, tuple[Monotonic, int]] = OrderedDict()
 
     def allows(self, key: Hashable, now: Monotonic) -> bool:
@@ -25,6 +26,7 @@ class Throttle:
         if allowed_at is not None and now - allowed_at < self._interval_s:
             self._allowed[key] = allowed_at, denied + 1
             return None
+
         self._allowed[key] = now, 0
         self._allowed.move_to_end(key)
         if len(self._allowed) > _MAX_KEYS:

@@ -3,4 +3,4 @@
 from collections.abc import Callable
 
 RandomBytes = Callable[[int], bytes]
-"""Returns that many bytes from a cryptographically secure source; ``secrets.token_bytes`` in production."""
+"""Returns the given number of bytes from a cryptographically secure source; ``secrets.token_bytes`` in production."""

@@ -39,7 +39,7 @@ class Route(Struct, frozen=True):
     Attributes:
         kind: ``inbound``: the peer accepts no connections from this node, but dials it.
         relays: the members that relay a ``relayed`` route.
-        failure: why there is no route; None if there is one, or before the first attempt.
+        failure: why there is no route; None if there is a route, or before the first attempt.
     """
 
     kind: Literal["direct", "inbound", "relayed", "none"]

@@ -8,9 +8,17 @@ def escape_unprintable(text: str) -> str:
     """
     if text.isprintable():
         return text
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+    escaped = []
+    for char in text:
+        if char.isprintable():
+            escaped.append(char)
+        else:
+            escaped.append(char.encode("unicode_escape").decode())
+    return "".join(escaped)
 
 
 def escape_lines(text: str) -> str:
     """Like ``escape_unprintable``, but keep the line breaks."""
-    return "\n".join(map(escape_unprintable, text.split("\n")))
+    lines = text.split("\n")
+    return "\n".join(map(escape_unprintable, lines))

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from appliance.common.ids import Monotonic, NodeName
 
 _NEVER = Monotonic(float("-inf"))
+_MAX_DOUBLINGS = 30
 
 
 class TransferActivity:
@@ -25,15 +26,22 @@ class TransferActivity:
 
     def observe(self, node: NodeName, at: Monotonic) -> None:
         """Record that a node was active at this time."""
-        self._active_at[node] = max(at, self._active_at.get(node, at))
+        previous = self._active_at.get(node, at)
+        self._active_at[node] = max(at, previous)
 
     def last_active_at(self, nodes: Iterable[NodeName]) -> Monotonic:
         """Return the latest time at which any of these nodes was active."""
         return max((self._active_at.get(node, _NEVER) for node in nodes), default=_NEVER)
 
     def extend(self, due: float, timeout_s: float, nodes: Iterable[NodeName]) -> Monotonic:
-        """Return the time at which a timeout that is ``due`` expires, if it counts only these nodes' silence."""
-        return Monotonic(max(due, min(self.last_active_at(nodes) + timeout_s, due + self.max_delay_s)))
+        """Return when a timeout expires if each activity of these nodes restarts it.
+
+        The result is no earlier than ``due``, the time without any activity, and at most ``max_delay_s`` later.
+        """
+        after_silence = self.last_active_at(nodes) + timeout_s
+        latest = due + self.max_delay_s
+        extended = min(after_silence, latest)
+        return Monotonic(max(due, extended))
 
 
 class CongestionGrace:
@@ -45,6 +53,8 @@ class CongestionGrace:
 
     MAX_S = 6.0
     _HARMLESS_S = 0.25
+    _GRACE_FACTOR = 4
+    _REMEMBERED_FACTOR = 20
     _MAX_REMEMBERED_S = 1200.0
 
     def __init__(self) -> None:
@@ -52,13 +62,18 @@ class CongestionGrace:
         self._until = _NEVER
 
     def observe(self, transfer_s: float, now: Monotonic) -> None:
-        """Record a transfer's duration. It counts for twenty times that, so also when the next round's begin."""
-        grace_s = min(self.MAX_S, 4 * (transfer_s - self._HARMLESS_S))
-        until = Monotonic(now + min(20 * transfer_s, self._MAX_REMEMBERED_S))
+        """Record a transfer's duration. Its grace lasts twenty times as long, to cover the next round's transfers."""
+        excess_s = transfer_s - self._HARMLESS_S
+        grace_s = min(self.MAX_S, self._GRACE_FACTOR * excess_s)
+        remembered_s = min(self._REMEMBERED_FACTOR * transfer_s, self._MAX_REMEMBERED_S)
+        until = Monotonic(now + remembered_s)
+
         if grace_s > 0 and grace_s >= self.seconds(now):
-            self._grace_s, self._until = grace_s, max(self._until, until)
+            self._grace_s = grace_s
+            self._until = max(self._until, until)
 
     def seconds(self, now: Monotonic) -> float:
+        """Return the current extension of the timeouts; 0 if no recent transfer took long."""
         return self._grace_s if now < self._until else 0.0
 
 
@@ -80,13 +95,15 @@ class Backoff:
 
     def set_bounds(self, initial_s: float, max_s: float) -> None:
         """Use these bounds from the next attempt on."""
-        self._initial_s, self._max_s = initial_s, max_s
+        self._initial_s = initial_s
+        self._max_s = max_s
 
     def try_attempt(self, target: object, now: Monotonic) -> bool:
         """Return whether an attempt for ``target`` is due, and if so, record it. A new target resets the backoff."""
         if target != self._target:
             self._target = target
             self.reset()
+
         if not self.is_due(now):
             return False
         self.record_attempt(now)
@@ -98,7 +115,10 @@ class Backoff:
         transfer = self._transfer
         if transfer is None:
             return self._due
-        return transfer.extend(self._due, self._initial_s + transfer.message_s, (transfer.node, transfer.leader or ""))
+
+        timeout_s = self._initial_s + transfer.message_s
+        nodes = (transfer.node, transfer.leader or "")
+        return transfer.extend(self._due, timeout_s, nodes)
 
     def is_due(self, now: Monotonic) -> bool:
         """Return whether an attempt is due."""
@@ -107,11 +127,13 @@ class Backoff:
     def record_attempt(self, now: Monotonic) -> None:
         """Record an attempt, and schedule the next one."""
         # The exponent is capped too: after a thousand attempts (a few hours), the power would overflow a float.
-        self._due = Monotonic(now + min(self._initial_s * 2.0 ** min(self.attempts, 30), self._max_s))
+        doublings = min(self.attempts, _MAX_DOUBLINGS)
+        delay_s = min(self._initial_s * 2.0**doublings, self._max_s)
+        self._due = Monotonic(now + delay_s)
         self.attempts += 1
 
     def postpone(self, until: Monotonic) -> None:
-        """Postpone the next attempt, without recording one."""
+        """Postpone the next attempt. This does not count as an attempt."""
         self._due = until
 
     def reset(self) -> None:
@@ -134,10 +156,13 @@ class RoundPacer:
 
     def __init__(self, interval_s: float) -> None:
         self.interval_s = interval_s
-        self._opened_at = self._not_before = _NEVER
+        self._opened_at = _NEVER
+        self._not_before = _NEVER
         self._suspended: dict[str, Monotonic] = {}
         self.missed_deadlines = 0
-        self._failures = Backoff(initial_s=FAILURE_RETRY_S[0], max_s=FAILURE_RETRY_S[1])
+
+        initial_s, max_s = FAILURE_RETRY_S
+        self._failures = Backoff(initial_s=initial_s, max_s=max_s)
 
     @property
     def next_round_at(self) -> Monotonic:
@@ -155,7 +180,8 @@ class RoundPacer:
 
     def start(self) -> None:
         """Allow a round to open immediately, at the start of a term or a study."""
-        self._opened_at = self._not_before = _NEVER
+        self._opened_at = _NEVER
+        self._not_before = _NEVER
 
     def switch(self, *, suspends: str | None, resumes: str | None) -> None:
         """Like ``start``, but a study that is suspended between two rounds keeps its interval when it resumes."""
@@ -181,8 +207,11 @@ class RoundPacer:
         """
         is_first_failure = self._failures.attempts == 0
         self._failures.record_attempt(now)
-        return None if is_first_failure else self._failures.next_at - now
+        if is_first_failure:
+            return None
+        return self._failures.next_at - now
 
     def resume(self) -> None:
         """Allow the suspended round to reopen: immediately, or after the backoff if it has failed on this node."""
-        self._opened_at, self._not_before = _NEVER, self._failures.next_at
+        self._opened_at = _NEVER
+        self._not_before = self._failures.next_at

@@ -8,10 +8,10 @@ MINUTES_PER_DAY = 24 * 60
 MINUTES_PER_WEEK = 7 * MINUTES_PER_DAY
 FORMAT_HINT = 'must look like "22:00-06:00" (each day), "Sat 00:00-24:00" or "Mon-Fri 20:00-06:00"'
 
-_WINDOW = re.compile(
-    rf"(?:(?P<first>{'|'.join(DAYS)})(?:-(?P<last>{'|'.join(DAYS)}))? )?"
-    r"(?P<begin>([01]\d|2[0-3]):[0-5]\d)-(?P<end>([01]\d|2[0-3]):[0-5]\d|24:00)"
-)
+_DAY = "|".join(DAYS)
+_TIME = r"([01]\d|2[0-3]):[0-5]\d"
+_DAY_RANGE = rf"(?P<first>{_DAY})(?:-(?P<last>{_DAY}))?"
+_WINDOW = re.compile(rf"(?:{_DAY_RANGE} )?(?P<begin>{_TIME})-(?P<end>{_TIME}|24:00)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,24 +29,34 @@ class Hours:
     """
 
     def __init__(self, texts: tuple[str, ...]) -> None:
-        """Parse the windows. Raises ValueError, which describes the allowed format, if one is invalid."""
-        self._windows = [window for text in texts for window in _parse_windows(text)]
+        """Parse the windows. Raises ValueError, which describes the allowed format, if a window is invalid."""
+        self._windows: list[Window] = []
+        for text in texts:
+            self._windows += _parse_windows(text)
 
     def is_open(self, minute: int) -> bool:
         """Return whether a minute of the week is within a window."""
-        return not self._windows or any(
-            (minute - window.begin) % MINUTES_PER_WEEK < window.length for window in self._windows
-        )
+        if not self._windows:
+            return True
+
+        for window in self._windows:
+            minutes_since_begin = (minute - window.begin) % MINUTES_PER_WEEK
+            if minutes_since_begin < window.length:
+                return True
+        return False
 
     def opens_in(self, minute: int) -> int:
-        """Return the wall-clock minutes from ``minute`` to the start of the next window."""
-        return min(((window.begin - minute) % MINUTES_PER_WEEK for window in self._windows), default=0)
+        """Return the wall-clock minutes from ``minute`` to the start of the next window; 0 without windows."""
+        waits = [(window.begin - minute) % MINUTES_PER_WEEK for window in self._windows]
+        return min(waits, default=0)
 
 
 def format_start_time(minute: int, wait: int) -> str:
     """Format the time ``wait`` minutes after ``minute``: "22:00" within the next 24 hours, otherwise "Sat 22:00"."""
-    day, rest = divmod((minute + wait) % MINUTES_PER_WEEK, MINUTES_PER_DAY)
-    time = f"{rest // 60:02}:{rest % 60:02}"
+    minute_of_week = (minute + wait) % MINUTES_PER_WEEK
+    day, minute_of_day = divmod(minute_of_week, MINUTES_PER_DAY)
+    hours, minutes = divmod(minute_of_day, 60)
+    time = f"{hours:02}:{minutes:02}"
     return time if wait < MINUTES_PER_DAY else f"{DAYS[day]} {time}"
 
 
@@ -54,19 +64,29 @@ def _parse_windows(text: str) -> list[Window]:
     match = _WINDOW.fullmatch(text)
     if match is None:
         raise ValueError(f'"{text}" {FORMAT_HINT}')
-    begin, end = _parse_minutes(match["begin"]), _parse_minutes(match["end"])
+
+    begin = _parse_minutes(match["begin"])
+    end = _parse_minutes(match["end"])
     if begin == end:
         raise ValueError(f'"{text}" has the same start and end; for the whole day, use "00:00-24:00"')
-    length = (end - begin) % MINUTES_PER_DAY or MINUTES_PER_DAY
-    return [Window(day * MINUTES_PER_DAY + begin, length) for day in _parse_days(match["first"], match["last"])]
+
+    length = (end - begin) % MINUTES_PER_DAY
+    if length == 0:  # 00:00-24:00
+        length = MINUTES_PER_DAY
+
+    days = _parse_days(match["first"], match["last"])
+    return [Window(begin=day * MINUTES_PER_DAY + begin, length=length) for day in days]
 
 
 def _parse_days(first: str | None, last: str | None) -> list[int]:
     """Return the days on which a window starts: all, one, or a range, which may wrap around the end of the week."""
     if first is None:
         return list(range(7))
-    begin, end = DAYS.index(first), DAYS.index(last or first)
-    return [day % 7 for day in range(begin, begin + (end - begin) % 7 + 1)]
+
+    begin = DAYS.index(first)
+    end = DAYS.index(last or first)
+    day_count = (end - begin) % 7 + 1
+    return [(begin + offset) % 7 for offset in range(day_count)]
 
 
 def _parse_minutes(time: str) -> int:

@@ -35,7 +35,7 @@ class Buffer(Protocol):
 
 
 class BufferSlice:
-    """A ``Buffer`` of the bytes from ``start`` up to ``stop`` of another one."""
+    """A ``Buffer`` of another buffer's bytes from ``start`` up to ``stop``."""
 
     def __init__(self, buffer: Buffer, start: int, stop: int) -> None:
         self._buffer = buffer
@@ -51,7 +51,7 @@ class BufferSlice:
 
 
 class BufferChain:
-    """A ``Buffer`` of several others, one after the other."""
+    """A ``Buffer`` that concatenates several buffers."""
 
     def __init__(self, *buffers: Buffer) -> None:
         self._buffers = buffers
@@ -65,7 +65,10 @@ class BufferChain:
         for buffer in self._buffers:
             if start < len(buffer) and stop > 0:
                 pieces.append(buffer[max(start, 0) : stop])
-            start, stop = start - len(buffer), stop - len(buffer)
+            # Make the bounds relative to the next buffer.
+            start -= len(buffer)
+            stop -= len(buffer)
+
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
 
@@ -87,9 +90,15 @@ def encode_parts(struct: Struct) -> Parts:
     name = _large_field(type(struct))
     if name is None:
         return (msgspec.msgpack.encode(struct),)
+
     large: memoryview = getattr(struct, name)
-    rest = msgspec.msgpack.encode(msgspec.structs.replace(struct, **{name: EMPTY_VIEW}))
-    return rest[: -len(_bin_header(0))] + _bin_header(len(large)), large
+    emptied = msgspec.structs.replace(struct, **{name: EMPTY_VIEW})
+    encoded = msgspec.msgpack.encode(emptied)
+
+    # The encoding ends with the header of the empty field. Replace it with the header for the real length.
+    empty_header = _bin_header(0)
+    other_fields = encoded[: -len(empty_header)]
+    return other_fields + _bin_header(len(large)), large
 
 
 def join(parts: Iterable[bytes | memoryview], length: int) -> bytes:
@@ -116,11 +125,17 @@ def allocate_buffer(length: int) -> io.BytesIO:
 
 @functools.cache
 def _large_field(struct_type: type[Struct]) -> str | None:
+    """Return the name of a struct's last field if its type is ``memoryview``; otherwise None."""
     fields = msgspec.structs.fields(struct_type)
-    return fields[-1].name if fields and fields[-1].type is memoryview else None
+    if fields and fields[-1].type is memoryview:
+        return fields[-1].name
+    return None
 
 
 def _bin_header(length: int) -> bytes:
     """Return the msgpack header for ``length`` bytes (msgpack specification, "bin format family")."""
-    size, code = (1, 0xC4) if length < 2**8 else (2, 0xC5) if length < 2**16 else (4, 0xC6)
-    return bytes([code]) + length.to_bytes(size, "big")
+    if length < 2**8:
+        return b"\xc4" + length.to_bytes(1, "big")
+    if length < 2**16:
+        return b"\xc5" + length.to_bytes(2, "big")
+    return b"\xc6" + length.to_bytes(4, "big")

@@ -13,7 +13,7 @@ class Problem(NamedTuple):
     """A type of problem. Its texts are templates, which ``str.format`` fills with the facts of one occurrence.
 
     Attributes:
-        kind: its stable identifier in the API. The variants of a problem share one.
+        kind: the stable identifier in the API. The variants of a problem have the same kind.
         service_command: replaces ``command`` on a node that runs as the installed systemd service.
         on: where to run the command.
         line: for a fault or a failed connection, its text in the log and in the API's text fields.

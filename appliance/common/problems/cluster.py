@@ -6,10 +6,10 @@ from appliance.common.problems import CHECK_COMMAND, STATUS_COMMAND, Problem
 _START_COMMAND = "systemctl start p2pfl-node"
 
 NO_MEMBER = Problem(
-    "no-member",
-    "{local} is not a member of the cluster.",
-    "Add it if it should participate. HOST is the address at which the others reach it.",
-    "p2pfl-node member add {local} --host HOST",
+    kind="no-member",
+    message="{local} is not a member of the cluster.",
+    remedy="Add it if it should participate. HOST is the address at which the others reach it.",
+    command="p2pfl-node member add {local} --host HOST",
     on="any other node",
 )
 NOT_ADMITTED = NO_MEMBER._replace(
@@ -18,25 +18,27 @@ NOT_ADMITTED = NO_MEMBER._replace(
     on="the other nodes",
 )
 NO_QUORUM = Problem(
-    "no-majority",
-    "No quorum: {local} reaches {reached} of the {others} other nodes, and needs {needed}.",
-    "Start {nodes}. If {they_are} already running, fix the network between {them} and {local}.{reasons}",
+    kind="no-majority",
+    message="No quorum: {local} reaches {reached} of the {others} other nodes, and needs {needed}.",
+    remedy="Start {nodes}. If {they_are} already running, fix the network between {them} and {local}.{reasons}",
     service_command=_START_COMMAND,
     on="{nodes}",
 )
-NO_QUORUM_FAILED_PATHS = Problem(NO_QUORUM.kind, NO_QUORUM.message, "Fix its failed connections, listed below.", on="")
+NO_QUORUM_FAILED_PATHS = Problem(
+    kind=NO_QUORUM.kind, message=NO_QUORUM.message, remedy="Fix its failed connections, listed below.", on=""
+)
 NO_QUORUM_REJECTED = NO_QUORUM_FAILED_PATHS._replace(remedy="Fix the reasons why the others reject it, listed below.")
 NO_LEADER = Problem(
-    "no-leader",
-    "{local} reaches {reached} of the {others} other nodes, but no leader is elected.",
-    "They may be unable to reach each other, or have lost log entries. Check the status of each node.",
-    STATUS_COMMAND,
+    kind="no-leader",
+    message="{local} reaches {reached} of the {others} other nodes, but no leader is elected.",
+    remedy="They may be unable to reach each other, or have lost log entries. Check the status of each node.",
+    command=STATUS_COMMAND,
     on="each node",
 )
 FEW_RELAYS = Problem(
-    "one-way",
-    "{local} and {node} reach each other only through {relays}.",
-    "Open the mesh port of one more site, or they lose contact if {relays} {fail}.",
+    kind="one-way",
+    message="{local} and {node} reach each other only through {relays}.",
+    remedy="Open the mesh port of one more site, or they lose contact if {relays} {fail}.",
     on="",
 )
 
@@ -44,78 +46,89 @@ FEW_RELAYS = Problem(
 
 _MISSING = "{node} is missing: {reason}."
 SITE_DOWN = Problem(
-    "site-down",
-    "{node} is down.",
-    "{cause}Start {node}. If it is running, its status shows the peers it cannot reach.",
+    kind="site-down",
+    message="{node} is down.",
+    remedy="{cause}Start {node}. If it is running, its status shows the peers it cannot reach.",
     service_command=_START_COMMAND,
 )
 SITE_CUT_OFF = Problem(
-    "site-down",
-    "{leader} cannot reach {node}, but {local} can.",
-    "Fix the network between {leader} and {node}.",
-    STATUS_COMMAND,
+    kind="site-down",
+    message="{leader} cannot reach {node}, but {local} can.",
+    remedy="Fix the network between {leader} and {node}.",
+    command=STATUS_COMMAND,
 )
-SITE_PATH_FAILS = Problem("site-down", "{node} is unreachable.", "See the failed connection to {node}.")
+SITE_PATH_FAILS = Problem(
+    kind="site-down", message="{node} is unreachable.", remedy="See the failed connection to {node}."
+)
 SITE_MISSING = Problem(
-    "site-missing", _MISSING, "The cause is unknown to this node. Check the status of {node}.", STATUS_COMMAND
+    kind="site-missing",
+    message=_MISSING,
+    remedy="The cause is unknown to this node. Check the status of {node}.",
+    command=STATUS_COMMAND,
 )
 ABSENCES: dict[SiteAbsence | None, Problem] = {
-    "stopped": Problem("site-stopped", _MISSING, "Restart {node} when it is ready to participate.", "", _START_COMMAND),
+    "stopped": Problem(
+        kind="site-stopped",
+        message=_MISSING,
+        remedy="Restart {node} when it is ready to participate.",
+        command="",
+        service_command=_START_COMMAND,
+    ),
     "unreachable": Problem(
-        "site-unreachable",
-        _MISSING,
-        "Check for a firewall, a wrong address or clock skew, starting on {node}.",
-        CHECK_COMMAND,
+        kind="site-unreachable",
+        message=_MISSING,
+        remedy="Check for a firewall, a wrong address or clock skew, starting on {node}.",
+        command=CHECK_COMMAND,
     ),
     "disk": Problem(
-        "site-disk",
-        _MISSING,
-        "Free up disk space on {node}. It resumes automatically.",
-        "df -h",
-        "df -h /var/lib/p2pfl-node",
+        kind="site-disk",
+        message=_MISSING,
+        remedy="Free up disk space on {node}. It resumes automatically.",
+        command="df -h",
+        service_command="df -h /var/lib/p2pfl-node",
     ),
     "storage": Problem(
-        "site-storage",
-        _MISSING,
-        "Check {node} for disk errors, and check the owner of its state directory.",
-        CHECK_COMMAND,
+        kind="site-storage",
+        message=_MISSING,
+        remedy="Check {node} for disk errors, and check the owner of its state directory.",
+        command=CHECK_COMMAND,
     ),
     "trainer": Problem(
-        "site-trainer",
-        _MISSING,
-        "Start the trainer on {node}. Its log shows why it exited.",
-        "p2pfl-node trainer",
-        "systemctl restart p2pfl-trainer",
+        kind="site-trainer",
+        message=_MISSING,
+        remedy="Start the trainer on {node}. Its log shows why it exited.",
+        command="p2pfl-node trainer",
+        service_command="systemctl restart p2pfl-trainer",
     ),
     "task": Problem(
-        "site-task",
-        _MISSING,
-        "The error is only shown on {node}, because it may contain private data.",
-        STATUS_COMMAND,
-        "journalctl -u p2pfl-trainer",
+        kind="site-task",
+        message=_MISSING,
+        remedy="The error is only shown on {node}, because it may contain private data.",
+        command=STATUS_COMMAND,
+        service_command="journalctl -u p2pfl-trainer",
     ),
     "approval": Problem(
-        "site-approval",
-        _MISSING,
-        "Review the study on {node}, and approve or refuse it there.",
-        "p2pfl-node study show {active_study}",
+        kind="site-approval",
+        message=_MISSING,
+        remedy="Review the study on {node}, and approve or refuse it there.",
+        command="p2pfl-node study show {active_study}",
     ),
     "privacy": Problem(
-        "site-privacy",
-        _MISSING,
-        "Training continues without {node}. Its operator can raise data.NAME.epsilon in node.toml.",
+        kind="site-privacy",
+        message=_MISSING,
+        remedy="Training continues without {node}. Its operator can raise data.NAME.epsilon in node.toml.",
     ),
     "late": Problem(
-        "site-late",
-        _MISSING,
-        "Find out why {node} is slow, or increase rounds.deadline_s in the next study.",
-        STATUS_COMMAND,
+        kind="site-late",
+        message=_MISSING,
+        remedy="Find out why {node} is slow, or increase rounds.deadline_s in the next study.",
+        command=STATUS_COMMAND,
     ),
     "restoring": SITE_MISSING._replace(
         remedy="It takes part again by itself. If this lasts, see its status, or remove it."
     ),
 }
-"""The problem for each unplanned absence, other than that of a node that is down."""
+"""The problem for each reason of an unplanned absence, except the reason ``down``."""
 
 # --- hosts ------------------------------------------------------------------------------------------------------------
 
@@ -125,46 +138,47 @@ LOW_DISK = ABSENCES["disk"]._replace(
     remedy="Free up disk space on {node} before it runs out.",
 )
 OTHER_CLUSTER_NAME = Problem(
-    "cluster-name",
-    "{node} uses the cluster name {name}, but the others use {usual_name}.",
-    "Correct cluster.name in its node.toml and restart it. Until then, the others reject its messages.",
+    kind="cluster-name",
+    message="{node} uses the cluster name {name}, but the others use {usual_name}.",
+    remedy="Correct cluster.name in its node.toml and restart it. Until then, the others reject its messages.",
 )
 CLUSTER_NAMES_DIFFER = Problem(
-    "cluster-name",
-    "The nodes disagree on the cluster name: {names}.",
-    "Set the same cluster.name in every node.toml, and restart the nodes that you change.",
+    kind="cluster-name",
+    message="The nodes disagree on the cluster name: {names}.",
+    remedy="Set the same cluster.name in every node.toml, and restart the nodes that you change.",
     on="",
 )
 CLOCK_SKEWED = Problem(
-    "clock",
-    "The clock of {node} is {offset} {ahead_or_behind} the others.",
-    "Correct it and enable time synchronization. Certificates and training hours depend on it.",
-    "timedatectl",
+    kind="clock",
+    message="The clock of {node} is {offset} {ahead_or_behind} the others.",
+    remedy="Correct it and enable time synchronization. Certificates and training hours depend on it.",
+    command="timedatectl",
 )
 CLOCKS_DIFFER = Problem(
-    "clock",
-    "The clocks of {nodes} differ by {offset}.",
-    "This node cannot tell which is correct. Compare them with a trusted time source.",
-    "timedatectl",
+    kind="clock",
+    message="The clocks of {nodes} differ by {offset}.",
+    remedy="This node cannot tell which is correct. Compare them with a trusted time source.",
+    command="timedatectl",
     on="each of them",
 )
 CERTIFICATE_EXPIRES = Problem(
-    "certificate",
-    "The certificate of {node} {expires}.",
-    "Create a signing request, have the CA sign it, and install the certificate. No restart is needed.",
-    "p2pfl-node pki renew",
+    kind="certificate",
+    message="The certificate of {node} {expires}.",
+    remedy="Create a signing request, have the CA sign it, and install the certificate. No restart is needed.",
+    command="p2pfl-node pki renew",
 )
 AUTHORITY_EXPIRES = Problem(
-    "authority",
-    "The cluster's CA certificate {expires}. All node certificates expire with it.",
-    "Plan a CA rotation with all sites now.",
-    "p2pfl-node pki show",
+    kind="authority",
+    message="The cluster's CA certificate {expires}. All node certificates expire with it.",
+    remedy="Plan a CA rotation with all sites now.",
+    command="p2pfl-node pki show",
     on="any node",
 )
 OWN_AUTHORITY_EXPIRES = Problem(
-    "authority",
-    "A CA certificate of {member} {expires}. Its node certificate expires with it.",
-    "For an intermediate CA, renew the node certificate under its successor. For the root, replace the trust anchor.",
-    "p2pfl-node pki show",
+    kind="authority",
+    message="A CA certificate of {member} {expires}. Its node certificate expires with it.",
+    remedy="For an intermediate CA, renew the node certificate under its successor. For the root, replace the trust "
+    "anchor.",
+    command="p2pfl-node pki show",
     on="{member}",
 )

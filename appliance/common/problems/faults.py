@@ -9,64 +9,89 @@ _LIST_COMMAND = "p2pfl-node member list"
 
 
 def _error(area: str, remedy: str, command: str = "", service_command: str = "", line: str = "{reason}") -> Problem:
-    return Problem(KIND_PREFIX + area, "{node}: " + line, remedy, command, service_command, line=line)
+    return Problem(
+        kind=KIND_PREFIX + area,
+        message="{node}: " + line,
+        remedy=remedy,
+        command=command,
+        service_command=service_command,
+        line=line,
+    )
 
 
 def _explained(
     area: str, finding: str, advice: str = "", command: str = "", *, subject: str = "{node}: ", separator: str = "; "
 ) -> Problem:
     """Return a fault whose line includes its remedy and its command."""
-    line = finding + (separator + advice if advice else "") + (f": {command}" if command else "")
-    remedy = advice and f"{advice[0].upper()}{advice[1:]}."
-    return Problem(KIND_PREFIX + area, subject + finding, remedy, command, line=line)
+    line = finding
+    remedy = ""
+    if advice:
+        line += separator + advice
+        remedy = advice[0].upper() + advice[1:] + "."
+    if command:
+        line += f": {command}"
+
+    return Problem(kind=KIND_PREFIX + area, message=subject + finding, remedy=remedy, command=command, line=line)
 
 
-OTHER_ERROR = _error("{area}", "See the log of {node} for details.", "", "journalctl -u p2pfl-node -p warning")
+OTHER_ERROR = _error(
+    area="{area}", remedy="See the log of {node} for details.", service_command="journalctl -u p2pfl-node -p warning"
+)
 ERRORS = {
     "training": _error(
-        "training", "See the trainer's log for the full error. {node} retries automatically.", "", _TRAINER_LOG_COMMAND
+        area="training",
+        remedy="See the trainer's log for the full error. {node} retries automatically.",
+        service_command=_TRAINER_LOG_COMMAND,
     ),
     "checkpoint": _error(
-        "checkpoint",
-        "Check the disk of {node}. Without a checkpoint, a restart repeats the round's training.",
-        ABSENCES["disk"].command,
-        ABSENCES["disk"].service_command,
+        area="checkpoint",
+        remedy="Check the disk of {node}. Without a checkpoint, a restart repeats the round's training.",
+        command=ABSENCES["disk"].command,
+        service_command=ABSENCES["disk"].service_command,
     ),
     "task": _error(
-        "task", "Fix the task or its data. The trainer on {node} retries automatically.", "", _TRAINER_LOG_COMMAND
+        area="task",
+        remedy="Fix the task or its data. The trainer on {node} retries automatically.",
+        service_command=_TRAINER_LOG_COMMAND,
     ),
     "trainer": ABSENCES["trainer"]._replace(kind="fault-trainer", message="no trainer is connected."),
-    "state": _error("state", "Check the disk of {node} and the owner of its state directory.", CHECK_COMMAND),
-    "study": _error("study", "Fix the file named by studies.first. {node} retries automatically.", CHECK_COMMAND),
+    "state": _error(
+        area="state", remedy="Check the disk of {node} and the owner of its state directory.", command=CHECK_COMMAND
+    ),
+    "study": _error(
+        area="study", remedy="Fix the file named by studies.first. {node} retries automatically.", command=CHECK_COMMAND
+    ),
     "equivocation": _error(
-        "equivocation",
-        "That node is faulty or compromised. Have its operator check it, or remove it. It gets no further shards.",
-        "p2pfl-node member remove NODE",
+        area="equivocation",
+        remedy="That node is faulty or compromised. Have its operator check it, or remove it. It gets no further "
+        "shards.",
+        command="p2pfl-node member remove NODE",
     ),
     "metrics": Problem(
-        "fault-metrics",
-        "A site sent invalid evaluation statistics, so metrics are missing.",
-        "The sum does not show which site. Ask all operators to check their nodes and any custom training code.",
+        kind="fault-metrics",
+        message="A site sent invalid evaluation statistics, so metrics are missing.",
+        remedy="The sum does not show which site. Ask all operators to check their nodes and any custom training code.",
         on="",
     ),
 }
 """The problem for an error in each area. All other areas have ``OTHER_ERROR``."""
 UNSERVED_STUDY = _explained(
+    area="trainer",
+    finding="no program serves this study ({study})",
+    advice="the programs at this site request only other studies' work, so start this study's program, or p2pfl-node "
     "trainer",
-    "no program serves this study ({study})",
-    "the programs at this site request only other studies' work, so start this study's program, or p2pfl-node trainer",
 )
 TRAINING_DISK_FULL = ABSENCES["disk"]._replace(kind="fault-training", message=OTHER_ERROR.message)
 SUSPECT_DATA = Problem(
-    "fault-data",
-    "The data of {node} may be wrong. {findings}",
-    "{advice} Training continues with this data. Only {node} shows this warning.",
-    CHECK_COMMAND,
+    kind="fault-data",
+    message="The data of {node} may be wrong. {findings}",
+    remedy="{advice} Training continues with this data. Only {node} shows this warning.",
+    command=CHECK_COMMAND,
 )
 RUNNING_TWICE = _explained(
-    "copy",
-    "{nodes} {are} running twice, causing disconnects",
-    "the node's directory was copied to another machine; stop the copy, and give it its own name and key",
+    area="copy",
+    finding="{nodes} {are} running twice, causing disconnects",
+    advice="the node's directory was copied to another machine; stop the copy, and give it its own name and key",
     subject="",
     separator=": ",
 )
@@ -74,35 +99,35 @@ RUNNING_TWICE = _explained(
 # --- consensus --------------------------------------------------------------------------------------------------------
 
 OTHER_VOTERS = _error(
-    "members",
-    "Set cluster.members in the node.toml of {node} to the nodes in p2pfl-node member list, plus {node} itself. "
+    area="members",
+    remedy="Set cluster.members in the node.toml of {node} to the nodes in p2pfl-node member list, plus {node} itself. "
     "Then restart {node}.",
     line="{leader} reports voters that differ from cluster.members",
 )
 NOT_SIGNING = _error(
-    "signing",
-    "Meanwhile one failure fewer is tolerated. If it persists, force an election.",
-    "p2pfl-node resign",
+    area="signing",
+    remedy="Meanwhile one failure fewer is tolerated. If it persists, force an election.",
+    command="p2pfl-node resign",
     line="this node entered a later term in a failed election, and signs nothing until the next election",
 )
 ENTRY_REJECTED = _error(
-    "validation",
-    "If too few members sign, they elect a new leader. If this recurs, check the leader's log.",
+    area="validation",
+    remedy="If too few members sign, they elect a new leader. If this recurs, check the leader's log.",
     line="this node is not signing entry {index} from leader {leader}: {reason}",
 )
 LOST_ENTRIES = _explained(
-    "log of {node}",
-    "it was rolled back from entry {previous} to entry {current}",
-    "its directory was erased, or restored from an old copy. The leader will replicate the missing entries. If there "
-    "is no leader, start the nodes that are down",
+    area="log of {node}",
+    finding="it was rolled back from entry {previous} to entry {current}",
+    advice="its directory was erased, or restored from an old copy. The leader will replicate the missing entries. If "
+    "there is no leader, start the nodes that are down",
     subject="The log of {node}: ",
     separator=": ",
 )._replace(on="")
 CONFLICTING_VOTES = _explained(
-    "log of {node}",
-    "the node has signed conflicting votes",
-    "Either it is Byzantine, or an old copy of its state directory was started. Compare p2pfl-node model list on all "
-    "nodes: if they differ, the lineage has forked",
+    area="log of {node}",
+    finding="the node has signed conflicting votes",
+    advice="Either it is Byzantine, or an old copy of its state directory was started. Compare p2pfl-node model list "
+    "on all nodes: if they differ, the lineage has forked",
     subject="The log of {node}: ",
     separator=". ",
 )._replace(on="")
@@ -115,92 +140,97 @@ _RESTORED_ADVICE = (
     "see"
 )
 RESTORED = Problem(
-    "fault-restore",
-    "{node}: " + _RESTORED,
-    f"{_RESTORED_ADVICE}:",
-    "p2pfl-node member recover --help",
+    kind="fault-restore",
+    message="{node}: " + _RESTORED,
+    remedy=f"{_RESTORED_ADVICE}:",
+    command="p2pfl-node member recover --help",
     line=f"{_RESTORED} {_RESTORED_ADVICE} p2pfl-node member recover --help",
 )
 _RESTORE_LIMIT = "{node} has reached the limit of {limit} restores, and can't vote"
 RESTORE_LIMIT_OWN_ANCHOR = _explained(
-    "restore",
-    _RESTORE_LIMIT,
-    "a majority of the members must replace its trust anchor",
-    "p2pfl-node member create --replace",
+    area="restore",
+    finding=_RESTORE_LIMIT,
+    advice="a majority of the members must replace its trust anchor",
+    command="p2pfl-node member create --replace",
 )
 RESTORE_LIMIT_SHARED_CA = _explained(
-    "restore", _RESTORE_LIMIT, "the others must remove it, and add it again", "p2pfl-node member remove NODE"
+    area="restore",
+    finding=_RESTORE_LIMIT,
+    advice="the others must remove it, and add it again",
+    command="p2pfl-node member remove NODE",
 )
 CHANGE_BLOCKED = _error(
-    "membership",
-    "The leader retries automatically. See the pending requests.",
-    _LIST_COMMAND,
+    area="membership",
+    remedy="The leader retries automatically. See the pending requests.",
+    command=_LIST_COMMAND,
     line="a requested membership change can't take effect: {reason}",
 )
 WRONG_PORT = _explained(
-    "address",
-    "the other members dial port {port}, on which this node does not listen",
-    "Set network.listen, or run p2pfl-node member update --host {host} --mesh-port {port}; then restart it",
+    area="address",
+    finding="the other members dial port {port}, on which this node does not listen",
+    advice="Set network.listen, or run p2pfl-node member update --host {host} --mesh-port {port}; then restart it",
     separator=". ",
 )
 MIGRATION_WAITS = Problem(
-    "fault-migration",
-    "{node}: the move to own trust anchors waits for a command.",
-    "Until then, the shared CA stays in effect.",
-    "p2pfl-node member {step}",
+    kind="fault-migration",
+    message="{node}: the move to own trust anchors waits for a command.",
+    remedy="Until then, the shared CA stays in effect.",
+    command="p2pfl-node member {step}",
     line="the move to own trust anchors waits for: p2pfl-node member {step}",
 )
 MIGRATION_OTHER_MEMBERS = _explained(
-    "migration",
-    "the cluster file lists {listed}, but the members are {members}",
-    "make a new one",
-    "p2pfl-node member found --help",
+    area="migration",
+    finding="the cluster file lists {listed}, but the members are {members}",
+    advice="make a new one",
+    command="p2pfl-node member found --help",
 )
 MIGRATION_OTHER_FILE = _explained(
-    "migration", "{nodes} joined with another cluster file", "compare the fingerprints"
+    area="migration", finding="{nodes} joined with another cluster file", advice="compare the fingerprints"
 )._replace(command=_LIST_COMMAND)
 
 # --- certificates -----------------------------------------------------------------------------------------------------
 
 
 def _anchor(finding: str, command: str = "", advice: str = "") -> Problem:
+    """Return a fault of the member's trust anchor, with a default remedy and a default command."""
     fault = _explained("trust anchor", finding, advice, command, subject="The trust anchor of {node}: ", separator=". ")
     return fault._replace(remedy=fault.remedy or "Correct it on {node}.", command=command or CHECK_COMMAND)
 
 
 NO_SHARED_IDENTITY = _anchor("the cluster has a shared CA, but {reason}")
 NO_CLUSTER_FILE = _anchor(
-    "the members have their own trust anchors, but node.toml has no cluster.file", "p2pfl-node member join"
+    finding="the members have their own trust anchors, but node.toml has no cluster.file",
+    command="p2pfl-node member join",
 )
 OTHER_ANCHOR = _anchor(
-    "the cluster has another one for this member, which does not certify this node's certificate",
-    "p2pfl-node member add --replace FILE",
-    "If you had it replaced, join with a new export and restart: p2pfl-node member join FILE. Otherwise a majority can "
-    "replace it",
+    finding="the cluster has another one for this member, which does not certify this node's certificate",
+    command="p2pfl-node member add --replace FILE",
+    advice="If you had it replaced, join with a new export and restart: p2pfl-node member join FILE. Otherwise a "
+    "majority can replace it",
 )
 NEW_INTERMEDIATE = _anchor(
-    "the cluster has not committed the intermediate CA of this node's certificate",
-    "p2pfl-node member create --replace",
-    "If this lasts, run p2pfl-node pki install again, which names the cause. Before the cluster's upgrade is "
+    finding="the cluster has not committed the intermediate CA of this node's certificate",
+    command="p2pfl-node member create --replace",
+    advice="If this lasts, run p2pfl-node pki install again, which names the cause. Before the cluster's upgrade is "
     "finalized, a majority must replace the anchor instead",
 )
 CRL_TOO_LARGE = _anchor("a CRL in its ca.pem is larger than {limit} bytes, so the other members do not receive it")
 NO_CONSENSUS_KEY = _anchor(
-    "this node lacks the member's consensus key, so it can't vote", "p2pfl-node member update --new-key"
+    finding="this node lacks the member's consensus key, so it can't vote", command="p2pfl-node member update --new-key"
 )
 SHARED_CRL_EXPIRES = _explained(
-    "revocation list",
-    "of the shared CA {expires}, and after that the nodes reject each other",
-    "have the CA issue a new one, and put it into ca.pem on every node",
+    area="revocation list",
+    finding="of the shared CA {expires}, and after that the nodes reject each other",
+    advice="have the CA issue a new one, and put it into ca.pem on every node",
     subject="{node}: the revocation list ",
 )
 OWN_CRL_EXPIRES = _explained(
-    "revocation list",
-    "of this member's CA {expires}, but stays in effect",
-    "to pass on later revocations, put the CA's current one into pki/member/ca.pem",
+    area="revocation list",
+    finding="of this member's CA {expires}, but stays in effect",
+    advice="to pass on later revocations, put the CA's current one into pki/member/ca.pem",
     subject="{node}: the revocation list ",
 )
 FILE_EXPIRES = Problem(
-    "fault-{owner} certificate", "", line="{path} expires in {days} days; see p2pfl-node pki renew --help"
+    kind="fault-{owner} certificate", message="", line="{path} expires in {days} days; see p2pfl-node pki renew --help"
 )
 """It has no message, because the problems ``certificate`` and ``authority`` report the expiry in more detail."""
