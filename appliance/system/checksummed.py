@@ -54,24 +54,30 @@ def read_checksummed(
     content = read_if_exists(path)
     if content is None:
         return None
-    magic_line = content[: content.find(b"\n") + 1]
-    start = len(magic_line) + hashlib.sha256().digest_size
-    payload = memoryview(content)[start:]
-    is_intact = (
-        magic_line.startswith(_MAGIC_PREFIX) and content[len(magic_line) : start] == hashlib.sha256(payload).digest()
-    )
+
+    magic_end = content.find(b"\n") + 1
+    checksum_end = magic_end + hashlib.sha256().digest_size
+    magic_line = content[:magic_end]
+    checksum = content[magic_end:checksum_end]
+    payload = memoryview(content)[checksum_end:]
+
+    is_intact = magic_line.startswith(_MAGIC_PREFIX) and checksum == hashlib.sha256(payload).digest()
     if is_intact and magic_line == magic:
         try:
             return decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             pass  # a different schema
+
     for other in related:
         quarantine(other)
     quarantined = quarantine(path).name
-    reason = "has a valid checksum, but this version of p2pfl-node can't read it" if is_intact else "is corrupt"
-    return Absent(
-        f"{path} {reason}; it was moved to {quarantined}{'' if is_intact else f'; {CHECK_DISK}'}", damaged=True
-    )
+
+    moved = f"it was moved to {quarantined}"
+    if is_intact:
+        reason = f"{path} has a valid checksum, but this version of p2pfl-node can't read it; {moved}"
+    else:
+        reason = f"{path} is corrupt; {moved}; {CHECK_DISK}"
+    return Absent(reason=reason, damaged=True)
 
 
 def read_or_default(default: T, path: Path, magic: bytes, decode: Callable[[memoryview], T]) -> T:
@@ -82,4 +88,5 @@ def read_or_default(default: T, path: Path, magic: bytes, decode: Callable[[memo
     result = read_checksummed(path, magic, decode)
     if isinstance(result, Absent):
         log.warning("%s", result.reason)
-    return default if result is None or isinstance(result, Absent) else result
+        return default
+    return default if result is None else result

@@ -28,21 +28,29 @@ class FileBuffer:
         start, stop, _ = part.indices(len(self))
         if not self._finalizer.alive:
             raise ValueError("read from a closed buffer")
+
         pieces = []
         with state_errors("read in", self._directory):
-            while start < stop and (piece := os.pread(self._fd, stop - start, start)):  # Linux reads under 2 GiB
+            while start < stop:  # Linux reads under 2 GiB at a time
+                piece = os.pread(self._fd, stop - start, start)
+                if not piece:
+                    break
                 pieces.append(piece)
                 start += len(piece)
-        if start < stop and not os.fstat(self._fd).st_nlink:
-            raise ConnectionAbortedError("the data was discarded")  # a peer was still pulling it
+
         if start < stop:
+            is_deleted = os.fstat(self._fd).st_nlink == 0
+            if is_deleted:
+                raise ConnectionAbortedError("the data was discarded")  # a peer was still pulling it
             raise StateError(f"can't read in {self._directory}: unexpected end of a file")
         return b"".join(pieces)
 
     def view(self) -> memoryview:
         """Return the content as a memory map."""
         with state_errors("read in", self._directory):
-            return memoryview(mmap.mmap(self._fd, 0, access=mmap.ACCESS_READ)) if len(self) else EMPTY_VIEW
+            if len(self) == 0:  # an empty file can't be mapped
+                return EMPTY_VIEW
+            return memoryview(mmap.mmap(self._fd, length=0, access=mmap.ACCESS_READ))
 
     def discard(self) -> None:
         """Free an anonymous file's space at once. A cancelled task's traceback can keep the file open for long."""

@@ -11,7 +11,7 @@ MAX_LISTED_ENTRIES = 10_000
 """Limits the search for links inside a directory, which may hold millions of files on a network file system."""
 
 _FileId = Path | tuple[int, int]
-"""A resolved path, or a device and an inode. A process that may not enter a directory knows only the former."""
+"""A resolved path, or a device and an inode. A process that may not enter a directory knows only the path."""
 
 
 class FileSet:
@@ -27,7 +27,12 @@ class FileSet:
                 self._add_entries(path)
 
     def overlaps(self, other: "FileSet") -> bool:
-        return bool(self._files & other._files or self._files & other._parents or self._parents & other._files)
+        """Return whether the sets share a file, or a directory of either set contains a file of the other set."""
+        if self._files & other._files:
+            return True
+        if self._files & other._parents:
+            return True
+        return bool(self._parents & other._files)
 
     def _add(self, path: Path) -> None:
         resolved = resolve(path)
@@ -37,11 +42,13 @@ class FileSet:
                 self._parents.update(_identify(parent))
 
     def _add_entries(self, directory: Path) -> None:
-        for entry in itertools.islice(_walk(resolve(directory)), MAX_LISTED_ENTRIES):
+        entries = _walk(resolve(directory))
+        for entry in itertools.islice(entries, MAX_LISTED_ENTRIES):
+            path = Path(entry)
             if entry.is_symlink():
-                self._add(Path(entry))
+                self._add(path)
             else:
-                self._files.update(_identify(Path(entry)))
+                self._files.update(_identify(path))
 
 
 def resolve(path: Path) -> Path:
@@ -50,6 +57,7 @@ def resolve(path: Path) -> Path:
 
 
 def _identify(path: Path) -> Iterator[_FileId]:
+    """Yield the path, and then the file's device and inode if they are known."""
     yield path
     with contextlib.suppress(OSError):
         status = path.stat()
@@ -58,14 +66,23 @@ def _identify(path: Path) -> Iterator[_FileId]:
 
 
 def _walk(root: Path) -> Iterator[os.DirEntry[str]]:
-    """Yield the entries breadth first. Like the readers of data, skip hidden ones and links back to a parent."""
+    """Yield the entries breadth first. Like the readers of data, skip hidden entries and links back to a parent."""
     pending = deque([root])
     while pending:
-        with contextlib.suppress(OSError), os.scandir(pending.popleft()) as entries:
+        directory = pending.popleft()
+        with contextlib.suppress(OSError), os.scandir(directory) as entries:
             for entry in entries:
-                leads_back = entry.is_symlink() and root.is_relative_to(resolve(Path(entry)))
-                if leads_back or entry.name.startswith("."):
+                if _links_back(entry, root) or entry.name.startswith("."):
                     continue
+
                 yield entry
                 if os.path.isdir(entry):
                     pending.append(Path(entry))
+
+
+def _links_back(entry: os.DirEntry[str], root: Path) -> bool:
+    """Return whether an entry is a symbolic link to ``root`` or to a directory above it."""
+    if not entry.is_symlink():
+        return False
+    target = resolve(Path(entry))
+    return root.is_relative_to(target)

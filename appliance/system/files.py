@@ -9,7 +9,6 @@ import ctypes
 import errno
 import fcntl
 import functools
-import itertools
 import os
 import shutil
 import tempfile
@@ -21,7 +20,8 @@ from appliance.common.sizes import RESERVED_BYTES, format_size
 from appliance.common.zero_copy import BytesLike
 
 TRAINER_SERVICE_DIR = Path("/var/lib/p2pfl-trainer")
-_TEMPORARY_NAME = f".*.{'[a-z0-9_]' * 8}.tmp"
+_RANDOM_PART = "[a-z0-9_]" * 8
+_TEMPORARY_NAME = f".*.{_RANDOM_PART}.tmp"
 """Matches only the names that ``write_atomically`` gives, because a site may keep files in the same directory."""
 
 
@@ -41,18 +41,23 @@ def write_atomically(
         fd, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".tmp", dir=path.parent)
         try:
             os.fchmod(fd, mode)
-            if chown and os.geteuid() == 0 and (owner := path.parent.stat()).st_uid != 0:
-                os.fchown(fd, owner.st_uid, owner.st_gid)
-            for part in (content,) if isinstance(content, bytes) else content:
+            if chown and os.geteuid() == 0:
+                owner = path.parent.stat()
+                if owner.st_uid != 0:
+                    os.fchown(fd, owner.st_uid, owner.st_gid)
+
+            parts = (content,) if isinstance(content, bytes) else content
+            for part in parts:
                 write_fully(fd, part)
             os.fsync(fd)
         finally:
             os.close(fd)
+
         if overwrite:
             os.replace(temporary, path)
             temporary = None
         else:
-            os.link(temporary, path)
+            os.link(temporary, path)  # unlike a rename, this fails if the path exists
     except OSError as error:
         if isinstance(error, FileExistsError) and not overwrite:
             raise StateError(f"can't write {path}: it already exists, and was left unchanged") from None
@@ -61,6 +66,7 @@ def write_atomically(
         if temporary is not None:
             with contextlib.suppress(OSError):
                 os.unlink(temporary)
+
     fsync_directory(path.parent)
 
 
@@ -100,8 +106,12 @@ def quarantine_path(path: Path) -> Path:
 
 def unused_path(path: Path) -> Path:
     """Return ``path``, with a numeric suffix if it already exists."""
-    names = (path.with_name(f"{path.name}{'' if n == 1 else f'-{n}'}") for n in itertools.count(1))
-    return next(name for name in names if not name.exists())
+    candidate = path.with_name(path.name)  # raises ValueError for a path without a name
+    number = 1
+    while candidate.exists():
+        number += 1
+        candidate = path.with_name(f"{path.name}-{number}")
+    return candidate
 
 
 def fsync_directory(path: Path) -> None:
@@ -118,7 +128,8 @@ def write_fully(fd: int, content: BytesLike) -> None:
     """Write all of ``content``: a single write may be short, for example on a nearly full disk. Raises OSError."""
     view = memoryview(content)
     while view:
-        view = view[os.write(fd, view) :]
+        written = os.write(fd, view)
+        view = view[written:]
 
 
 _SYNC_FILE_RANGE_WRITE = 2
@@ -138,10 +149,12 @@ def require_space(directory: Path, size: int) -> None:
     """Raise DiskFullError unless ``size`` more bytes fit on a directory's disk, with room for the consensus log."""
     if not size:
         return
+
     with state_errors("open", directory):
         free = shutil.disk_usage(directory).free
     if free < size + RESERVED_BYTES:
-        needed, lacking = format_size(size + RESERVED_BYTES), format_size(size + RESERVED_BYTES - free)
+        needed = format_size(size + RESERVED_BYTES)
+        lacking = format_size(size + RESERVED_BYTES - free)
         raise DiskFullError(
             f"can't write in {directory}: {DiskFullError.PHRASE} ({needed} needed, {lacking} more than is free); "
             "free some space, or retain fewer models (models.keep, models.hourly, models.daily)"
@@ -154,6 +167,7 @@ def prepare_directory(directory: Path) -> None:
         if not directory.is_dir():
             directory.mkdir(mode=0o700, parents=True)
             fsync_directory(directory.parent)
+
         for leftover in directory.glob(_TEMPORARY_NAME):
             leftover.unlink()
 
@@ -183,9 +197,11 @@ _REMEDIES = {
 
 def state_error(verb: str, path: Path, error: OSError) -> StateError:
     """Convert an OSError to a StateError that names the operation, the path and the remedy."""
-    remedy = _REMEDIES.get(error.errno or 0, f"system error: {error.strerror or error}")
+    fallback = f"system error: {error.strerror or error}"
+    remedy = _REMEDIES.get(error.errno or 0, fallback)
     if isinstance(error, PermissionError) and Path(path).is_relative_to(TRAINER_SERVICE_DIR):
         remedy = "permission denied; only the user p2pfl-trainer may own it, so run commands that read it with sudo"
+
     error_type = DiskFullError if DiskFullError.is_cause_of(error) else StateError
     return error_type(f"can't {verb} {path}: {remedy}")
 
@@ -210,14 +226,18 @@ def swap_directories(directory: Path, other: Path) -> None:
 
     The swap is durable after ``fsync_directory`` on the parent. Raises StateError, in which case nothing has changed.
     """
-    if _libc().renameat2(_AT_FDCWD, os.fsencode(directory), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE):
-        code = ctypes.get_errno()
-        if code in (errno.EINVAL, errno.ENOSYS):
-            raise StateError(
-                f"can't replace {directory} atomically: its file system (NFS, for example) does not support that; copy "
-                f"{directory.parent} to a local disk, and retry there"
-            )
-        raise state_error("replace", directory, OSError(code, os.strerror(code)))
+    status = _libc().renameat2(_AT_FDCWD, os.fsencode(directory), _AT_FDCWD, os.fsencode(other), _RENAME_EXCHANGE)
+    if status == 0:
+        return
+
+    code = ctypes.get_errno()
+    if code in (errno.EINVAL, errno.ENOSYS):
+        raise StateError(
+            f"can't replace {directory} atomically: its file system (NFS, for example) does not support that; copy "
+            f"{directory.parent} to a local disk, and retry there"
+        )
+    error = OSError(code, os.strerror(code))
+    raise state_error("replace", directory, error)
 
 
 def chown_like(directory: Path, reference: Path) -> None:
@@ -225,6 +245,7 @@ def chown_like(directory: Path, reference: Path) -> None:
     owner = reference.stat()
     if os.geteuid() != 0:
         return
+
     with state_errors("chown", directory):
         for path in (directory, *directory.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid)
@@ -239,6 +260,7 @@ def lock_directory(directory: Path) -> int:
     with state_errors("open", path):
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -11,10 +11,11 @@ KEY_DIRECTORIES = (Path("/etc/p2pfl-node/pki"), Path("/etc/pki/tls/private"), Pa
 
 
 def explain_hidden_paths(message: str, paths: Iterable[Path | None]) -> str:
-    """Return an error message, with the cause if it names one of these paths, and the unit hides that path."""
+    """Return the error message. If it names one of ``paths`` that the unit hides, append the cause and the remedy."""
     for path in paths:
         if path is None or str(path) not in message:
             continue
+
         target = Path(os.path.realpath(path))
         for directory in HIDDEN_DIRECTORIES:
             if path.is_relative_to(directory) or target.is_relative_to(directory):

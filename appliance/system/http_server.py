@@ -24,8 +24,12 @@ _BACKLOG = 64
 
 def _is_not_shutdown_race(record: logging.LogRecord) -> bool:
     """Filter out the InvalidStateError that aiohttp logs if a handler finishes just as ``shutdown_timeout`` expires."""
-    is_invalid_state = record.exc_info is not None and record.exc_info[0] is asyncio.InvalidStateError
-    return not (is_invalid_state and record.msg == "Unhandled exception")
+    if record.exc_info is None:
+        return True
+
+    error_type = record.exc_info[0]
+    is_shutdown_race = error_type is asyncio.InvalidStateError and record.msg == "Unhandled exception"
+    return not is_shutdown_race
 
 
 _server_log = logging.getLogger("aiohttp.server.local")
@@ -39,7 +43,10 @@ def tcp_listener(key: str, host: str, port: int) -> socket.socket:
         return socket.create_server(sockaddr, family=family, backlog=_BACKLOG)
     except OSError as error:
         code = error.errno or 0  # negative if the name can't be resolved
-        reason = os.strerror(code) if code > 0 else error.strerror or str(error)
+        if code > 0:
+            reason = os.strerror(code)
+        else:
+            reason = error.strerror or str(error)
         raise OperatorError(
             f"{key}: can't listen on {host}:{port} ({reason}); stop what uses it or choose another port"
         ) from None
@@ -56,6 +63,7 @@ def unix_listener(socket_path: Path) -> Iterator[socket.socket]:
         listener.bind(path)
         os.chmod(path, 0o660)
         listener.listen(_BACKLOG)
+
         try:
             yield listener
         finally:
@@ -80,11 +88,13 @@ async def serve_routes(
     """
     application = web.Application(client_max_size=max_body_bytes, middlewares=middlewares)
     application.add_routes(routes)
+
+    shutdown_timeout_s = 0.01 if long_polling else 1.0  # aiohttp treats 0 as no timeout
     runner = web.AppRunner(
         application,
         access_log=None,
         logger=_server_log,
-        shutdown_timeout=0.01 if long_polling else 1.0,  # aiohttp treats 0 as no timeout
+        shutdown_timeout=shutdown_timeout_s,
         keepalive_timeout=idle_timeout_s or IDLE_TIMEOUT_S,
         handler_cancellation=long_polling,
     )
@@ -93,7 +103,8 @@ async def serve_routes(
 
     def evict_and_accept() -> asyncio.BaseProtocol:
         connections = server.connections
-        for oldest in connections[: max(0, len(connections) + 1 - MAX_CONNECTIONS)]:
+        excess = max(0, len(connections) + 1 - MAX_CONNECTIONS)  # counting the new connection
+        for oldest in connections[:excess]:
             if oldest.transport is not None:
                 oldest.transport.abort()
         return server()

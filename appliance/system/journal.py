@@ -34,13 +34,14 @@ class PlainFormatter(logging.Formatter):
         self, ei: tuple[type[BaseException], BaseException, TracebackType | None] | tuple[None, None, None]
     ) -> str:
         """Format the traceback with each line sanitized."""
-        return "\n".join(map(escape_unprintable, super().formatException(ei).splitlines()))
+        lines = super().formatException(ei).splitlines()
+        return "\n".join(map(escape_unprintable, lines))
 
 
 class JournalHandler(logging.Handler):
     """Sends each record as one journal entry. Never blocks on a slow or absent journal, which would stall consensus.
 
-    An entry carries the fields that ``context`` returns (the node's current state). Those listed in ``EXTRA_FIELDS``
+    An entry carries the fields that ``context`` returns (the node's current state). The fields in ``EXTRA_FIELDS``
     can be overridden per record through ``extra``.
     """
 
@@ -53,6 +54,7 @@ class JournalHandler(logging.Handler):
         self.context: Callable[[], Fields] = dict
         self._path = str(path)
         self._dropped = 0
+
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
             probe.connect(self._path)
         # Left unconnected: after a restart, the journal listens on a new socket at the same path.
@@ -62,9 +64,16 @@ class JournalHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Send one entry. Entries that the journal rejects are dropped, and their count is logged when it recovers."""
         try:
-            if self._dropped and self._send(self._encode_entry(_dropped_record(self._dropped))):
+            if self._dropped:
+                notice = self._encode_entry(_dropped_record(self._dropped))
+                is_notice_sent = self._send(notice)
+                if not is_notice_sent:
+                    self._dropped += 1
+                    return
                 self._dropped = 0
-            if self._dropped or not self._send(self._encode_entry(record)):
+
+            is_sent = self._send(self._encode_entry(record))
+            if not is_sent:
                 self._dropped += 1
         except Exception:
             self.handleError(record)
@@ -86,16 +95,24 @@ class JournalHandler(logging.Handler):
         extra = {name: getattr(record, name) for name in self.EXTRA_FIELDS if hasattr(record, name)}
         fields: dict[str, object] = {
             "MESSAGE": _truncate(self.format(record)),
-            "PRIORITY": PRIORITIES.get(record.levelno, 6),
+            "PRIORITY": PRIORITIES.get(record.levelno, PRIORITIES[logging.INFO]),
             "SYSLOG_IDENTIFIER": "p2pfl-node",
             "CODE_MODULE": record.name,
         }
-        fields |= {f"P2PFL_{name.upper()}": value for name, value in {**self.context(), **extra}.items()}
-        return b"".join(_encode_field(name, str(value).encode(errors="replace")) for name, value in fields.items())
+        context = {**self.context(), **extra}
+        for name, value in context.items():
+            fields[f"P2PFL_{name.upper()}"] = value
+
+        entry = b""
+        for name, value in fields.items():
+            content = str(value).encode(errors="replace")
+            entry += _encode_field(name, content)
+        return entry
 
 
 def _dropped_record(count: int) -> logging.LogRecord:
-    text = f"dropped {count} log line{'s' if count > 1 else ''}: the journal was busy or unavailable"
+    noun = "lines" if count > 1 else "line"
+    text = f"dropped {count} log {noun}: the journal was busy or unavailable"
     return logging.makeLogRecord({"name": __name__, "levelno": logging.WARNING, "msg": text})
 
 

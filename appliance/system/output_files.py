@@ -12,17 +12,21 @@ from appliance.system.files import replace_durably
 
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[Path]:
-    """Yield a path to write to. ``target`` gets its content only once that is complete."""
+    """Yield a path to write to. The written file replaces ``target`` once the block has ended without an error."""
     if target.exists() and not target.is_file():  # a pipe or a device
         yield target
         return
+
     target = target.resolve()
     temporary = target.with_name(f".{secrets.token_hex(8)}.tmp")
     temporary.touch(exist_ok=False)
     try:
         if target.exists():
-            temporary.chmod(stat.S_IMODE(target.stat().st_mode))
+            mode = stat.S_IMODE(target.stat().st_mode)
+            temporary.chmod(mode)
+
         yield temporary
+
         with temporary.open("rb") as file:
             os.fsync(file.fileno())
         replace_durably(temporary, target)

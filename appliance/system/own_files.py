@@ -1,4 +1,4 @@
-"""Finds and removes this program's files in a directory that may also hold a site's."""
+"""Finds and removes this program's files in a directory that may also hold a site's own files."""
 
 import re
 from pathlib import Path

@@ -19,9 +19,13 @@ class Notifier:
         if self._notifier is not None:
             self._notifier.debug = self._notifier.socket is not None  # makes the library raise errors
         self._last_status = ""
-        microseconds = os.environ.get("WATCHDOG_USEC", "")
-        self.watchdog_interval_s = int(microseconds) / 1e6 / 3 if microseconds.isdigit() else None
+
+        self.watchdog_interval_s: float | None = None
         """The ping interval: a third of the watchdog timeout, or None if the watchdog is disabled."""
+        microseconds = os.environ.get("WATCHDOG_USEC", "")
+        if microseconds.isdigit():
+            timeout_s = int(microseconds) / 1e6
+            self.watchdog_interval_s = timeout_s / 3
 
     def ready(self) -> None:
         """Tell systemd that the node is ready."""
@@ -32,7 +36,12 @@ class Notifier:
 
     def status(self, line: str) -> None:
         """Set the line in ``systemctl status``. It is sent only if it has changed, or if the last attempt failed."""
-        if line != self._last_status and self._notify(f"STATUS={escape_unprintable(line)}"[:MAX_STATUS_CHARS]):
+        if line == self._last_status:
+            return
+
+        message = f"STATUS={escape_unprintable(line)}"
+        is_sent = self._notify(message[:MAX_STATUS_CHARS])
+        if is_sent:
             self._last_status = line
 
     def ping_watchdog(self) -> None:
@@ -47,6 +56,7 @@ class Notifier:
         """Send a message. Return False if it needs to be retried."""
         if self._notifier is None:
             return True
+
         try:
             # The library sends Latin-1, and systemd reads UTF-8.
             self._notifier.notify(state.encode(errors="replace").decode("latin-1"))

@@ -48,6 +48,7 @@ def load_or_create_seed(path: Path) -> bytes:
         if len(content) == SEED_BYTES:
             return content
         quarantine(path)
+
     content = secrets.token_bytes(SEED_BYTES)
-    write_atomically(path, content, 0o600)
+    write_atomically(path, content, mode=0o600)
     return content

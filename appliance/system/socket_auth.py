@@ -12,14 +12,18 @@ import struct
 from pathlib import Path
 
 SOCKET_NAME = "operator.sock"
+_UCRED = struct.Struct("3i")
+"""The layout of Linux's ``struct ucred``."""
 
 
 def permission_hint(folder: Path) -> str:
     """Return advice for a user who lacks permission to access this directory."""
     with contextlib.suppress(OSError, KeyError):
         info = folder.stat()
-        if info.st_gid != 0 and info.st_mode & stat.S_IXGRP:
-            return f"run it with sudo, or join the group {grp.getgrgid(info.st_gid).gr_name} and log in again"
+        group_may_enter = bool(info.st_mode & stat.S_IXGRP)
+        if info.st_gid != 0 and group_may_enter:
+            group = grp.getgrgid(info.st_gid).gr_name
+            return f"run it with sudo, or join the group {group} and log in again"
     return "run it with sudo"
 
 
@@ -34,8 +38,11 @@ def peer_user(connection: socket.socket) -> str:
 
 def peer_pid(connection: socket.socket) -> int:
     """Return the process ID of a Unix socket's peer, or 0 if this PID namespace does not contain it."""
-    return _peer_credentials(connection)[0]
+    pid, _, _ = _peer_credentials(connection)
+    return pid
 
 
 def _peer_credentials(connection: socket.socket) -> tuple[int, ...]:
-    return struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
+    """Return the peer's process ID, user ID and group ID."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)
+    return _UCRED.unpack(credentials)
