@@ -24,7 +24,7 @@ from appliance.system.files import fsync_directory, remove_durably, write_atomic
 
 APPROVALS_DIR = "approved"
 _FORMAT_SUFFIX = ", format 2"
-"""Ends the approvals that were given since the names of a file share its privacy budget (release 0.5)."""
+"""Ends each approval given by release 0.5 or later, in which datasets with a file in common share a privacy budget."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 
 
@@ -32,7 +32,7 @@ class Approvals:
     """The studies that a site's operator has approved for its data."""
 
     def __init__(self, directory: Path, accept: Literal["ask", "all"], *, accept_code: bool = False) -> None:
-        """``directory`` contains the node's configuration, whose ``[studies]`` has the other arguments."""
+        """``directory`` contains node.toml. ``accept`` and ``accept_code`` are the keys of its ``[studies]``."""
         self._directory = directory / APPROVALS_DIR
         self._settings = StudiesSettings(accept=accept, accept_code=accept_code)
 
@@ -59,7 +59,7 @@ class Approvals:
             content = self._path(study.digest).read_bytes()
         except OSError:
             return False
-        return content.endswith(b"+00:00\n")
+        return content.endswith(b"+00:00\n")  # the time of the approval, with no ``_FORMAT_SUFFIX`` after it
 
     def covers(self, study: Digest, *, has_bundle: bool) -> bool:
         """Return whether the configuration or an operator has approved the study with this digest."""
@@ -108,7 +108,8 @@ class Approvals:
         count = 0
         with self._translate_os_errors():
             for path in sorted(self._directory.iterdir()):
-                if _FILE_NAME.fullmatch(path.name) and path.is_file() and path.read_bytes().startswith(prefix):
+                is_approval = _FILE_NAME.fullmatch(path.name) is not None and path.is_file()
+                if is_approval and path.read_bytes().startswith(prefix):
                     remove_durably(path)
                     count += 1
         return count
@@ -118,7 +119,7 @@ class Approvals:
         with self._translate_os_errors():
             self._directory.mkdir(exist_ok=True)
             self._directory.chmod(0o755)  # readable by the trainer, regardless of the operator's umask
-            write_atomically(path, f"{decision}, {now}{suffix}\n".encode(), 0o644)
+            write_atomically(path, f"{decision}, {now}{suffix}\n".encode(), mode=0o644)
 
     @contextlib.contextmanager
     def _translate_os_errors(self) -> Iterator[None]:
@@ -126,10 +127,10 @@ class Approvals:
             yield
         except OSError as error:
             cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
-            remedy = "; only root may approve and refuse: sudo p2pfl-node study"
-            raise OperatorError(
-                f"{self._directory} can't be changed: {cause.strerror}{remedy * isinstance(cause, PermissionError)}"
-            ) from None
+            message = f"{self._directory} can't be changed: {cause.strerror}"
+            if isinstance(cause, PermissionError):
+                message += "; only root may approve and refuse: sudo p2pfl-node study"
+            raise OperatorError(message) from None
 
     def _path(self, study: Digest) -> Path:
         return self._directory / study.removeprefix("sha256:")
@@ -144,7 +145,9 @@ def is_automatic(study: Study, settings: StudiesSettings) -> bool:
 
 
 def _accepts(settings: StudiesSettings, *, has_bundle: bool) -> bool:
-    return settings.accept == "all" and (settings.accept_code or not has_bundle)
+    if settings.accept != "all":
+        return False
+    return settings.accept_code or not has_bundle
 
 
 def current_user() -> str:

@@ -14,7 +14,7 @@ from appliance.protocol.study import STUDY_REF_PREFIX, Study
 
 
 class Producer(Struct, frozen=True, kw_only=True):
-    """The start of the study that produced a model."""
+    """The study that produced a model, and the time at which that study was started."""
 
     study: Study
     started_at: float
@@ -43,8 +43,9 @@ class KnownStudy:
     """A study of the cluster.
 
     Attributes:
-        models: its lineage, oldest first.
-        stored: the models that are on this node.
+        models: the study's lineage, oldest first.
+        best: the digest of the study's best model; None if it has no best model.
+        stored: the digests of the models that are on this node.
     """
 
     study: Study
@@ -54,9 +55,13 @@ class KnownStudy:
 
 
 def resolve_reference(initial: str, studies: Iterable[KnownStudy]) -> tuple[Digest, Study]:
-    """Return the best model of ``study:NAME``, or else its latest, and that study. Raises OperatorError."""
+    """Return the digest of the model that ``study:NAME`` refers to, and the study NAME. Raises OperatorError.
+
+    The model is the study's best model, or its latest model if it has no best.
+    """
     name = initial.removeprefix(STUDY_REF_PREFIX)
-    known = next((each for each in studies if each.study.name == name), None)
+    matches = (candidate for candidate in studies if candidate.study.name == name)
+    known = next(matches, None)
     if known is None or not known.models:
         raise OperatorError(f"initial: there is no study {name} that has a model; see p2pfl-node study list")
 
@@ -70,6 +75,7 @@ def find_producer(model: Buffer, digest: Digest, studies: Iterable[KnownStudy]) 
     """Return the study that produced a model file, if the cluster has it."""
     digests = (digest, source_digest(model))
     for known in studies:
-        if any(entry.digest in digests and entry.base for entry in known.models):
+        produced = (entry.digest for entry in known.models if entry.base)  # an initial model has no base
+        if any(produced_digest in digests for produced_digest in produced):
             return known.study
     return None

@@ -15,45 +15,68 @@ from appliance.system.files import state_errors
 SUFFIX = ".bundle"
 """Ends the name of the directory, beside a study file, with the copy of its code."""
 SOURCE_LINK = ".source"
-"""A symbolic link in that directory, to the one that it was copied from."""
+"""The symbolic link, inside the copy of a study's code, to the source directory."""
 CODE_SUFFIXES = (".py", ".toml", ".yaml", ".yml")
 """Other files, such as .csv, .json and .txt, are often data."""
 _NOT_SOURCE = (LISTING_FILE, "pyvenv.cfg", "conda-meta", "node.toml")
+"""The entries that mark a directory as another bundle, a Python environment or a node's directory."""
 
 
 def collect_files(folder: Path, include: Collection[str], skip: Path) -> tuple[dict[str, str], list[str]]:
-    """Return the files to bundle, and the paths of the others. Raises OperatorError.
+    """Return the text of each file to bundle by its relative path, and the omitted paths. Raises OperatorError.
 
     Args:
         include: patterns for the relative paths of further files.
         skip: the study file, which can't be in the bundle that it pins.
     """
     files: dict[str, str] = {}
-    omitted, size = list[str](), 0
-    for name in _walk(folder, "", include, omitted):
-        is_code = name.endswith(CODE_SUFFIXES) and "/." not in f"/{name}" and name not in _NOT_SOURCE
-        if not (is_code or any(fnmatch.fnmatchcase(name, each) for each in include)):
+    omitted: list[str] = []
+    size = 0
+    for name in _walk(folder, prefix="", include=include, omitted=omitted):
+        is_selected = _is_code(name) or any(fnmatch.fnmatchcase(name, pattern) for pattern in include)
+        if not is_selected:
             omitted.append(name)
-        elif (folder / name).resolve() != skip.resolve():
-            files[name] = _read_text(folder / name)
-            if (size := size + len(files[name])) > MAX_BYTES:
-                raise OperatorError(f"with {name}, the files of {folder} exceed a bundle's 1 MiB; see task.files")
-    if unused := [each for each in include if not any(fnmatch.fnmatchcase(name, each) for name in files)]:
-        raise OperatorError(f"--include {unused[0]}: matches no file; give a path relative to {folder}")
+            continue
+
+        path = folder / name
+        if path.resolve() == skip.resolve():
+            continue
+
+        files[name] = _read_text(path)
+        size += len(files[name])
+        if size > MAX_BYTES:
+            raise OperatorError(f"with {name}, the files of {folder} exceed a bundle's 1 MiB; see task.files")
+
+    for pattern in include:
+        if not any(fnmatch.fnmatchcase(name, pattern) for name in files):
+            raise OperatorError(f"--include {pattern}: matches no file; give a path relative to {folder}")
     return files, omitted
 
 
+def _is_code(name: str) -> bool:
+    """Return whether the file with this relative path is bundled by default."""
+    is_hidden = name.startswith(".") or "/." in name
+    if is_hidden or name in _NOT_SOURCE:
+        return False
+    return name.endswith(CODE_SUFFIXES)
+
+
 def _walk(root: Path, prefix: str, include: Collection[str], omitted: list[str]) -> Iterator[str]:
+    """Yield the files below ``root / prefix``, relative to ``root``. Append the skipped directories to ``omitted``."""
     with state_errors("read", root / prefix):
         paths = sorted((root / prefix).iterdir())
+
     for path in paths:
         name = prefix + path.name
-        is_named = any(each.startswith(f"{name}/") for each in include)
-        is_foreign = path.name.startswith(".") or any(os.path.lexists(path / each) for each in _NOT_SOURCE)
+        is_included = any(pattern.startswith(f"{name}/") for pattern in include)
+        is_foreign = path.name.startswith(".") or any(os.path.lexists(path / marker) for marker in _NOT_SOURCE)
+
         if not path.is_dir():
             yield name
-        elif path.is_symlink() or (is_foreign and not is_named):
-            omitted.append(f"{name}/{' (a link)' * path.is_symlink()}")
+        elif path.is_symlink():
+            omitted.append(f"{name}/ (a link)")
+        elif is_foreign and not is_included:
+            omitted.append(f"{name}/")
         elif path.name != "__pycache__":
             yield from _walk(root, f"{name}/", include, omitted)
 
@@ -61,10 +84,12 @@ def _walk(root: Path, prefix: str, include: Collection[str], omitted: list[str])
 def _read_text(path: Path) -> str:
     if path.is_symlink() or not path.is_file():
         raise OperatorError(f"{path} is missing, a link or a special file, and a bundle has only regular files")
+
     with state_errors("read", path), path.open("rb") as file:
         content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise OperatorError(f"{path} exceeds a bundle's 1 MiB; pin large files in task.files")
+
     try:
         return content.decode()
     except UnicodeDecodeError:
@@ -76,32 +101,48 @@ def write_bundle(bundle: Bundle, folder: Path) -> None:
     with state_errors("write", folder):
         if folder.exists() and any(folder.iterdir()):
             raise OperatorError(f"{folder} is not empty; choose another directory")
-        for name, text in {**bundle.files, LISTING_FILE: bundle.listing}.items():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_bytes(text.encode())
+
+        files = {**bundle.files, LISTING_FILE: bundle.listing}
+        for name, text in files.items():
+            path = folder / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(text.encode())
 
 
 def read_bundle(folder: Path, digest: Digest) -> Bundle:
-    """Read what ``write_bundle`` wrote. Raises OperatorError unless it has this digest."""
+    """Read a bundle that ``write_bundle`` wrote. Raises OperatorError unless the bundle has this digest."""
     listing = _read_text(folder / LISTING_FILE)
-    names = [line.partition("  ")[2] for line in listing.splitlines()]
+    names = [_listed_path(line) for line in listing.splitlines()]
     validate_paths(names)
     if compute_digest(listing.encode()) != digest:
         raise OperatorError(f"task.bundle: {folder} has other code")
+
     bundle = Bundle({name: _read_text(folder / name) for name in names})
-    if changed := set(bundle.listing.splitlines()).difference(listing.splitlines()):
+    changed_lines = set(bundle.listing.splitlines()) - set(listing.splitlines())
+    if changed_lines:
+        edited = folder / _listed_path(min(changed_lines))
         raise OperatorError(
-            f"task.bundle: {folder / min(changed).partition('  ')[2]} was edited; edit the source directory instead, "
-            "and run p2pfl-node study new again"
+            f"task.bundle: {edited} was edited; edit the source directory instead, and run p2pfl-node study new again"
         )
     return bundle
 
 
+def _listed_path(line: str) -> str:
+    """Return the path in a line of a bundle's listing."""
+    _checksum, _, path = line.partition("  ")
+    return path
+
+
 def find_bundle_folder(study: Study, base_dir: Path) -> Path | None:
     """Return the directory in ``base_dir`` with the study's bundle, if there is one."""
-    for folder in (base_dir / f"{study.name}{SUFFIX}", *base_dir.glob(f"*{SUFFIX}")) if study.task.bundle else ():
+    if not study.task.bundle:
+        return None
+
+    candidates = [base_dir / f"{study.name}{SUFFIX}", *base_dir.glob(f"*{SUFFIX}")]
+    for folder in candidates:
         with contextlib.suppress(OperatorError):
-            if compute_digest(_read_text(folder / LISTING_FILE).encode()) == study.task.bundle:
+            listing = _read_text(folder / LISTING_FILE)
+            if compute_digest(listing.encode()) == study.task.bundle:
                 return folder
     return None
 
@@ -109,15 +150,21 @@ def find_bundle_folder(study: Study, base_dir: Path) -> Path | None:
 def read_study_bundle(study: Study, base_dir: Path) -> Bundle | None:
     """Return the study's bundle from beside its file, or None if it is not there. Raises OperatorError."""
     folder = find_bundle_folder(study, base_dir)
-    return None if folder is None else read_bundle(folder, study.task.bundle or "")
+    if folder is None:
+        return None
+    return read_bundle(folder, study.task.bundle or "")
 
 
 def changed_source_warning(study: Study, base_dir: Path) -> str:
     """Return a warning if a file has changed since it was copied into the study's bundle; otherwise ""."""
-    if (folder := find_bundle_folder(study, base_dir)) is None:
+    folder = find_bundle_folder(study, base_dir)
+    if folder is None:
         return ""
-    for name, text in read_bundle(folder, study.task.bundle or "").files.items():
+
+    bundle = read_bundle(folder, study.task.bundle or "")
+    for name, text in bundle.files.items():
+        source = folder / SOURCE_LINK / name
         with contextlib.suppress(OperatorError):
-            if _read_text(source := folder / SOURCE_LINK / name) != text:
+            if _read_text(source) != text:
                 return f"{source.resolve()} has changed, and the study runs the copy in {folder}; run study new again."
     return ""

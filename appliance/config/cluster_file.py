@@ -40,9 +40,11 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     Attributes:
         founders: the first members that had trust anchors; after a disaster recovery, the member that began it.
         changes: each later change of the voters, as an encoded ``CertifiedConfigChange``.
-        is_export: a running cluster wrote the file.
-        recovery: the number of the disaster recovery that began this history, which tells two by one member apart.
-        protocol: the protocol version with which the founders start; 2 if unset. A running cluster's is in its log.
+        is_export: whether a running cluster wrote the file.
+        recovery: the number of the disaster recovery that began this history, or 0. It distinguishes two recoveries
+            by the same member.
+        protocol: the protocol version with which the founders start; 2 if unset. A running cluster has its current
+            version in its log.
     """
 
     format: Literal["p2pfl-node cluster 1"] = "p2pfl-node cluster 1"
@@ -56,16 +58,21 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     @classmethod
     def from_history(cls, name: str, history: VoterHistory, term: Term = 0) -> "ClusterFile":
         """Export a node's voter history, from its first membership with trust anchors on. Raises OperatorError."""
-        memberships = [history.first, *(decode_membership(change.entry) for change in history.changes)]
-        if not memberships[-1].is_anchored:
+        memberships = [history.first]
+        memberships.extend(decode_membership(change.entry) for change in history.changes)
+
+        latest = memberships[-1]
+        if not latest.is_anchored:
             raise OperatorError(
                 "this cluster has a shared CA, and so no cluster file; see docs/operations/consortium.md"
             )
-        if any(record.accepts_shared_ca for record in memberships[-1].anchored_records.values()):
+        if any(record.accepts_shared_ca for record in latest.anchored_records.values()):
             raise OperatorError("the migration from the shared CA is not complete; see p2pfl-node status")
+
         start = next(position for position, membership in enumerate(memberships) if membership.is_anchored)
         changes = tuple(msgspec.msgpack.encode(change) for change in history.changes[start:])
         founders = memberships[start].anchored_records
+
         is_migrated = any(record.accepts_shared_ca for record in founders.values())
         recovery = 0 if is_migrated else term // RECOVERY_TERM_STEP
         return cls(name=name, founders=founders, changes=changes, is_export=True, recovery=recovery)
@@ -73,38 +80,50 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
     @property
     def fingerprint(self) -> str:
         """The cluster's identity. It covers the name and the founders, so it is the same in every export."""
-        founders = (field for name, each in sorted(self.founders.items()) for field in (name.encode(), each.digest))
-        recovery = [str(self.recovery).encode()] if self.recovery else []
-        return format_fingerprint(hash_fields((self.name.encode(), *founders, *recovery)))
+        fields = [self.name.encode()]
+        for name, record in sorted(self.founders.items()):
+            fields += [name.encode(), record.digest]
+        if self.recovery:
+            fields.append(str(self.recovery).encode())
+        return format_fingerprint(hash_fields(fields))
 
     @property
     def history(self) -> VoterHistory:
         """The founders and the changes, which ``verify`` checks."""
         changes = tuple(msgspec.msgpack.decode(change, type=CertifiedConfigChange) for change in self.changes)
-        return VoterHistory(Membership(dict(sorted(self.founders.items())), {}, True), changes)
+        voters: dict[NodeName, str | MemberRecord] = dict(sorted(self.founders.items()))
+        first = Membership(voters=voters, learners={}, guarded=True)
+        return VoterHistory(first=first, changes=changes)
 
     @property
     def latest(self) -> Membership:
         """The membership after the last change."""
         history = self.history
-        return decode_membership(history.changes[-1].entry) if history.changes else history.first
+        if not history.changes:
+            return history.first
+        return decode_membership(history.changes[-1].entry)
 
     @property
     def migration(self) -> Membership:
         """The membership with which a cluster that has a shared CA moves to the founders' anchors."""
-        records = {name: msgspec.structs.replace(each, accepts_shared_ca=True) for name, each in self.founders.items()}
-        return Membership(dict(sorted(records.items())), {}, True)
+        voters: dict[NodeName, str | MemberRecord] = {
+            name: msgspec.structs.replace(record, accepts_shared_ca=True)
+            for name, record in sorted(self.founders.items())
+        }
+        return Membership(voters=voters, learners={}, guarded=True)
 
     def verify(self, keys: VerifyingKeys) -> None:
         """Raise OperatorError unless a quorum of the voters before each change has signed it."""
         history = self.history
-        voters = Voters(VoterHistory(history.first), keys)
+        voters = Voters(VoterHistory(first=history.first), keys)
         for change in history.changes:
             try:
                 voters.verify_and_add(change)
             except RemoteError as error:
                 raise OperatorError(f"it contains {error.reason}") from None
-            if voters.history.changes[-1:] != (change,):
+
+            accepted = voters.history.changes
+            if not accepted or accepted[-1] != change:
                 raise OperatorError(f"the members did not sign the membership change at entry {change.entry.index}")
 
 
@@ -113,7 +132,8 @@ File = TypeVar("File", MemberFile, ClusterFile)
 
 def encode_file(file: MemberFile | ClusterFile) -> bytes:
     """Return a file's content, as indented JSON."""
-    return msgspec.json.format(msgspec.json.encode(file, order="deterministic")) + b"\n"
+    compact = msgspec.json.encode(file, order="deterministic")
+    return msgspec.json.format(compact) + b"\n"
 
 
 def member_file_path(directory: Path, node: NodeName) -> Path:
@@ -132,6 +152,7 @@ def read_cluster_file(path: Path) -> ClusterFile:
     """Read a cluster file. Its certificates are not parsed, nor its signatures verified. Raises ConfigurationError."""
     file = _read(path, ClusterFile, "cluster")
     _check_records(path, file.founders)
+
     try:
         check_size(file.history.first)
         _check_records(path, file.latest.anchored_records)
@@ -156,22 +177,30 @@ def _read(path: Path, file_type: type[File], kind: str) -> File:
             content = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise ConfigurationError(f"{path}: can't be read ({error.strerror})") from None
+
     try:
         # Unlike msgspec's, this parser accepts a byte order mark and UTF-16, as editors on Windows save them.
         document = json.loads(content, object_pairs_hook=_reject_duplicate_keys)
     except (ValueError, RecursionError):
         raise ConfigurationError(f"{path}: is not a {kind} file, or is incomplete: it is not valid JSON") from None
-    found, expected = document.get("format") if isinstance(document, dict) else None, f"p2pfl-node {kind} 1"
-    if found != expected:
-        detail = f"its format is {escape_unprintable(found[:40])}" if isinstance(found, str) else "it has no format"
+
+    file_format = document.get("format") if isinstance(document, dict) else None
+    if file_format != f"p2pfl-node {kind} 1":
+        if isinstance(file_format, str):
+            detail = f"its format is {escape_unprintable(file_format[:40])}"
+        else:
+            detail = "it has no format"
         raise ConfigurationError(f"{path}: is not a {kind} file that this release can read: {detail}")
+
     try:
         return msgspec.convert(document, file_type)
     except (msgspec.ValidationError, UnicodeError) as error:
-        raise ConfigurationError(f"{path}: is a damaged {kind} file: {escape_unprintable(str(error)[:200])}") from None
+        detail = escape_unprintable(str(error)[:200])
+        raise ConfigurationError(f"{path}: is a damaged {kind} file: {detail}") from None
 
 
 def _reject_duplicate_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
-    if len(dict(pairs)) != len(pairs):
+    fields = dict(pairs)
+    if len(fields) != len(pairs):
         raise ValueError("duplicate key")
-    return dict(pairs)
+    return fields

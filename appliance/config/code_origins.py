@@ -26,10 +26,12 @@ class CodeOrigin(Struct, frozen=True):
 
     Attributes:
         study: the study's digest.
-        code: its ``task.bundle`` or ``task.code``.
-        is_own, is_refused: whether this site has started it, and whether it has refused it.
-        is_listed: whether the cluster still has it.
-        sources: the ``sources_digest`` of its bundle, once the node has that.
+        code: the study's ``task.bundle`` or ``task.code``.
+        by: the member that proposed the study.
+        is_own: whether this site has started the study.
+        is_refused: whether this site has refused the study.
+        is_listed: whether the cluster still has the study.
+        sources: the ``sources_digest`` of the study's bundle; None until the node has the bundle.
     """
 
     study: Digest
@@ -46,10 +48,11 @@ class CodeOrigin(Struct, frozen=True):
     def of_study(
         cls, study: Study, *, by: NodeName, is_own: bool, is_refused: bool, is_listed: bool
     ) -> "CodeOrigin | None":
-        """Return None if the study pins no code."""
+        """Return the origin of a study's code, or None if the study pins no code."""
         code = study.task.code_digest
         if not code:
             return None
+
         return cls(
             study=study.digest,
             code=code,
@@ -79,12 +82,16 @@ def read_origins(state: Path) -> list[CodeOrigin]:
     """Return the recorded studies, oldest first. Raises StateError."""
     path = state / ORIGINS_FILE
     content = read_if_exists(path)
+    if content is None:
+        return []
+
     try:
-        return [] if content is None else _decoder.decode(content)
+        return _decoder.decode(content)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         raise CorruptOriginsError(f"{path} is corrupt; restart the node, which writes it again") from None
 
 
 def write_origins(state: Path, origins: Sequence[CodeOrigin]) -> None:
     """Store the newest studies, readable by the users who operate the node. Raises StateError."""
-    write_atomically(state / ORIGINS_FILE, msgspec.json.encode(origins[-MAX_ORIGINS:]), 0o644)
+    content = msgspec.json.encode(origins[-MAX_ORIGINS:])
+    write_atomically(state / ORIGINS_FILE, content, mode=0o644)

@@ -1,7 +1,7 @@
 """Converts a committed model to a file for ``load_state_dict``, and a state dict's file to an initial model."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import TypedDict
 
 import msgspec
 import numpy as np
@@ -18,16 +18,42 @@ from appliance.common.ids import Digest
 from appliance.common.zero_copy import Buffer
 
 _SOURCE_KEY = "exported_from"
-"""Metadata of a converted model: the digest of the committed one."""
+"""Metadata of a converted model: the digest of the committed model."""
 _ADDED_KEY = "exported_with"
-"""Metadata of a converted model: the names of the tensors that the committed one lacks, as JSON."""
-_DTYPES = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2", "BOOL": "?", "U8": "u1"}
-_DTYPES |= {f"I{8 * size}": f"<i{size}" for size in (1, 2, 4, 8)}
+"""Metadata of a converted model: the names of the tensors that the committed model lacks, as JSON."""
+_DTYPES = {
+    "F64": "<f8",
+    "F32": "<f4",
+    "F16": "<f2",
+    "BF16": "<u2",
+    "BOOL": "?",
+    "U8": "u1",
+    "I8": "<i1",
+    "I16": "<i2",
+    "I32": "<i4",
+    "I64": "<i8",
+}
+"""The NumPy dtype in which each safetensors dtype is read."""
+
+
+class _StoredTensor(TypedDict):
+    """A tensor as ``safetensors.deserialize`` returns it."""
+
+    dtype: str
+    shape: list[int]
+    data: bytearray
 
 
 def converted_metadata(metadata: Mapping[str, str], source: Digest, added: Iterable[str]) -> dict[str, str]:
-    """Return the metadata of a converted model, given that of the committed model ``source``."""
-    return {**metadata, _SOURCE_KEY: source, _ADDED_KEY: msgspec.json.encode(sorted(added)).decode()}
+    """Return the metadata of a converted model.
+
+    Args:
+        metadata: the metadata of the committed model.
+        source: the digest of the committed model.
+        added: the names of the tensors that the conversion added.
+    """
+    added_json = msgspec.json.encode(sorted(added)).decode()
+    return {**metadata, _SOURCE_KEY: source, _ADDED_KEY: added_json}
 
 
 def source_digest(model: Buffer) -> Digest | None:
@@ -45,22 +71,30 @@ def to_initial_model(file: bytes, *, keeps_added: bool) -> bytes:
     """
     try:
         metadata = read_metadata(file)
-        added = msgspec.json.decode(metadata.pop(_ADDED_KEY, "[]"), type=set[str])
+        added_json = metadata.pop(_ADDED_KEY, "[]")
+        added = msgspec.json.decode(added_json, type=set[str])
         stored = safetensors.deserialize(file)  # type: ignore[no-untyped-call]  # the library has no annotation
     except (RemoteError, msgspec.MsgspecError, safetensors.SafetensorError):
         return file  # the trainer reports a malformed model
+
     dtypes = {tensor["dtype"] for _, tensor in stored}
-    if not dtypes <= _DTYPES.keys() or (dtypes == {"F32"} and not added):
+    has_unknown_dtype = any(dtype not in _DTYPES for dtype in dtypes)
+    is_already_suitable = dtypes == {"F32"} and not added
+    if has_unknown_dtype or is_already_suitable:
         return file
+
     if added and keeps_added:
-        metadata.pop(DESCRIPTION_KEY, None)  # it describes the file without them
+        metadata.pop(DESCRIPTION_KEY, None)  # it describes the file without the added tensors
     arrays = {name: _to_float32(tensor) for name, tensor in stored if keeps_added or name not in added}
     return serialize_arrays(arrays, metadata)
 
 
-def _to_float32(tensor: Mapping[str, Any]) -> Array:
-    values = np.frombuffer(tensor["data"], _DTYPES[tensor["dtype"]]).reshape(tensor["shape"])
+def _to_float32(tensor: _StoredTensor) -> Array:
+    dtype = _DTYPES[tensor["dtype"]]
+    values = np.frombuffer(tensor["data"], dtype).reshape(tensor["shape"])
     if tensor["dtype"] == "BF16":  # the upper half of a float32
-        return np.asarray(values.astype("<u4") << 16).view("<f4")
+        bits = values.astype("<u4") << 16
+        return np.asarray(bits).view("<f4")
+
     with np.errstate(over="ignore"):  # the trainer reports a value that is not finite
         return values.astype("<f4", copy=False)

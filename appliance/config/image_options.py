@@ -52,11 +52,15 @@ def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> Imag
         options = msgspec.convert(task.options, ImageOptions)
         re.compile(options.group or "")
     except msgspec.ValidationError as error:
-        raise OperatorError(f"task.options.{format_validation_error(error, task.options, ImageOptions)}") from None
+        problem = format_validation_error(error, task.options, ImageOptions)
+        raise OperatorError(f"task.options.{problem}") from None
     except re.error as error:
         raise OperatorError(f"task.options.group: is not a regular expression ({error})") from None
-    if len({unicodedata.normalize("NFC", name) for name in options.classes}) < len(options.classes):
+
+    distinct_classes = {unicodedata.normalize("NFC", name) for name in options.classes}
+    if len(distinct_classes) < len(options.classes):
         raise OperatorError("task.options.classes: a name is repeated")
+
     if options.weights is not None and options.weights not in task.files:
         raise OperatorError(f"task.options.weights: pin {options.weights} in task.files, as study new --weights does")
     if is_private and options.group is not None:

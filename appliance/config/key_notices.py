@@ -28,17 +28,23 @@ def find_key_notices(study: Study) -> list[KeyNotice]:
     """Return what the study's author and its reviewers should know about the keys that it sets."""
     keys_by_rule: dict[KeyRule, list[str]] = {}
     for key, rules in task_type(study.task).key_rules().items():
-        rule = next((each for each in rules if each.holds(study)), None)
-        if rule is not None and _is_set(study, key):
-            keys_by_rule.setdefault(rule, []).append(key)
+        applicable = (rule for rule in rules if rule.holds(study))
+        first_rule = next(applicable, None)
+        if first_rule is not None and _is_set(study, key):
+            keys_by_rule.setdefault(first_rule, []).append(key)
 
     return [KeyNotice(keys=tuple(keys), rule=rule) for rule, keys in keys_by_rule.items()]
 
 
 def _is_set(study: Study, key: str) -> bool:
-    """A committed study does not record whether its file spelled out a default, so only other values count."""
-    if key.startswith(_OPTION_PREFIX):
-        return bool(study.task.options.get(key.removeprefix(_OPTION_PREFIX)))
+    """Return whether the study gives a dotted key a value other than its default, or an option a non-empty value.
 
-    read = attrgetter(key)
-    return bool(read(study) != read(Study(name=study.name)))
+    A committed study does not record whether its file spelled out a default.
+    """
+    if key.startswith(_OPTION_PREFIX):
+        option = key.removeprefix(_OPTION_PREFIX)
+        return bool(study.task.options.get(option))
+
+    read_key = attrgetter(key)
+    defaults = Study(name=study.name)
+    return bool(read_key(study) != read_key(defaults))

@@ -11,18 +11,21 @@ _HEADER = "# p2pfl-node study new also reads the tables of these nodes. Delete t
 
 
 def record_local_sites(configs: Sequence[Path]) -> None:
-    """List the other configuration files beside each one."""
+    """Beside each configuration file, write a list of the other configuration files."""
     for config in configs:
         others = [os.path.relpath(other, config.parent) for other in configs if other != config]
-        config.with_name(_FILE).write_text("\n".join([_HEADER, *others, ""]))
+        text = "\n".join([_HEADER, *others]) + "\n"
+        config.with_name(_FILE).write_text(text)
 
 
 def read_local_sites(config: Path) -> list[Path]:
-    """Return the configuration files that are listed beside this one. Raises OperatorError."""
+    """Return the other configuration files that are listed beside ``config``. Raises OperatorError."""
     try:
         lines = config.with_name(_FILE).read_text(errors="replace").splitlines()
     except FileNotFoundError:
         return []
     except OSError as error:
         raise OperatorError(f"{error.filename}: can't be read ({error.strerror})") from None
-    return [(config.parent / line).resolve() for line in lines if line.strip() and not line.startswith("#")]
+
+    entries = [line for line in lines if line.strip() and not line.startswith("#")]
+    return [(config.parent / entry).resolve() for entry in entries]

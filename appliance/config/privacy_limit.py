@@ -24,8 +24,8 @@ class Budget:
     """The limit that applies to a dataset.
 
     Attributes:
-        set_by: the dataset whose ``epsilon`` it is.
-        names: the datasets that share it, including the one that it applies to.
+        set_by: the dataset whose ``epsilon`` sets the limit.
+        names: the dataset itself, followed by the other datasets that share the limit.
     """
 
     epsilon: float
@@ -47,41 +47,51 @@ def data_paths(data: Data) -> list[Path]:
         for value in data.node_config.values():
             text = str(value).removeprefix("file://")
             # A relative path starts in the program's own directory, and a lone slash is a separator.
-            if text.startswith("/") and text.strip("/") and "\0" not in text:
+            is_absolute_path = text.startswith("/") and text.strip("/") != ""
+            if is_absolute_path and "\0" not in text:
                 paths.append(Path(text))
     return paths
 
 
 def find_budget(name: DataName, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> Budget | None:
     """Return a dataset's effective budget, or None if it has none. Only links that the caller can see count."""
-    limits = {each: data.epsilon for each, data in datasets.items() if data.epsilon is not None}
+    limits = {dataset: data.epsilon for dataset, data in datasets.items() if data.epsilon is not None}
     if name not in datasets or not limits:
         return None
 
     files = FileSet(data_paths(datasets[name]), lists_directories=lists_directories)
     names = [name]
     for other, data in datasets.items():
-        if other != name and files.overlaps(FileSet(data_paths(data), lists_directories=lists_directories)):
+        if other == name:
+            continue
+        other_files = FileSet(data_paths(data), lists_directories=lists_directories)
+        if files.overlaps(other_files):
             names.append(other)
 
-    limited = [each for each in names if each in limits]
+    limited = [dataset for dataset in names if dataset in limits]
     if not limited:
         return None
-    strictest = min(limited, key=lambda each: limits[each])
+    strictest = min(limited, key=lambda dataset: limits[dataset])
     return Budget(epsilon=limits[strictest], set_by=strictest, names=tuple(names))
 
 
 def describe_exemption(study: Study, datasets: Mapping[DataName, Data], *, lists_directories: bool = True) -> str:
-    """Return the warning for a study that only another name's budget excludes; empty for any other study.
+    """Return the warning for a study that only another dataset's budget excludes; empty for any other study.
 
-    Releases up to 0.4 ran such a study, so it may continue. The caller must check that its approval is that old.
+    Releases up to 0.4 ran these studies, so they may continue. The caller must check that the approval predates 0.5.
     """
     name = study.task.data
     budget = find_budget(name, datasets, lists_directories=lists_directories)
-    if budget is None or find_budget_conflict(study, {name: datasets[name]}, lists_directories=False):
+    if budget is None:
         return ""
-    if not find_budget_conflict(study, datasets, lists_directories=lists_directories):
+
+    own_conflict = find_budget_conflict(study, {name: datasets[name]}, lists_directories=False)
+    if own_conflict:
         return ""
+    shared_conflict = find_budget_conflict(study, datasets, lists_directories=lists_directories)
+    if not shared_conflict:
+        return ""
+
     return (
         f"the study {study.name} was approved before release 0.5; if it has begun here, it continues outside the "
         f"privacy budget of its files ({budget.key}); to leave it, run p2pfl-node study refuse {study.name}"
@@ -111,8 +121,10 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lis
             f"the study {study.name} has no privacy budget, but this site requires one for the data {name} ({key}): "
             "add privacy.epsilon to the study"
         )
+
     # No ledger stops a script at the limit, so the whole study must fit.
-    if task_type(study.task).runs_program and (privacy.epsilon > limit or privacy.delta > LIMIT_DELTA):
+    exceeds_limit = privacy.epsilon > limit or privacy.delta > LIMIT_DELTA
+    if task_type(study.task).runs_program and exceeds_limit:
         return (
             f"the study {study.name} lets a script spend epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, but "
             f"this site allows {limit:g} at {LIMIT_DELTA:g} ({key}): lower privacy.epsilon or privacy.delta"

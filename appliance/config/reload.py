@@ -1,5 +1,6 @@
 """Configuration reload: splits changes into those that apply immediately and those that need a restart. No I/O."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import msgspec
@@ -18,7 +19,7 @@ class ReloadResult:
     """Result of reloading the configuration file.
 
     Attributes:
-        config: the effective configuration: the old one with the new values of ``RELOADABLE_KEYS``.
+        config: the running configuration, with the new values of ``RELOADABLE_KEYS``.
         applied: descriptions of the applied changes, in the form "section.key: old -> new".
         needs_restart: all other changed keys, which take effect at the next restart.
     """
@@ -30,23 +31,37 @@ class ReloadResult:
 
 def merge_reloadable(old: Config, new: Config) -> ReloadResult:
     """Compare the running configuration with the new one, and apply the changes to reloadable keys."""
-    applied, needs_restart, sections = [], [], {}
-    for name in old.__struct_fields__:
-        before, after = getattr(old, name), getattr(new, name)
-        if before == after:
+    applied = []
+    needs_restart = []
+    sections = {}
+    new_sections = msgspec.structs.asdict(new)
+    for name, old_section in msgspec.structs.asdict(old).items():
+        new_section = new_sections[name]
+        if old_section == new_section:
             continue
-        if not isinstance(before, msgspec.Struct):
+        if not isinstance(old_section, msgspec.Struct):
             needs_restart.append(name)
             continue
-        changed = [key for key in before.__struct_fields__ if getattr(before, key) != getattr(after, key)]
-        reloadable = [key for key in changed if key in RELOADABLE_KEYS.get(name, ())]
-        sections[name] = msgspec.structs.replace(before, **{key: getattr(after, key) for key in reloadable})
-        applied += [
-            f"{name}.{key}: {_format_value(getattr(before, key))} -> {_format_value(getattr(after, key))}"
-            for key in reloadable
-        ]
-        needs_restart += [f"{name}.{key}" for key in changed if key not in reloadable]
-    return ReloadResult(msgspec.structs.replace(old, **sections), applied, needs_restart)
+
+        reloaded = {}
+        for key, before, after in _changed_keys(old_section, new_section):
+            if key in RELOADABLE_KEYS.get(name, ()):
+                reloaded[key] = after
+                applied.append(f"{name}.{key}: {_format_value(before)} -> {_format_value(after)}")
+            else:
+                needs_restart.append(f"{name}.{key}")
+        sections[name] = msgspec.structs.replace(old_section, **reloaded)
+
+    config = msgspec.structs.replace(old, **sections)
+    return ReloadResult(config=config, applied=applied, needs_restart=needs_restart)
+
+
+def _changed_keys(old: msgspec.Struct, new: msgspec.Struct) -> Iterator[tuple[str, object, object]]:
+    """Yield each key that differs between two versions of a section, with its old value and its new value."""
+    new_values = msgspec.structs.asdict(new)
+    for key, old_value in msgspec.structs.asdict(old).items():
+        if old_value != new_values[key]:
+            yield key, old_value, new_values[key]
 
 
 def _format_value(value: object) -> str:

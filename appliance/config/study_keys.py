@@ -16,7 +16,7 @@ class KeyRule:
 
     Attributes:
         text: follows the key in a message. It begins with "has no effect" only if that is certain.
-        holds: whether a study is such a case. It never raises: another member's study can have any options.
+        holds: whether the rule applies to a study. It never raises: another member's study can have any options.
         is_warning: false if the key most likely has its effect, so that the message is only a note.
         is_settled_by_dry_run: whether a dry run, which loads the task's code, gives an exact warning instead.
     """
@@ -28,7 +28,15 @@ class KeyRule:
 
 
 KeyRules = dict[str, tuple[KeyRule, ...]]
-"""The rules of each key, by its dotted name. The first one that holds is reported."""
+"""The rules of each key, by the key's dotted name. The first rule that holds is reported."""
+
+
+def _ends_within_patience(study: Study) -> bool:
+    if study.rounds.last is None:
+        return False
+    patience = study.rounds.patience or 0
+    return patience >= study.rounds.last
+
 
 ALWAYS_APPLIES: tuple[KeyRule, ...] = ()
 
@@ -52,7 +60,7 @@ _NEEDS_PROPORTION = KeyRule(
 )
 _NEEDS_MORE_ROUNDS = KeyRule(
     text="has no effect unless it is less than rounds.last, where the study ends in any case",
-    holds=lambda study: study.rounds.last is not None and (study.rounds.patience or 0) >= study.rounds.last,
+    holds=_ends_within_patience,
 )
 _NEEDS_EPSILON = KeyRule(
     text="has no effect without privacy.epsilon; this study has no differential privacy",

@@ -8,9 +8,10 @@ from appliance.protocol.study import Study
 
 
 def study_variant(study: Study, rounds: int, aggregation: Aggregation) -> Study:
-    """Return the study with these settings, adapting the keys that their strategy would refuse."""
+    """Return the study with this number of rounds and this aggregation. Keys that the strategy rejects are adapted."""
     defaults = asdict(Aggregation())
-    aggregation = replace(aggregation, **{key: defaults[key] for key in aggregation.unused_keys})
+    reset_keys = {key: defaults[key] for key in aggregation.unused_keys}
+    aggregation = replace(aggregation, **reset_keys)
 
     privacy = study.privacy
     if aggregation.tolerated_attackers:  # a robust strategy compares single updates

@@ -48,13 +48,18 @@ class Split(Section, frozen=True):
 
     @property
     def start_time(self) -> float | None:
-        """``start`` as a number; a date counts in days since 1970. Raises ValueError."""
+        """``start`` as a number, or None if it is unset. A date counts in days since 1970. Raises ValueError."""
+        if self.start is UNSET:
+            return None
         if not isinstance(self.start, str):
-            return None if self.start is UNSET else self.start
+            return self.start
         if self.start.isdigit():  # ISO 8601 would read 20240101 as a date, but a table has it as a number
             return float(self.start)
+
         moment = datetime.fromisoformat(self.start)
-        return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() / _SECONDS_PER_DAY
+        if moment.tzinfo is None:
+            moment = moment.replace(tzinfo=UTC)
+        return moment.timestamp() / _SECONDS_PER_DAY
 
 
 class Options(Section, frozen=True):
@@ -75,7 +80,7 @@ class Options(Section, frozen=True):
         unlisted_buckets: the number of hash buckets for the values that a category's list lacks. The default is one.
         calibrate: whether a network's prediction interval is calibrated on the validation rows.
         optional: feature columns that a site's table may lack. All their values are then missing.
-        reader: the version of the rules for reading tables. Without it, they are those of version 0.3.
+        reader: the version of the rules for reading tables. If unset, the rules of release 0.3 apply.
     """
 
     label: str
@@ -99,7 +104,7 @@ class Options(Section, frozen=True):
 
     @property
     def untyped(self) -> list[str]:
-        """The columns that are both numeric and hashed: each value counts as a number if it is one."""
+        """The columns that are both numeric and hashed. A value that parses as a number counts as a number."""
         return [name for name in self.numbers if isinstance(self.categories.get(name), int)]
 
     @property
@@ -110,9 +115,16 @@ class Options(Section, frozen=True):
 
     @property
     def code_counts(self) -> list[int]:
-        """The number of codes of each categorical feature, including 0 for a missing value."""
-        unlisted = self.unlisted_buckets or 1
-        return [1 + (each if isinstance(each, int) else len(each) + unlisted) for each in self.categories.values()]
+        """The number of codes of each categorical feature, including the code 0 for a missing value."""
+        unlisted_buckets = self.unlisted_buckets or 1
+        counts = []
+        for encoding in self.categories.values():
+            if isinstance(encoding, int):  # a number of hash buckets
+                value_codes = encoding
+            else:
+                value_codes = len(encoding) + unlisted_buckets
+            counts.append(1 + value_codes)
+        return counts
 
     @property
     def layer_widths(self) -> list[int]:
@@ -126,76 +138,118 @@ class Options(Section, frozen=True):
     def bounds(self) -> tuple[float | None, float | None]:
         """The min and max of the regression target; None where there is no bound."""
         if isinstance(self.range, Bounds):
-            low, high = self.range.min, self.range.max
-            return None if low is UNSET else low, None if high is UNSET else high
+            low = None if self.range.min is UNSET else self.range.min
+            high = None if self.range.max is UNSET else self.range.max
+            return low, high
         return self.range or (None, None)
 
     @property
     def schema(self) -> Schema:
         """The schema of the models that these options define."""
-        categories = {name: each if isinstance(each, int) else tuple(each) for name, each in self.categories.items()}
-        has_lists = any(isinstance(each, tuple) for each in categories.values())
-        unlisted = (self.unlisted_buckets or 1) if has_lists else 1
-        return Schema(self.label, self.numbers, categories, tuple(self.classes), unlisted)
+        categories: dict[str, tuple[str, ...] | int] = {}
+        for name, encoding in self.categories.items():
+            categories[name] = encoding if isinstance(encoding, int) else tuple(encoding)
+
+        unlisted = 1
+        has_lists = any(isinstance(encoding, tuple) for encoding in categories.values())
+        if has_lists and self.unlisted_buckets:
+            unlisted = self.unlisted_buckets
+
+        return Schema(
+            label=self.label,
+            numbers=self.numbers,
+            categories=categories,
+            classes=tuple(self.classes),
+            unlisted_buckets=unlisted,
+        )
 
     @property
     def protocol_2_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.2 can't read."""
-        return ["range"] * isinstance(self.range, Bounds) + ["split"] * (self.split is not UNSET)
+        keys = []
+        if isinstance(self.range, Bounds):
+            keys.append("range")
+        if self.split is not UNSET:
+            keys.append("split")
+        return keys
 
     @property
     def protocol_3_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.3 can't read."""
-        keys = ("model", "trees", "unlisted_buckets", "calibrate", "optional", "reader")
-        untyped = [f"categories.{escape_unprintable(name)}, which is in numbers too," for name in self.untyped]
-        lists = {"classes": self.classes, **{f"categories.{name}": each for name, each in self.categories.items()}}
-        cased = [
-            f"{escape_unprintable(key)}, whose values differ only in case,"
-            for key, values in lists.items()
-            if isinstance(values, list) and len({*map(normalize_value, values)}) < len(values)
-        ]
-        return [key for key in keys if getattr(self, key) is not UNSET] + untyped + cased
+        added_options = {
+            "model": self.model,
+            "trees": self.trees,
+            "unlisted_buckets": self.unlisted_buckets,
+            "calibrate": self.calibrate,
+            "optional": self.optional,
+            "reader": self.reader,
+        }
+        keys = [key for key, value in added_options.items() if value is not UNSET]
+
+        for name in self.untyped:
+            keys.append(f"categories.{escape_unprintable(name)}, which is in numbers too,")
+
+        value_lists = {"classes": self.classes, **_category_lists(self)}
+        for key, values in value_lists.items():
+            normalized = set(map(normalize_value, values))
+            if len(normalized) < len(values):
+                keys.append(f"{escape_unprintable(key)}, whose values differ only in case,")
+        return keys
+
+
+def _category_lists(options: Options) -> dict[str, list[str]]:
+    """Return the values of each categorical column that lists its values, by the key ``categories.NAME``."""
+    return {f"categories.{name}": values for name, values in options.categories.items() if isinstance(values, list)}
 
 
 def parse_options(options: Mapping[str, object]) -> Options:
     """Validate the options and return them as ``Options``. Raises OperatorError."""
     if not options:
         raise OperatorError("task.options: is missing; it must name the table's label and feature columns")
+
     content = _stringify_options(options)
     try:
         parsed = msgspec.convert(content, Options)
     except msgspec.ValidationError as error:
         raise OperatorError(f"task.options.{format_validation_error(error, content, Options)}") from None
+
     if not parsed.numbers and not parsed.categories:
         raise OperatorError("task.options: numbers and categories are missing; name at least one feature column")
-    for key, names in (
-        ("classes", parsed.classes),
-        ("label, numbers and categories", [parsed.label, *parsed.typed_numbers, *parsed.categories]),
-        ("numbers", parsed.untyped),
-        *((f"categories.{name}", values) for name, values in parsed.categories.items() if isinstance(values, list)),
-    ):
-        if duplicate := _first_duplicate(names, ignores_case=key.startswith(("label", "numbers"))):
-            raise OperatorError(
-                f"task.options.{escape_unprintable(key)}: {escape_unprintable(duplicate)} is listed twice"
-            )
-    if (
-        problem := _validate_model(parsed, options)
-        or _validate_regression_options(parsed)
-        or _validate_split(parsed, options)
-    ):
+
+    _reject_duplicates("classes", parsed.classes, ignores_case=False)
+    columns = [parsed.label, *parsed.typed_numbers, *parsed.categories]
+    _reject_duplicates("label, numbers and categories", columns, ignores_case=True)
+    _reject_duplicates("numbers", parsed.untyped, ignores_case=True)
+    for key, values in _category_lists(parsed).items():
+        _reject_duplicates(key, values, ignores_case=False)
+
+    problem = _find_model_error(parsed, options) or _find_regression_error(parsed) or _find_split_error(parsed, options)
+    if problem:
         raise OperatorError(f"task.options.{problem}")
     if parsed.class_weights is not None and len(parsed.class_weights) != len(parsed.classes):
         raise OperatorError(f"task.options.class_weights: must be {len(parsed.classes)} numbers, one for each class")
-    if unknown := set(parsed.optional or ()) - {*parsed.numbers, *parsed.categories}:
-        raise OperatorError(f"task.options.optional: {escape_unprintable(min(unknown))} is not a feature column")
+
+    features = {*parsed.numbers, *parsed.categories}
+    optional = set(parsed.optional or ())
+    if unknown := optional - features:
+        column = escape_unprintable(min(unknown))
+        raise OperatorError(f"task.options.optional: {column} is not a feature column")
     return parsed
 
 
-def _validate_model(options: Options, given: Mapping[str, object]) -> str:
+def _reject_duplicates(key: str, names: list[str], *, ignores_case: bool) -> None:
+    if duplicate := _first_duplicate(names, ignores_case=ignores_case):
+        raise OperatorError(f"task.options.{escape_unprintable(key)}: {escape_unprintable(duplicate)} is listed twice")
+
+
+def _find_model_error(options: Options, given: Mapping[str, object]) -> str:
+    """Return why an option does not suit the type of model, or "". ``given`` has the options without defaults."""
     if options.model == "trees":
-        return next(
-            (f"{key}: has no effect on trees; remove it" for key in ("hidden", "calibrate") if key in given), ""
-        )
+        for key in ("hidden", "calibrate"):
+            if key in given:
+                return f"{key}: has no effect on trees; remove it"
+        return ""
+
     if options.trees is not UNSET:
         return 'trees: has no effect on a network; remove it, or set model = "trees"'
     if options.classes and options.calibrate is not UNSET:
@@ -203,33 +257,52 @@ def _validate_model(options: Options, given: Mapping[str, object]) -> str:
     return ""
 
 
-def _validate_regression_options(options: Options) -> str:
+def _find_regression_error(options: Options) -> str:
+    """Return why ``class_weights`` or ``range`` is invalid for the target; empty if both are valid."""
     if not options.classes and options.class_weights is not None:
         return "class_weights: has no effect without classes; remove it, or name the classes of the label"
+
     if options.range is UNSET:
         return ""
     if options.classes:
         return "range: has no effect on classes; remove it, or remove classes for regression"
     low, high = options.bounds
-    given = [bound for bound in (low, high) if bound is not None]
-    if given and max(map(abs, given)) <= MAX_TARGET and (len(given) == 1 or given[0] < given[1]):
+    if _is_valid_range(low, high):
         return ""
     return "range: must be the minimum and maximum of the target, such as [0, 100000], or one bound: { min = 0 }"
 
 
-def _validate_split(options: Options, given: Mapping[str, object]) -> str:
+def _is_valid_range(low: float | None, high: float | None) -> bool:
+    magnitudes = [abs(bound) for bound in (low, high) if bound is not None]
+    if not magnitudes:
+        return False
+
+    is_ordered = low is None or high is None or low < high
+    return is_ordered and max(magnitudes) <= MAX_TARGET
+
+
+def _find_split_error(options: Options, given: Mapping[str, object]) -> str:
+    """Return why ``split`` is invalid; empty if it is valid. ``given`` has the options without defaults."""
     split = options.split
     if split is UNSET:
         return ""
-    if split.time is UNSET and (split.group is UNSET or split.start is not UNSET):
+
+    lacks_column = split.group is UNSET and split.time is UNSET
+    start_lacks_time = split.start is not UNSET and split.time is UNSET
+    if lacks_column or start_lacks_time:
         return 'split: must name a column, such as { group = "patient" } or { time = "admitted" }; start needs time'
-    if normalize_value(options.label) in {normalize_value(name) for name in (split.group, split.time) if name}:
+
+    split_columns = {normalize_value(name) for name in (split.group, split.time) if name}
+    if normalize_value(options.label) in split_columns:
         return "split: can't use the label; name a column of identifiers or of times"
+
     try:
         has_start = split.start_time is not None
     except ValueError:
         return 'split.start: must be a number, or a date in quotes such as "2024-01-01"'
-    return "held_out: has no effect with split.start; remove one of them" if has_start and "held_out" in given else ""
+    if has_start and "held_out" in given:
+        return "held_out: has no effect with split.start; remove one of them"
+    return ""
 
 
 def find_privacy_conflict(options: Options) -> str:
@@ -239,17 +312,28 @@ def find_privacy_conflict(options: Options) -> str:
             "task.options.range: regression with privacy.epsilon needs both bounds of the target, "
             "such as range = [0, 100000]; choose them without looking at the data"
         )
+
+    split = options.split
+    if not split or not split.time:
+        return ""
     # The guarantee holds only if no row can move other rows between the training set and the validation set.
-    if options.split and options.split.time and (options.split.group or options.split.start is UNSET):
+    if split.group or split.start is UNSET:
         return "task.options.split: with privacy.epsilon, a split by time needs start, and can't have a group"
     return ""
 
 
 def _first_duplicate(names: list[str], *, ignores_case: bool) -> str | None:
     """Return the first name that occurs more than once after normalization."""
-    keys = [*map(normalize_value, names)] if ignores_case else listed_keys(names)
-    count = Counter(keys)
-    return next((name for name, key in zip(names, keys, strict=True) if count[key] > 1), None)
+    if ignores_case:
+        keys = list(map(normalize_value, names))
+    else:
+        keys = listed_keys(names)
+
+    counts = Counter(keys)
+    for name, key in zip(names, keys, strict=True):
+        if counts[key] > 1:
+            return name
+    return None
 
 
 def _stringify_options(options: Mapping[str, object]) -> dict[str, object]:
@@ -257,6 +341,7 @@ def _stringify_options(options: Mapping[str, object]) -> dict[str, object]:
     result = dict(options)
     if "classes" in result:
         result["classes"] = _stringify_values(result["classes"])
+
     categories = result.get("categories")
     if isinstance(categories, dict):
         result["categories"] = {name: _stringify_values(values) for name, values in categories.items()}
@@ -264,6 +349,14 @@ def _stringify_options(options: Mapping[str, object]) -> dict[str, object]:
 
 
 def _stringify_values(values: object) -> object:
+    """Return a list with its numbers and booleans as lowercase strings. Anything but a list is returned unchanged."""
     if not isinstance(values, list):
         return values
-    return [str(value).lower() if isinstance(value, int | float) else value for value in values]
+
+    converted = []
+    for value in values:
+        if isinstance(value, int | float):
+            converted.append(str(value).lower())
+        else:
+            converted.append(value)
+    return converted

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from msgspec import UNSET, Struct
+from msgspec.structs import asdict
 
 from appliance.common.invisible_characters import is_visible
 from appliance.config.config import Config
-from appliance.protocol.settings import Member
+from appliance.protocol.settings import Cluster, Data, Member
 
 Value = str | int | float | bool | Path | tuple[str, ...] | list["Value"] | dict[str, "Value"]
 
@@ -32,21 +33,14 @@ _DATA_COMMENT = "# A dataset: the name that studies use for it, and its location
 
 def render(config: Config) -> str:
     """Render a configuration as TOML that parses to the same configuration."""
-    members = config.cluster.members
     parts = [
         HEADER,
         render_pairs({"node": config.node, "state": config.state}),
-        _render_table("cluster", {"name": config.cluster.name, **_cluster_options(config)}),
-        "".join(
-            f"\n[cluster.members.{format_key(name)}]\n{render_pairs(_member_fields(member))}"
-            for name, member in members.items()
-        ),
+        _render_table("cluster", _cluster_fields(config.cluster)),
+        "".join(_render_member(name, member) for name, member in config.cluster.members.items()),
         _render_table("identity", _fields(config.identity)),
         render_section("studies", config.studies, always_show=("accept",)),
-        "".join(
-            f"\n{_DATA_COMMENT}[data.{format_key(name)}]\n{render_pairs(_fields(data))}"
-            for name, data in config.data.items()
-        ),
+        "".join(_render_dataset(name, data) for name, data in config.data.items()),
         render_section("network", config.network),
         render_section("trainer", config.trainer),
         render_section("models", config.models),
@@ -58,35 +52,53 @@ def render(config: Config) -> str:
     return "".join(parts)
 
 
-def _member_fields(member: Member) -> dict[str, Value]:
+def _render_member(name: str, member: Member) -> str:
     fields = _fields(member)
-    if member.consensus_port == Member(member.host).consensus_port:
+    defaults = Member(host=member.host)
+    if member.consensus_port == defaults.consensus_port:
         del fields["consensus_port"]
-    return fields
+    return f"\n[cluster.members.{format_key(name)}]\n{render_pairs(fields)}"
+
+
+def _render_dataset(name: str, data: Data) -> str:
+    pairs = render_pairs(_fields(data))
+    return f"\n{_DATA_COMMENT}[data.{format_key(name)}]\n{pairs}"
 
 
 def render_section(name: str, content: Struct, always_show: tuple[str, ...] = (), *, has_comment: bool = True) -> str:
-    """Render a table with the non-default keys and those in ``always_show``. Return "" if there are none."""
-    defaults = type(content)()
-    fields = {
-        key: value for key, value in _fields(content).items() if key in always_show or value != getattr(defaults, key)
-    }
-    return _render_table(name, fields, has_comment=has_comment) if fields else ""
+    """Render a table with the non-default keys and the keys in ``always_show``. Return "" if there are no keys."""
+    section_type = type(content)
+    defaults = asdict(section_type())
+
+    fields = {}
+    for key, value in _fields(content).items():
+        if key in always_show or value != defaults[key]:
+            fields[key] = value
+
+    if not fields:
+        return ""
+    return _render_table(name, fields, has_comment=has_comment)
 
 
-def _cluster_options(config: Config) -> "dict[str, Value]":
-    options: dict[str, Value] = {"join": True} if config.cluster.join else {}
-    return options if config.cluster.protocol == 1 else {**options, "protocol": config.cluster.protocol}
+def _cluster_fields(cluster: Cluster) -> dict[str, Value]:
+    fields: dict[str, Value] = {"name": cluster.name}
+    if cluster.join:
+        fields["join"] = True
+    if cluster.protocol != 1:
+        fields["protocol"] = cluster.protocol
+    return fields
 
 
 def _render_table(name: str, fields: Mapping[str, Value], *, has_comment: bool = True) -> str:
-    comment = f"# {_SECTION_COMMENTS[name]}\n" if has_comment and name in _SECTION_COMMENTS else ""
+    comment = ""
+    if has_comment and name in _SECTION_COMMENTS:
+        comment = f"# {_SECTION_COMMENTS[name]}\n"
     return f"\n{comment}[{name}]\n{render_pairs(fields)}"
 
 
 def _fields(section: Struct) -> dict[str, Value]:
     """Return a section's fields, omitting None and unset values: TOML has no null."""
-    values = {key: getattr(section, key) for key in section.__struct_fields__}
+    values = asdict(section)
     return {key: value for key, value in values.items() if value is not None and value is not UNSET}
 
 
@@ -98,37 +110,55 @@ def render_pairs(fields: Mapping[str, Value]) -> str:
 def _format_lines(value: Value) -> str:
     """Render a value. Each table in a list gets its own line."""
     if isinstance(value, list) and any(isinstance(item, dict) for item in value):
-        return "[\n" + "".join(f"    {format_value(item)},\n" for item in value) + "]"
+        lines = "".join(f"    {format_value(item)},\n" for item in value)
+        return f"[\n{lines}]"
     return format_value(value)
 
 
 def render_nested_table(header: str, content: Mapping[str, Any]) -> str:
     """Render a nested table. Subtables that contain tables get their own header, to keep lines short."""
-    subtables = {
-        key: value
-        for key, value in content.items()
-        if isinstance(value, dict) and any(isinstance(item, dict) for item in value.values())
-    }
-    inline = {key: value for key, value in content.items() if key not in subtables}
-    return f"\n[{header}]\n{render_pairs(inline)}" + "".join(
-        render_nested_table(f"{header}.{format_key(key)}", subtables[key]) for key in subtables
-    )
+    subtables = {}
+    inline = {}
+    for key, value in content.items():
+        contains_tables = isinstance(value, dict) and any(isinstance(item, dict) for item in value.values())
+        if contains_tables:
+            subtables[key] = value
+        else:
+            inline[key] = value
+
+    table = f"\n[{header}]\n{render_pairs(inline)}"
+    nested = (render_nested_table(f"{header}.{format_key(key)}", subtable) for key, subtable in subtables.items())
+    return table + "".join(nested)
 
 
 def format_key(name: str) -> str:
     """Quote a key unless it is a valid bare key. An unquoted dot, for example, would denote a subtable."""
-    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else format_value(name)
+    if re.fullmatch(r"[A-Za-z0-9_-]+", name):
+        return name
+    return format_value(name)
 
 
 def format_value(value: Value) -> str:
     """Render a value on one line."""
     if isinstance(value, str | Path):
-        escaped = "".join(
-            char if is_visible(char) and char not in '"\\' else f"\\U{ord(char):08x}" for char in str(value)
-        )
-        return f'"{escaped}"'
+        return _quote(str(value))
     if isinstance(value, tuple | list):
-        return f"[{', '.join(map(format_value, value))}]"
+        items = ", ".join(map(format_value, value))
+        return f"[{items}]"
     if isinstance(value, dict):
-        return f"{{{', '.join(f'{format_key(key)} = {format_value(item)}' for key, item in value.items())}}}"
-    return str(value).lower() if isinstance(value, bool) else repr(value)
+        pairs = ", ".join(f"{format_key(key)} = {format_value(item)}" for key, item in value.items())
+        return "{" + pairs + "}"
+    if isinstance(value, bool):
+        return str(value).lower()
+    return repr(value)
+
+
+def _quote(text: str) -> str:
+    """Return a TOML string, with an escape sequence for each quote, backslash and invisible character."""
+    escaped = []
+    for char in text:
+        if is_visible(char) and char not in '"\\':
+            escaped.append(char)
+        else:
+            escaped.append(f"\\U{ord(char):08x}")
+    return '"' + "".join(escaped) + '"'

@@ -14,6 +14,8 @@ from appliance.system.socket_auth import permission_hint
 
 T = TypeVar("T")
 
+_STRING_OR_COMMENT = r"""\"(\\.|[^"\\\n])*"|'[^'\n]*'|#.*"""
+
 
 def read_config_text(path: Path, hint: str = "") -> str:
     """Return a file's text without any byte order mark. Raises ConfigurationError.
@@ -35,9 +37,8 @@ def convert_typed(content: dict[str, object], target_type: type[T], path: Path |
     try:
         return msgspec.convert(content, target_type, dec_hook=_decode_path)
     except msgspec.ValidationError as error:
-        raise ConfigurationError(
-            f"{path}: {format_validation_error(error, content, target_type, _decode_path)}"
-        ) from None
+        problem = format_validation_error(error, content, target_type, hook=_decode_path)
+        raise ConfigurationError(f"{path}: {problem}") from None
 
 
 def parse_toml(text: str, path: Path | str) -> dict[str, object]:
@@ -45,9 +46,8 @@ def parse_toml(text: str, path: Path | str) -> dict[str, object]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigurationError(
-            f"{path}: is not valid TOML: {escape_unprintable(str(error))}{_hint(text, error)}"
-        ) from None
+        problem = escape_unprintable(str(error))
+        raise ConfigurationError(f"{path}: is not valid TOML: {problem}{_hint(text, error)}") from None
     except RecursionError:
         raise ConfigurationError(f"{path}: is not valid TOML: arrays or tables are nested too deeply") from None
     except ValueError:
@@ -60,9 +60,18 @@ def _hint(text: str, error: tomllib.TOMLDecodeError) -> str:
     position = re.search(r"at line (\d+), column (\d+)", str(error))
     if position is None:
         return ""
-    lines, column = text.split("\n")[: int(position[1])], int(position[2]) - 1
-    before = re.sub(r"""\"(\\.|[^"\\\n])*"|'[^'\n]*'|#.*""", "", "\n".join([*lines[:-1], lines[-1][:column]]))
-    if before.count("{") > before.count("}") and lines[-1][column:].strip()[:1] in {"", "#", "}"}:
+
+    line_number = int(position[1])
+    column = int(position[2]) - 1
+    *earlier_lines, line = text.split("\n")[:line_number]
+
+    text_before = "\n".join([*earlier_lines, line[:column]])
+    syntax_before = re.sub(_STRING_OR_COMMENT, "", text_before)
+    is_in_inline_table = syntax_before.count("{") > syntax_before.count("}")
+
+    rest_of_line = line[column:].strip()
+    ends_line_or_table = not rest_of_line or rest_of_line.startswith(("#", "}"))
+    if is_in_inline_table and ends_line_or_table:
         return "; a table in { } must be on one line, without a last comma; or give it a [section] of its own"
     return ""
 
@@ -70,6 +79,12 @@ def _hint(text: str, error: tomllib.TOMLDecodeError) -> str:
 def _decode_path(target_type: type, value: object) -> object:
     if target_type is Path and isinstance(value, str) and value:
         return Path(value)
+
     # Don't print tables and arrays: with dotted keys, their depth is limited only by the file's length.
-    actual = "`object`" if isinstance(value, dict) else "`array`" if isinstance(value, list) else repr(value)
+    if isinstance(value, dict):
+        actual = "`object`"
+    elif isinstance(value, list):
+        actual = "`array`"
+    else:
+        actual = repr(value)
     raise ValueError(f"Expected a path, got {actual}")

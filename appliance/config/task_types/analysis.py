@@ -4,7 +4,7 @@ from appliance.config.task_types.base import TaskType
 
 
 class Analysis(TaskType):
-    """An analysis that a user has written, and the base class of the built-in one."""
+    """An analysis that a user has written. It is also the base class of the built-in analysis."""
 
     noun = "an analysis"
     local_model = None

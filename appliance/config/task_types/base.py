@@ -18,10 +18,10 @@ class TaskType:
 
     Attributes:
         noun: the type's name in messages.
-        source: the ``data.source`` that it reads; None if its code decides.
-        needs_options: whether it can't run without ``task.options``, which describe the data.
-        has_feature_columns: whether its options are ``tabular_options.Options``, which name a label and features.
-        declares_totals: whether it is an analysis whose options alone show which rows and totals it uses.
+        source: the ``data.source`` that the task reads; None if the task's code decides.
+        needs_options: whether the task requires ``task.options``, which describe the data.
+        has_feature_columns: whether the options are ``tabular_options.Options``, which name a label and features.
+        declares_totals: whether the task is an analysis whose options alone show which rows and totals it uses.
         imports_code: whether ``task.name`` refers to a user's module, which the trainer imports.
         runs_program: whether a program trains through the site API, instead of the built-in trainer.
         program_imports: the packages that the program's interpreter needs, besides those that its code imports.
@@ -63,7 +63,7 @@ class TaskType:
 
     @property
     def entry_point(self) -> str:
-        """What runs from a bundle, in the words of the review."""
+        """The code that runs from a bundle, as the review of a study names it."""
         return self.task.name
 
     @property
@@ -91,8 +91,9 @@ class TaskType:
         validate_paths([*bundle.files, *self.task.files])
 
     def _validate_entry_point(self, bundle: Bundle) -> None:
-        module = self.task.name.partition(":")[0].replace(".", "/")
-        has_module = f"{module}.py" in bundle.files or f"{module}/__init__.py" in bundle.files
+        module, _, _factory = self.task.name.partition(":")
+        module_path = module.replace(".", "/")
+        has_module = f"{module_path}.py" in bundle.files or f"{module_path}/__init__.py" in bundle.files
         if ":" not in self.task.name or not has_module:
             raise OperatorError("task.name: must be MODULE:FACTORY, with a module among the files of task.bundle")
 

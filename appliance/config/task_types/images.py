@@ -19,7 +19,8 @@ class Images(TaskType):
 
     def validate(self, study: Study) -> None:
         options = parse_image_options(self.task, is_private=study.privacy.epsilon is not None)
-        if options.freeze and options.weights is None and study.initial is None:
+        has_trained_weights = options.weights is not None or study.initial is not None
+        if options.freeze and not has_trained_weights:
             raise OperatorError("task.options.freeze: would keep a random backbone; set task.options.weights")
 
     def schema(self) -> Schema:

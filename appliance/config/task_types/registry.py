@@ -30,4 +30,6 @@ def task_type(task: TaskSettings) -> TaskType:
         return Trees(task)
     if task.name == FLOWER_TASK and task.bundle:  # an installed plug-in may have the same name
         return FlowerApp(task)
-    return _BY_NAME.get(task.name, Plugin)(task)
+
+    type_class = _BY_NAME.get(task.name, Plugin)
+    return type_class(task)

@@ -39,13 +39,18 @@ class Tabular(TaskType):
 
     def validate_privacy(self) -> None:
         super().validate_privacy()
-        if conflict := find_privacy_conflict(parse_options(self.task.options)):
+        options = parse_options(self.task.options)
+        if conflict := find_privacy_conflict(options):
             raise OperatorError(conflict)
 
     def protocol_features(self) -> dict[str, int]:
         options = parse_options(self.task.options)
-        features = {f"this value of task.options.{key}": SCHEMA_VERSION for key in options.protocol_2_keys}
-        return features | {f"task.options.{key}": TABULAR_MODELS_VERSION for key in options.protocol_3_keys}
+        features = {}
+        for key in options.protocol_2_keys:
+            features[f"this value of task.options.{key}"] = SCHEMA_VERSION
+        for key in options.protocol_3_keys:
+            features[f"task.options.{key}"] = TABULAR_MODELS_VERSION
+        return features
 
     def schema(self) -> Schema:
         return parse_options(self.task.options).schema
