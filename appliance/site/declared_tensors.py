@@ -26,7 +26,7 @@ from appliance.site.float32_conversion import dtype_name, is_integer_dtype
 class DeclaredTensors:
     """A network's tensors. Methods raise RemoteError if a model does not fit them.
 
-    A model has all the exchanged tensors. It also has the frozen ones to which an earlier study gave other values.
+    A model has all the exchanged tensors. It also has the frozen tensors to which an earlier study gave other values.
     """
 
     def __init__(
@@ -40,116 +40,200 @@ class DeclaredTensors:
 
         Args:
             exchanged: the tensors that sites train or average, in the network's order.
-            statistics: the names of those that are not trained. None selects PyTorch's names.
+            statistics: the names of the exchanged tensors that are not trained. None selects PyTorch's names.
             frozen: the other parameters; None if they are unknown. ``digests`` reads their values on first use.
             others: the other entries that the network's state dict needs, each with the first name of its tensor.
         """
-        self.frozen, self._others = frozen, others or {}
-        self._statistics = (
-            None if statistics is None else {*([statistics] if isinstance(statistics, str) else statistics)}
-        )
-        self._is_declared = statistics is not None
+        self.frozen = frozen
+        self._others = others or {}
+
+        if isinstance(statistics, str):
+            statistics = [statistics]
+        self._statistics = None if statistics is None else {*statistics}
+        self._declares_roles = statistics is not None
+
         self.declare_exchanged(exchanged)
 
     def declare_exchanged(self, tensors: Mapping[str, Any]) -> None:
-        """Replace the exchanged tensors, from which the frozen ones are left out. Raises OperatorError."""
-        if tensors and (unknown := sorted(name for name in self._statistics or () if name not in tensors)):
-            raise OperatorError(f"statistics names {unknown[0]!r}, but the initial model has no such tensor")
-        tensors = {name: value for name, value in tensors.items() if name not in (self.frozen or ())}
-        if reserved := [name for name in tensors if name.startswith(STATE_PREFIX)]:
+        """Replace the exchanged tensors with ``tensors``, leaving out the frozen tensors. Raises OperatorError."""
+        if tensors and self._statistics:
+            unknown = sorted(name for name in self._statistics if name not in tensors)
+            if unknown:
+                raise OperatorError(f"statistics names {unknown[0]!r}, but the initial model has no such tensor")
+
+        frozen = self.frozen or {}
+        exchanged = {name: value for name, value in tensors.items() if name not in frozen}
+        if reserved := [name for name in exchanged if name.startswith(STATE_PREFIX)]:
             raise OperatorError(f"rename the tensor {reserved[0]}: {STATE_PREFIX} is the server optimizer's prefix")
-        self._shapes = {name: tuple(np.shape(value)) for name, value in tensors.items()}
-        dtypes = {name: dtype_name(value) for name, value in tensors.items()}
-        self.tensors = {
-            name: TensorDescription(name, dtype, _role(name, dtype, self._statistics)) for name, dtype in dtypes.items()
-        }
+
+        self._shapes = {name: tuple(np.shape(value)) for name, value in exchanged.items()}
+        descriptions: dict[str, TensorDescription] = {}
+        for name, value in exchanged.items():
+            dtype = dtype_name(value)
+            role = _role(name, dtype, self._statistics)
+            descriptions[name] = TensorDescription(name=name, dtype=dtype, role=role)
+        self.tensors: dict[str, TensorDescription] = descriptions
 
     @functools.cached_property
     def digests(self) -> dict[str, bytes]:
         """The digest of each frozen tensor."""
-        return {name: _tensor_digest(name, value) for name, value in (self.frozen or {}).items()}
+        frozen = self.frozen or {}
+        return {name: _tensor_digest(name, value) for name, value in frozen.items()}
 
     def initial_model(self, own: Arrays, given: bytes | None, metadata: Metadata | None = None) -> bytes:
         """Return a study's initial model with its description.
 
         Args:
-            own: the untrained values of the exchanged tensors. With ``given``, only of those that it lacks.
-            given: the model that the study's ``initial`` names.
+            own: the untrained values of the exchanged tensors. It needs only the tensors that ``given`` lacks.
+            given: the model that the study's ``initial`` names; None if the study has no ``initial``.
         """
-        origin = None if given is None else read_description(given)
-        arrays = {name: own[name] for name in self.tensors} if given is None else self._continue(own, given, origin)
-        tensors, has_roles = [*self.tensors.values()], self._is_declared
-        if not has_roles and origin is not None and origin.has_roles:
-            roles = {each.name: each.role for each in origin.tensors if each.role != "frozen"}
-            tensors = [TensorDescription(each.name, each.dtype, roles.get(each.name, each.role)) for each in tensors]
-            has_roles = True
+        if given is None:
+            origin = None
+            arrays = {name: own[name] for name in self.tensors}
+        else:
+            origin = read_description(given)
+            arrays = self._continue(own, given, origin)
+
+        description = self._describe(arrays, origin)
+        metadata = metadata or {}
+        return serialize_arrays(arrays, {**metadata, **description.to_metadata()})
+
+    def _describe(self, arrays: Arrays, origin: Description | None) -> Description:
+        """Return the description of an initial model. ``origin`` describes the model that it continues, if any."""
+        tensors, has_roles = self._describe_exchanged(origin)
         frozen = self.frozen or {}
-        tensors += [TensorDescription(name, dtype_name(frozen[name]), "frozen") for name in frozen if name in arrays]
-        has_roles |= any(each.role == "statistic" for each in tensors)
-        inherited = origin.frozen if origin else None
-        digest = inherited if self.frozen is None else _combine(self.digests, without=arrays)
-        tied = {name: first for name, first in self._others.items() if first in arrays}
-        omitted = len({*frozen, *self._others} - arrays.keys() - tied.keys())
-        unfrozen = () if origin is None else sorted(arrays.keys() - {each.name for each in origin.tensors})
-        description = Description(tuple(tensors), digest, has_roles, tied, omitted, tuple(unfrozen))
-        return serialize_arrays(arrays, {**(metadata or {}), **description.to_metadata()})
+        for name in frozen:
+            if name in arrays:
+                dtype = dtype_name(frozen[name])
+                tensors.append(TensorDescription(name=name, dtype=dtype, role="frozen"))
+
+        frozen_digest: str | None = None
+        if self.frozen is not None:
+            frozen_digest = _combine(self.digests, without=arrays)
+        elif origin is not None:
+            frozen_digest = origin.frozen
+
+        tied = {name: first_name for name, first_name in self._others.items() if first_name in arrays}
+        not_exchanged = {*frozen, *self._others}
+        omitted = not_exchanged - arrays.keys() - tied.keys()
+
+        unfrozen = []
+        if origin is not None:
+            origin_names = {tensor.name for tensor in origin.tensors}
+            unfrozen = sorted(arrays.keys() - origin_names)
+
+        return Description(
+            tensors=tuple(tensors),
+            frozen=frozen_digest,
+            has_roles=has_roles,
+            tied=tied,
+            omitted=len(omitted),
+            unfrozen=tuple(unfrozen),
+        )
+
+    def _describe_exchanged(self, origin: Description | None) -> tuple[list[TensorDescription], bool]:
+        """Return the exchanged tensors, and whether their roles are known.
+
+        If this site declares no roles, the tensors inherit their roles from ``origin``.
+        """
+        tensors = list(self.tensors.values())
+        if self._declares_roles:
+            return tensors, True
+        if origin is None or not origin.has_roles:
+            has_statistics = any(tensor.role == "statistic" for tensor in tensors)
+            return tensors, has_statistics
+
+        origin_roles = {tensor.name: tensor.role for tensor in origin.tensors if tensor.role != "frozen"}
+        inherited = []
+        for tensor in tensors:
+            role = origin_roles.get(tensor.name, tensor.role)
+            inherited.append(TensorDescription(name=tensor.name, dtype=tensor.dtype, role=role))
+        return inherited, True
 
     def _continue(self, own: Arrays, given: bytes, origin: Description | None) -> Arrays:
-        """Return the tensors of a study that starts from ``given``, which may freeze or unfreeze layers."""
+        """Return the tensors of a study that starts from ``given``. The study may freeze or unfreeze layers."""
         arrays = network_arrays(given)
         added = {name: own[name] for name in self._shapes if name not in arrays}
-        self._check_shapes({name: each.shape for name, each in (arrays | added).items()})
-        expected = origin.frozen if origin else None
-        if added and not (expected and self.frozen is not None):
-            hint = "; to unfreeze it, pass frozen=" if expected else ""
-            raise RemoteError(f"the model lacks the tensor {next(iter(added))}{hint}")
+        combined = arrays | added
+        self._check_shapes({name: values.shape for name, values in combined.items()})
+
+        origin_digest = origin.frozen if origin else None
+        if added:
+            missing = next(iter(added))
+            if not origin_digest:
+                raise RemoteError(f"the model lacks the tensor {missing}")
+            if self.frozen is None:
+                raise RemoteError(f"the model lacks the tensor {missing}; to unfreeze it, pass frozen=")
+
+        # The added tensors were frozen in the earlier study, so the origin's digest covers them.
         digests = self.digests | {name: _tensor_digest(name, values) for name, values in added.items()}
-        if self.frozen is not None and expected is not None and _combine(digests, without=arrays) != expected:
+        can_compare = self.frozen is not None and origin_digest is not None
+        if can_compare and _combine(digests, without=arrays) != origin_digest:
             raise RemoteError(
                 "it was trained with other frozen weights than this network has; use the pretrained weights, the "
                 "layers and the training.seed of the study that trained it, and don't freeze its local layers"
             )
-        unchanged = {
-            name for name in self.digests if name in arrays and digests[name] == _tensor_digest(name, arrays[name])
-        }
-        return {name: values for name, values in (arrays | added).items() if name not in unchanged}
+
+        # The model keeps a frozen tensor only if an earlier study gave it other values.
+        for name in self.digests:
+            if name in arrays and digests[name] == _tensor_digest(name, arrays[name]):
+                del combined[name]
+        return combined
 
     def check(self, model: bytes, *, compares_shapes: bool = True) -> Description | None:
-        """Verify that a study's model belongs to this network, and return its description."""
-        shapes = {each.name: each.shape for each in read_network_layout(model)}
-        if self.tensors and compares_shapes:  # a program need not declare them
+        """Verify that a study's model belongs to this network. Return the model's description, if it has any."""
+        shapes = {tensor.name: tensor.shape for tensor in read_network_layout(model)}
+        if self.tensors and compares_shapes:  # a program need not declare its tensors
             self._check_shapes(shapes)
+
         description = read_description(model)
         if description is None:
             return None
-        if self.frozen is not None and description.frozen not in (None, _combine(self.digests, without=shapes)):
-            raise RemoteError(
-                "this site's frozen weights differ from those of the site that started the study; load the same "
-                "pretrained weights"
-            )
-        for each in description.tensors:
-            own = "frozen" if each.name in (self.frozen or ()) else self.role(each.name) or each.role
-            # A parameter under another role would escape its norm limit.
-            is_conflict = "frozen" in (own, each.role) or (own == "parameter" and self._is_declared)
-            if own != each.role and is_conflict:
+
+        if self.frozen is not None:
+            own_digest = _combine(self.digests, without=shapes)
+            if description.frozen is not None and description.frozen != own_digest:
                 raise RemoteError(
-                    f"the tensor {each.name} has the role {each.role} in the study, and {own} at this site"
+                    "this site's frozen weights differ from those of the site that started the study; load the same "
+                    "pretrained weights"
                 )
+
+        self._check_roles(description)
         return description
 
+    def _check_roles(self, description: Description) -> None:
+        frozen = self.frozen or {}
+        for tensor in description.tensors:
+            own_role = "frozen" if tensor.name in frozen else self.role(tensor.name)
+            if own_role is None or own_role == tensor.role:
+                continue
+
+            is_frozen_on_one_side = "frozen" in (own_role, tensor.role)
+            # A parameter under another role would escape its norm limit.
+            is_declared_parameter = own_role == "parameter" and self._declares_roles
+            if is_frozen_on_one_side or is_declared_parameter:
+                raise RemoteError(
+                    f"the tensor {tensor.name} has the role {tensor.role} in the study, and {own_role} at this site"
+                )
+
     def role(self, name: str) -> TensorRole | None:
-        """Return an exchanged tensor's role at this site, if it is declared."""
+        """Return an exchanged tensor's role at this site; None if the tensor is not declared."""
         if name in self.tensors:
             return self.tensors[name].role
-        return "statistic" if name in (self._statistics or ()) else None
+        if self._statistics and name in self._statistics:
+            return "statistic"
+        return None
 
     def _check_shapes(self, shapes: Mapping[str, tuple[int, ...]]) -> None:
         frozen = self.frozen or {}
-        own = self._shapes | {name: tuple(np.shape(frozen[name])) for name in shapes if name in frozen}
-        for name in sorted({*own, *shapes}):
-            if own.get(name) != shapes.get(name):
-                there, here = (list(each[name]) if name in each else "absent" for each in (shapes, own))
-                raise RemoteError(f"the tensor {name} is {there} in the study, and {here} at this site")
+        frozen_shapes = {name: tuple(np.shape(frozen[name])) for name in shapes if name in frozen}
+        own_shapes = self._shapes | frozen_shapes
+
+        for name in sorted({*own_shapes, *shapes}):
+            if own_shapes.get(name) != shapes.get(name):
+                in_study = list(shapes[name]) if name in shapes else "absent"
+                at_site = list(own_shapes[name]) if name in own_shapes else "absent"
+                raise RemoteError(f"the tensor {name} is {in_study} in the study, and {at_site} at this site")
 
 
 def _role(name: str, dtype: str, statistics: Collection[str] | None) -> TensorRole:
@@ -161,21 +245,35 @@ def _role(name: str, dtype: str, statistics: Collection[str] | None) -> TensorRo
 
 
 def _tensor_digest(name: str, value: Any) -> bytes:
-    """Hash real numbers as float32, so that the same weights have one digest in any dtype that holds them."""
+    """Return the SHA-256 of a tensor's name, shape and values.
+
+    Real numbers are hashed as float32, so that the same weights have one digest in any dtype that holds them.
+    """
     torch = sys.modules.get("torch")
     if torch is not None and isinstance(value, torch.Tensor):
         if value.is_meta:
             raise OperatorError(f"the frozen tensor {name} is a meta tensor, so sites can't compare its values")
         value = value.detach().to_dense().cpu()
-        value = value.dequantize() if value.is_quantized else value
-        value = (value.float() if value.is_floating_point() else value).resolve_conj().numpy()
+        if value.is_quantized:
+            value = value.dequantize()
+        if value.is_floating_point():
+            value = value.float()
+        value = value.resolve_conj().numpy()
+
     array = np.asarray(value)
-    array = np.ascontiguousarray(array, "<f4" if array.dtype.kind == "f" else None)
-    hasher = hashlib.sha256(f"{name!r} {list(np.shape(value))}".encode())
-    hasher.update(array.reshape(-1).view(np.uint8).data)
+    dtype = "<f4" if array.dtype.kind == "f" else None
+    array = np.ascontiguousarray(array, dtype)
+
+    shape = list(np.shape(value))
+    hasher = hashlib.sha256(f"{name!r} {shape}".encode())
+    raw_bytes = array.reshape(-1).view(np.uint8)
+    hasher.update(raw_bytes.data)
     return hasher.digest()
 
 
 def _combine(digests: Mapping[str, bytes], *, without: Collection[str]) -> str:
+    """Return one digest of the tensors' digests, skipping the names in ``without``; empty if no tensor remains."""
     selected = sorted(digest for name, digest in digests.items() if name not in without)
-    return compute_digest(b"".join(selected)) if selected else ""
+    if not selected:
+        return ""
+    return compute_digest(b"".join(selected))

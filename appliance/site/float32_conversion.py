@@ -4,11 +4,16 @@ import sys
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from appliance.common.errors import OperatorError
 
-_INTEGER_DTYPES = {"bool", *(f"{sign}int{bits}" for sign in ("", "u") for bits in (8, 16, 32, 64))}
+_INTEGER_DTYPES = {"bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"}
+_REAL_KINDS = "fiub"
+"""NumPy's codes for floats, signed integers, unsigned integers and booleans."""
+_ONLY_REAL_NUMBERS = "sites exchange only real numbers, as float32"
+_MAX_INTEGER = 2**62
+"""The upper bound for 64-bit integers. A float64 can't represent their true maximum."""
 
 
 def is_integer_dtype(dtype: str) -> bool:
@@ -26,16 +31,29 @@ def to_float32(name: str, value: Any) -> NDArray[np.float32]:
     """
     array = _to_numpy(name, value)
     kind = array.dtype.kind
-    if kind not in "fiub" or isinstance(array, np.ma.MaskedArray):
-        problem = "has masked values" if isinstance(array, np.ma.MaskedArray) else f"has dtype {array.dtype}"
-        raise OperatorError(f"the tensor {name} {problem}, but sites exchange only real numbers, as float32")
+    if isinstance(array, np.ma.MaskedArray):
+        raise OperatorError(f"the tensor {name} has masked values, but {_ONLY_REAL_NUMBERS}")
+    if kind not in _REAL_KINDS:
+        raise OperatorError(f"the tensor {name} has dtype {array.dtype}, but {_ONLY_REAL_NUMBERS}")
+
+    # ``ascontiguousarray`` gives a scalar one dimension, which ``reshape`` removes again.
     if array.dtype == np.float32:
         return np.ascontiguousarray(array).reshape(array.shape)
+
     with np.errstate(all="ignore"):
         converted = np.ascontiguousarray(array, dtype=np.float32).reshape(array.shape)
-        changed = np.isinf(converted) & ~np.isinf(array) if kind == "f" else converted.astype(array.dtype) != array
+        if kind == "f":
+            changed = np.isinf(converted) & ~np.isinf(array)
+        else:
+            changed = converted.astype(array.dtype) != array
+
     if kind in "iu":  # float32 rounds the largest integer up, and converting that back is undefined
-        changed |= converted >= 2.0 ** (8 * array.dtype.itemsize - (kind == "i"))
+        value_bits = 8 * array.dtype.itemsize
+        if kind == "i":
+            value_bits -= 1  # the sign
+        overflows = converted >= 2.0**value_bits
+        changed |= overflows
+
     if changed.any():
         example = array[changed].flat[0]
         raise OperatorError(
@@ -47,30 +65,56 @@ def to_float32(name: str, value: Any) -> NDArray[np.float32]:
 
 def dtype_name(value: Any) -> str:
     """Return the name of a tensor's dtype, such as "int64" or "bfloat16"."""
-    is_torch = (torch := sys.modules.get("torch")) is not None and isinstance(value, torch.Tensor)
-    return str(value.dtype).removeprefix("torch.") if is_torch else np.asarray(value).dtype.name
+    torch = sys.modules.get("torch")
+    if torch is not None and isinstance(value, torch.Tensor):
+        return str(value.dtype).removeprefix("torch.")
+    return np.asarray(value).dtype.name
 
 
 def from_float32(tensor: Any, dtype: str) -> Any:
-    """Return a float32 NumPy array or PyTorch tensor in this dtype. Integers are rounded to the nearest that it holds.
+    """Convert a float32 NumPy array or PyTorch tensor to ``dtype``. For integers, round and clip the values.
 
-    It stays float32 if its library lacks the dtype, as NumPy lacks bfloat16.
+    The tensor stays float32 if its library lacks the dtype, as NumPy lacks bfloat16.
     """
     if dtype in _INTEGER_DTYPES:
-        low, high = (0, 1) if dtype == "bool" else (np.iinfo(dtype).min, min(np.iinfo(dtype).max, 2**62))
-        array = np.asarray(np.clip(np.rint(np.asarray(tensor, np.float64)), low, high)).astype(dtype)
-        return array if isinstance(tensor, np.ndarray) else sys.modules["torch"].from_numpy(array)
+        array = _round_to_integers(tensor, dtype)
+        if isinstance(tensor, np.ndarray):
+            return array
+        return sys.modules["torch"].from_numpy(array)
+
     if isinstance(tensor, np.ndarray):
         return tensor.astype(dtype) if dtype in ("float16", "float64") else tensor
-    return tensor.to(getattr(sys.modules["torch"], dtype)) if dtype in ("float16", "bfloat16", "float64") else tensor
+    if dtype in ("float16", "bfloat16", "float64"):
+        torch_dtype = getattr(sys.modules["torch"], dtype)
+        return tensor.to(torch_dtype)
+    return tensor
+
+
+def _round_to_integers(tensor: ArrayLike, dtype: str) -> NDArray[np.generic]:
+    """Return the nearest values that an integer or boolean dtype holds."""
+    if dtype == "bool":
+        low = 0
+        high = 1
+    else:
+        limits = np.iinfo(dtype)
+        low = limits.min
+        high = min(limits.max, _MAX_INTEGER)
+
+    values = np.asarray(tensor, np.float64)
+    values = np.rint(values)
+    values = np.clip(values, low, high)
+    return np.asarray(values).astype(dtype)
 
 
 def _to_numpy(name: str, value: Any) -> NDArray[Any]:
     torch = sys.modules.get("torch")
     if torch is None or not isinstance(value, torch.Tensor):
         return value if isinstance(value, np.ma.MaskedArray) else np.asarray(value)
-    if value.layout is not torch.strided or value.is_quantized or value.is_meta:
+
+    is_sparse = value.layout is not torch.strided
+    if is_sparse or value.is_quantized or value.is_meta:
         raise OperatorError(f"the tensor {name} is sparse, quantized or a meta tensor: submit a dense one")
+
     value = value.detach().resolve_conj().resolve_neg().cpu()
     if value.is_floating_point() and value.dtype != torch.float64:
         value = value.to(torch.float32)  # exact; NumPy has no bfloat16

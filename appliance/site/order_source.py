@@ -33,10 +33,14 @@ log = logging.getLogger(__name__)
 
 
 class OrderSource:
-    """Polls the node for the work of one study, or of all. A program that the trainer starts gets only its own."""
+    """Polls the node for the work of one study, or of all studies.
+
+    A program that the trainer starts from a study's bundle gets only the work of that study.
+    """
 
     def __init__(self, node: Connection, study: str | None, *, until_finished: bool) -> None:
-        own_study, _, self._own_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
+        own_study, _, own_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
+        self._own_digest = own_digest
         self.node = node
         self.study = own_study or study
         self._until_finished = until_finished or bool(own_study)
@@ -44,43 +48,70 @@ class OrderSource:
         self._absent_since: float | None = None
 
     def wait(self) -> dict[str, Any]:
-        """Block until there is training work, also while the node is not running. Empty once the study has ended."""
-        while (order := self.node.wait_for(self._poll_until_end)) and self.reject(self.node, order):
-            pass
-        return order
+        """Return the next order for training work, or an empty dict once the study has ended.
+
+        Blocks until there is work, also while the node is not running.
+        """
+        while order := self.node.wait_for(self._poll_until_end):
+            is_rejected = self.reject(self.node, order)
+            if not is_rejected:
+                return order
+        return {}
 
     def poll(self, node: Connection, timeout_s: float | None = None) -> dict[str, Any] | None:
         """Return a work order, or None if the long poll ends without one."""
         if not self._own_digest:
             return node.poll(self.study, timeout_s)
+
         # For any study, because the node issues no work that nobody polls for. The trainer then ends this program.
-        order = node.poll(None, timeout_s)
-        if order is None or msgspec.convert(order["study"], Study).digest == self._own_digest:
+        order = node.poll(study=None, timeout_s=timeout_s)
+        if order is None:
+            return None
+
+        study = msgspec.convert(order["study"], Study)
+        if study.digest == self._own_digest:
             return order
         time.sleep(POLL_TIMEOUT_S)
         return None
 
     def reject(self, node: Connection, order: Mapping[str, Any]) -> bool:
-        """Fail the work if it needs the built-in trainer, and return whether it does."""
+        """Report the work as failed if it needs the built-in trainer. Return whether the work was rejected."""
         task = order["study"].get("task", {})
-        if task.get("kind") != "analysis" and (self.study or "bundle" not in task):
+        if task.get("kind") == "analysis":
+            reason = _ANALYSIS_REASON
+        elif not self.study and "bundle" in task:
+            reason = _BUNDLE_REASON
+        else:
             return False
-        reason = _ANALYSIS_REASON if task.get("kind") == "analysis" else _BUNDLE_REASON
+
         log.warning("study %s: skipping its work: %s", order["study"]["name"], reason)
         with contextlib.suppress(NodeGoneError, RoundOverError):
             Work(node, order).fail(reason)
         return True
 
     def _poll_until_end(self) -> dict[str, Any] | None:
+        """Return a work order; None if there is no work yet; or an empty dict if the program ends with its study."""
         if not self._until_finished:
             return self.poll(self.node)
-        return {} if self._has_ended() else self.poll(self.node, POLL_TIMEOUT_S)
+        if self._has_ended():
+            return {}
+        return self.poll(self.node, POLL_TIMEOUT_S)
 
     def _has_ended(self) -> bool:
-        studies = self.node.site_info()["studies"]
-        if studies is None or self.study in studies or not self._has_started:
-            state = (studies or {}).get(self.study)
-            self._has_started, self._absent_since = self._has_started or state is not None, None
+        """Return whether the study has finished, or has existed and then been absent for ``DELETION_GRACE_S``."""
+        states = self.node.site_info()["studies"]
+        if states is None:  # the node does not currently know its studies
+            self._absent_since = None
+            return False
+
+        has_disappeared = self._has_started and self.study not in states
+        if not has_disappeared:
+            state: str | None = states.get(self.study)
+            if state is not None:
+                self._has_started = True
+            self._absent_since = None
             return state == "finished"
-        self._absent_since = self._absent_since or time.monotonic()
+
+        if not self._absent_since:
+            self._absent_since = time.monotonic()
         return time.monotonic() >= self._absent_since + DELETION_GRACE_S

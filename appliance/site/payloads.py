@@ -20,20 +20,34 @@ def network_in(content: bytes, declared: Mapping[str, TensorDescription] = {}, *
     """Load a model's tensors, excluding strategy state: PyTorch tensors if torch is imported, else NumPy arrays.
 
     Args:
-        declared: this program's tensors, whose order and dtypes take precedence over those that the model describes.
+        declared: this program's tensors. Their order and dtypes take precedence over the model's description.
         has_dtypes: whether to convert the tensors from float32 to their dtypes.
     """
-    tensors = (_safetensors_torch() if "torch" in sys.modules else safetensors.numpy).load(content)
-    description = read_description(content)
-    described = {**declared, **{each.name: each for each in (description.tensors if description else ())}, **declared}
-    return {
-        name: from_float32(tensors[name], described[name].dtype) if has_dtypes and name in described else tensors[name]
-        for name in dict.fromkeys((*described, *sorted(tensors)))
-        if name in tensors and not name.startswith(STATE_PREFIX)
-    }
+    if "torch" in sys.modules:
+        tensors = _load_torch(content)
+    else:
+        tensors = safetensors.numpy.load(content)
+
+    described = dict(declared)
+    if description := read_description(content):
+        for tensor in description.tensors:
+            if tensor.name not in declared:
+                described[tensor.name] = tensor
+
+    undescribed = sorted(tensors.keys() - described.keys())
+    weights: Weights = {}
+    for name in [*described, *undescribed]:
+        if name not in tensors or name.startswith(STATE_PREFIX):
+            continue
+        if has_dtypes and name in described:
+            weights[name] = from_float32(tensors[name], described[name].dtype)
+        else:
+            weights[name] = tensors[name]
+    return weights
 
 
 def encode_weights(weights: Mapping[str, Any] | bytes) -> bytes:
+    """Return a state dict as float32 safetensors bytes. Bytes are returned unchanged."""
     if isinstance(weights, bytes):
         return weights
     return serialize_arrays({name: to_float32(name, value) for name, value in weights.items()})
@@ -54,15 +68,19 @@ def to_count(name: str, value: Any) -> int:
 
 
 def _to_number(name: str, value: Any) -> float | None:
-    """Return None for NaN and infinity, which JSON lacks."""
+    """Return a scalar as a float. Return None for None, and for NaN and infinity, which JSON lacks."""
+    if value is None:
+        return None
+
     try:
-        number = math.nan if value is None else float(value.item() if hasattr(value, "item") else value)
+        scalar = value.item() if hasattr(value, "item") else value
+        number = float(scalar)
     except (TypeError, ValueError, RuntimeError):  # PyTorch raises RuntimeError for several elements
         raise OperatorError(f"{name} is not a single number: submit a mean, or one metric for each value") from None
     return number if math.isfinite(number) else None
 
 
-def _safetensors_torch() -> Any:
+def _load_torch(content: bytes) -> Weights:
     import safetensors.torch  # noqa: PLC0415 - imports torch, which not all trainers use
 
-    return safetensors.torch
+    return safetensors.torch.load(content)

@@ -14,7 +14,7 @@ from appliance.site.payloads import Weights, encode_weights, network_in
 
 
 class ProgramModel:
-    """Encodes a program's models, and checks a study's. Methods raise OperatorError. See ``Site.work``."""
+    """Encodes a program's models, and checks a study's models. Methods raise OperatorError. See ``Site.work``."""
 
     def __init__(
         self,
@@ -22,37 +22,58 @@ class ProgramModel:
         statistics: Collection[str] | None = None,
         frozen: Mapping[str, Any] | None = None,
     ) -> None:
-        weights = network_in(first) if isinstance(first, bytes) else first or {}
-        self._metadata = read_metadata(first) if isinstance(first, bytes) else {}
-        self.has_first = first is not None
-        self.declared = DeclaredTensors(weights, statistics, None if frozen is None else dict(frozen))
+        weights: Mapping[str, Any]
+        if isinstance(first, bytes):
+            weights = network_in(first)
+            self._metadata = read_metadata(first)
+        else:
+            weights = first or {}
+            self._metadata = {}
+
+        if frozen is not None:
+            frozen = dict(frozen)
+        self.declared = DeclaredTensors(weights, statistics, frozen)
+
         # A state dict shares memory with the model, and a later study must not start from trained weights.
         self._first = _copy_arrays(weights, self.declared)
-        _ = self.declared.digests
+        _ = self.declared.digests  # caches the digests while the frozen tensors have their original values
         self._own_frozen: Weights = {}
-        self._order = [*weights]
+        self._order = list(weights)
+
+        self.has_first = first is not None
         self.is_declared = self.has_first or statistics is not None or frozen is not None
 
     def weights(self, base: bytes, *, has_dtypes: bool = False) -> Weights:
         """Return the tensors that the program must load.
 
-        If an earlier study has replaced frozen tensors that ``base`` lacks, these include their original values.
+        If an earlier study has replaced frozen tensors that ``base`` lacks, the result has their original values.
         """
-        frozen, weights = self.declared.frozen or {}, network_in(base, self.declared.tensors, has_dtypes=has_dtypes)
-        for name in frozen.keys() & weights.keys() - self._own_frozen.keys():
+        frozen = self.declared.frozen or {}
+        weights = network_in(base, self.declared.tensors, has_dtypes=has_dtypes)
+
+        # Save the frozen tensors that the program is about to overwrite for the first time.
+        unsaved = weights.keys() - self._own_frozen.keys()
+        for name in frozen.keys() & unsaved:
             self._own_frozen[name] = _copy_tensor(frozen[name])
-        weights |= {name: _copy_tensor(each) for name, each in self._own_frozen.items() if name not in weights}
-        return {name: weights[name] for name in self._order if name in weights} | weights
+
+        for name, original in self._own_frozen.items():
+            if name not in weights:
+                weights[name] = _copy_tensor(original)
+
+        ordered = {name: weights[name] for name in self._order if name in weights}
+        return ordered | weights  # the tensors that ``first`` lacks come last
 
     def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None) -> bytes:
         """Return a study's initial model: ``base`` if the study has ``initial``, or else ``weights`` or ``first``."""
-        declared, own = self.declared, self._first
+        declared = self.declared
+        own = self._first
         if weights is not None:
             declared = copy.copy(declared)
             declared.declare_exchanged(weights)
             own = _copy_arrays(weights, declared)
+
         try:
-            return declared.initial_model(own, base or None, self._metadata)
+            return declared.initial_model(own, given=base or None, metadata=self._metadata)
         except RemoteError as error:
             raise OperatorError(f"initial: this program trains another model: {error.reason}") from None
 
@@ -62,37 +83,51 @@ class ProgramModel:
             description = self.declared.check(base, compares_shapes=compares_shapes)
         except RemoteError as error:
             raise OperatorError(f"this program trains another model: {error.reason}") from None
-        strategy, warnings = study["aggregation"]["strategy"], []
-        if description and description.frozen and self.declared.frozen is None:
-            warnings.append("its network has frozen weights; pass frozen= to Site.work, to compare this site's")
-        if description and description.frozen is None and self.declared.frozen:
-            warnings.append("the site that started it did not pass frozen=, so this site's are not compared")
-        statistics = [
-            each.name
-            for each in read_layout_with_roles(base)
-            if self.declared.role(each.name) == "statistic" != role_of(each)
-        ]
+
+        strategy = study["aggregation"]["strategy"]
+        warnings = []
+        if description:
+            if description.frozen and self.declared.frozen is None:
+                warnings.append("its network has frozen weights; pass frozen= to Site.work, to compare this site's")
+            if description.frozen is None and self.declared.frozen:
+                warnings.append("the site that started it did not pass frozen=, so this site's are not compared")
+
+        statistics = self._find_unrecognized_statistics(base)
+        lacks_roles = description is not None and not description.has_roles
         if statistics:
             warnings.append(
                 f"it treats the statistic {statistics[0]} as a parameter, because the site that started it did not "
                 "declare that one, or the cluster was not on protocol 3"
             )
-        elif description and not description.has_roles and strategy in SERVER_OPTIMIZERS:
+        elif lacks_roles and strategy in SERVER_OPTIMIZERS:
             warnings.append(unknown_roles_warning(strategy))
         return warnings
+
+    def _find_unrecognized_statistics(self, base: bytes) -> list[str]:
+        """Return the names of this program's statistics that have another role in the base model."""
+        names = []
+        for tensor in read_layout_with_roles(base):
+            is_own_statistic = self.declared.role(tensor.name) == "statistic"
+            if is_own_statistic and role_of(tensor) != "statistic":
+                names.append(tensor.name)
+        return names
 
     def encode_update(self, weights: Mapping[str, Any] | bytes, read_base: Callable[[], bytes]) -> bytes:
         """Return trained weights as an update, which has a frozen tensor only if the base model has it."""
         frozen = self.declared.frozen
         if isinstance(weights, bytes) or not frozen:
             return encode_weights(weights)
+
         base = network_arrays(read_base())
         trained = {name: value for name, value in weights.items() if name not in frozen}
-        return encode_weights(trained | {name: base[name] for name in frozen if name in base})
+        frozen_in_base = {name: base[name] for name in frozen if name in base}
+        return encode_weights(trained | frozen_in_base)
 
 
 def _copy_tensor(value: Any) -> Any:
-    return value.detach().clone() if hasattr(value, "detach") else copy.deepcopy(value)
+    if hasattr(value, "detach"):  # a PyTorch tensor
+        return value.detach().clone()
+    return copy.deepcopy(value)
 
 
 def _copy_arrays(weights: Mapping[str, Any], declared: DeclaredTensors) -> Arrays:

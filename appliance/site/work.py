@@ -26,8 +26,10 @@ class Result:
     """The encoded result of a work.
 
     Attributes:
-        query: the parameters of the update.
+        weights: the safetensors bytes of the update or the initial model.
+        query: the query parameters of the request that uploads the weights.
         statistics: evaluation statistics by route.
+        metrics: the result of ``encode_metrics``; empty if there are no metrics.
     """
 
     weights: bytes
@@ -38,12 +40,17 @@ class Result:
 
 def send_result(node: Requester, number: int, result: Result) -> list[str]:
     """Upload a result, and return the node's warnings about its metrics."""
-    path, warnings = f"/v1/work/{number}", []
+    path = f"/v1/work/{number}"
+    warnings = []
     if result.metrics:
-        warnings = json.loads(node.ask("PUT", f"{path}/metrics", result.metrics))["warnings"]
+        response = node.ask("PUT", f"{path}/metrics", result.metrics)
+        warnings = json.loads(response)["warnings"]
+
     for route, content in result.statistics.items():
         node.ask("PUT", f"{path}/{route}", content)
-    node.ask("PUT", f"{path}/update?{urllib.parse.urlencode(result.query, doseq=True)}", result.weights)
+
+    query = urllib.parse.urlencode(result.query, doseq=True)
+    node.ask("PUT", f"{path}/update?{query}", result.weights)
     return warnings
 
 
@@ -75,11 +82,13 @@ class Work:
         self._site = site
         self._model = model or ProgramModel()
         self.order = order
+
         self.kind: str = order["kind"]
         self.number: int = order["number"]
         self.round: int = order["round"]
         self.study_round: int = order.get("study_round", self.round)  # a node of release 0.2 sends none
         self.base: str | None = order["base"]
+
         self.study: dict[str, Any] = order["study"]
         self.epochs: int = self.study["training"]["epochs"] if self.kind == "train" else 0
         self.task: str = order["task"]
@@ -107,7 +116,8 @@ class Work:
         ``problem`` is a warning for this node's operator that does not stop training.
         """
         body = json.dumps({"share": float(share), "problem": problem}).encode()
-        ending: Ending = json.loads(self._post("progress", body))["ending"]
+        response = self._post("progress", body)
+        ending: Ending = json.loads(response)["ending"]
         return ending
 
     def submit(
@@ -132,50 +142,63 @@ class Work:
             counts: evaluation statistics of the base model on this site's validation set.
             task, classes: only for an initial model: the task's fingerprint and its number of classes.
             metrics: the metrics of the base model, **evaluated before training**, by name, with ``loss``, ``accuracy``
-                or that of ``rounds.watch``. For an initial model, this may instead be the names of the custom metrics
-                of ``counts``.
+                or the metric in ``rounds.watch``. For an initial model, this may instead be the names of the custom
+                metrics of ``counts``.
             validation_samples: the number of samples that ``metrics`` were computed on. Defaults to ``samples``.
             multi_label: only for an initial model: whether a sample may belong to any number of the classes.
             epsilon: the privacy budget that the study has spent so far, if you train with differential privacy.
             kept: evaluation statistics of the base model on further held-out samples. They are used for this site's
                 status and never leave the site.
         """
-        samples, report = to_count("samples", samples), b""
+        samples = to_count("samples", samples)
+
+        report = b""
+        metric_names: Sequence[str] = ()
         if isinstance(metrics, Mapping):
             if metrics and (counts is not None or classes):
                 raise OperatorError("metrics={...} replaces counts= and classes=: submit only one of them")
-            evaluated = samples if validation_samples is None else to_count("validation_samples", validation_samples)
-            report, metrics = encode_metrics(metrics, evaluated) if metrics else b"", ()
-        elif metrics and not all(isinstance(name, str) for name in metrics):
-            raise OperatorError('metrics must be one dictionary, such as {"loss": 0.4, "accuracy": 0.9}')
-        if self.kind == "describe" and not self.order["columns"]:
-            weights, counts, kept = {}, None, None  # only the sample count is needed
-        elif self.kind == "judge":
-            weights = {}  # only the statistics are needed
-        statistics = {
-            route: value if isinstance(value, bytes) else value.encode()
-            for route, value in (("counts", counts), ("kept", kept))
-            if value is not None
-        }
-        task_info = {"task": task, "classes": classes, "metrics": metrics} | ({"multi_label": 1} if multi_label else {})
-        query = {"samples": samples, "epsilon": epsilon, **task_info}
-        return self._send(Result(self._encode(weights), query, statistics, report))
+            report = _encode_report(metrics, samples, validation_samples)
+        else:
+            if metrics and not all(isinstance(name, str) for name in metrics):
+                raise OperatorError('metrics must be one dictionary, such as {"loss": 0.4, "accuracy": 0.9}')
+            metric_names = metrics
+
+        if self.kind == "describe" and not self.order["columns"]:  # only the sample count is needed
+            weights = {}
+            counts = None
+            kept = None
+        elif self.kind == "judge":  # only the statistics are needed
+            weights = {}
+        statistics = _encode_statistics(counts, kept)
+
+        query = {"samples": samples, "epsilon": epsilon, "task": task, "classes": classes, "metrics": metric_names}
+        if multi_label:
+            query["multi_label"] = 1
+
+        result = Result(weights=self._encode(weights), query=query, statistics=statistics, metrics=report)
+        return self._send(result)
 
     def _encode(self, weights: Mapping[str, Any] | bytes) -> bytes:
         if self.kind == "first" and not isinstance(weights, bytes):
-            return self._model.initial_model(self._read_base() if self.base else b"", weights)
-        return self._model.encode_update(weights, self._read_base) if self.kind == "train" else encode_weights(weights)
+            base = self._read_base() if self.base else b""
+            return self._model.initial_model(base, weights)
+        if self.kind == "train":
+            return self._model.encode_update(weights, self._read_base)
+        return encode_weights(weights)
 
     def judged(self, accuracy: float, loss: float) -> None:
         """Report the validation metrics of the submitted weights, for this site's own status."""
-        self._post("judged", json.dumps({"accuracy": float(accuracy), "loss": float(loss)}).encode())
+        metrics = {"accuracy": float(accuracy), "loss": float(loss)}
+        self._post("judged", json.dumps(metrics).encode())
 
     def fail(self, reason: str, why: FailureKind = "task") -> None:
         """Report a one-line failure reason to this node's operator. The node requests the work again later."""
         self._post(f"failure?why={why}", reason.encode())
 
     def _send(self, result: Result) -> bool:
-        for warning in send_result(self._site, self.number, result):
+        """Upload a result, and return whether the node took it."""
+        warnings = send_result(self._site, self.number, result)
+        for warning in warnings:
             self._warn(warning)
         return True
 
@@ -184,3 +207,24 @@ class Work:
 
     def _warn(self, text: str) -> None:
         log.warning("study %s: %s", self.study["name"], text)
+
+
+def _encode_report(metrics: Mapping[str, object], samples: int, validation_samples: int | None) -> bytes:
+    """Return the encoded metrics with the number of evaluated samples; empty if there are no metrics."""
+    evaluated = samples
+    if validation_samples is not None:
+        evaluated = to_count("validation_samples", validation_samples)
+
+    if not metrics:
+        return b""
+    return encode_metrics(metrics, evaluated)
+
+
+def _encode_statistics(counts: Encodable | bytes | None, kept: Encodable | bytes | None) -> dict[str, bytes]:
+    """Return the given evaluation statistics as bytes, by route."""
+    statistics = {}
+    if counts is not None:
+        statistics["counts"] = counts if isinstance(counts, bytes) else counts.encode()
+    if kept is not None:
+        statistics["kept"] = kept if isinstance(kept, bytes) else kept.encode()
+    return statistics

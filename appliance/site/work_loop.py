@@ -1,7 +1,6 @@
 """The loop ``for work in site.work()``, which outlasts pauses, missed deadlines, other studies and node restarts."""
 
 import contextlib
-import hashlib
 import json
 import logging
 import threading
@@ -10,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.ids import compute_digest
 from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
 from appliance.site.order_source import OrderSource
 from appliance.site.program_model import ProgramModel
@@ -40,17 +40,17 @@ class WorkIterator:
         """Do nothing. It exists for programs that treat this object as a generator."""
 
     def __next__(self) -> Work:
-        node, model = self._orders.node, self._model
+        node = self._orders.node
+        model = self._model
         while order := self._orders.wait():
             work = Work(node, order, model)
             try:
                 if work.kind == "first" and model.has_first:
-                    work.submit(model.initial_model(node.model(work.base) if work.base else b""))
+                    work.submit(self._initial_model(work))
                     continue
-                if work.kind != "first" and work.base and model.is_declared:
-                    # Unlike the loop, this returns the work of studies with other tensors.
-                    for warning in model.check(node.model(work.base), work.study, compares_shapes=False):
-                        log.warning("study %s: %s", work.study["name"], warning)
+
+                if work.kind != "first" and model.is_declared:
+                    self._check_base(work)
             except _INTERRUPTIONS:
                 raise
             except OperatorError as error:
@@ -59,13 +59,29 @@ class WorkIterator:
             return work
         raise StopIteration
 
+    def _initial_model(self, work: Work) -> bytes:
+        base = self._orders.node.model(work.base) if work.base else b""
+        return self._model.initial_model(base)
+
+    def _check_base(self, work: Work) -> None:
+        """Verify that the work's base model, if it has one, belongs to this program, and log any warnings."""
+        if not work.base:
+            return
+
+        base = self._orders.node.model(work.base)
+        # Unlike the loop, ``next`` returns the work of studies with other tensors.
+        warnings = self._model.check(base, work.study, compares_shapes=False)
+        for warning in warnings:
+            log.warning("study %s: %s", work.study["name"], warning)
+
 
 class WorkLoop:
     """Yields the node's work, and handles its interruptions.
 
     Attributes:
-        unsent: a finished result that the node did not take, with its work order.
-        latest_metrics: the encoded metrics of the latest result; empty if it had none, and None before the first.
+        unsent: the work order and the finished result that the node did not take; None if there is no such result.
+        latest_metrics: the encoded metrics of the latest result; empty if that result had no metrics, and None before
+            the first result.
     """
 
     def __init__(self, orders: OrderSource, model: ProgramModel) -> None:
@@ -85,6 +101,7 @@ class WorkLoop:
                 except _INTERRUPTIONS:
                     time.sleep(RETRY_S)
                     continue
+
                 if isinstance(work, _InitialEvaluation):
                     yield from self._evaluate_initial_model(work)
                 elif work is not None:
@@ -94,17 +111,21 @@ class WorkLoop:
             self.is_running = False
 
     def warn_once(self, study: str, text: str) -> None:
-        if (message := f"study {study}: {text}") not in self._warnings:
+        message = f"study {study}: {text}"
+        if message not in self._warnings:
             self._warnings.add(message)
             log.warning("%s", message)
 
     def _prepare(self, order: dict[str, Any]) -> "_LoopWork | None":
         """Return the work for the program, with its base model downloaded; None if the order is already handled."""
-        if self._resubmit(order):
+        is_resubmitted = self._resubmit(order)
+        if is_resubmitted:
             return None
+
         base = self._fetch_base(self.node, order)
         if base is None:
             return None
+
         if order["kind"] == "first" and self.model.has_first:
             return _InitialEvaluation(self, order, base)
         return _LoopWork(self, order, base)
@@ -113,11 +134,14 @@ class WorkLoop:
         """Submit the unsent result if the node requests the same work again. Return whether it did."""
         if self.unsent is None or order["kind"] == "first":
             return False
+
         earlier, result = self.unsent
-        is_same = all(order[key] == earlier.get(key) for key in order if key not in _SCHEDULING_FIELDS)
+        compared_keys = [key for key in order if key not in _SCHEDULING_FIELDS]
+        is_same = all(order[key] == earlier.get(key) for key in compared_keys)
         if is_same:
             send_result(self.node, order["number"], result)
             log.info("%s: submitted the result that was kept", _describe(order))
+
         self.unsent = None
         return is_same
 
@@ -126,23 +150,29 @@ class WorkLoop:
 
         Fail the work and return None if the model is unusable.
         """
-        name, problem = order["study"]["name"], "the base model is unavailable: {}"  # its study was just deleted
+        name = order["study"]["name"]
+        base = None
         try:
             base = b"" if order["base"] is None else node.model(order["base"])
-            problem = "{}"
             if order["kind"] == "first":
                 return self.model.initial_model(base) if self.model.has_first else base
-            for warning in self.model.check(base, order["study"]):
+
+            warnings = self.model.check(base, order["study"])
+            for warning in warnings:
                 self.warn_once(name, warning)
         except NodeGoneError:
             raise
         except OperatorError as error:
-            self.warn_once(name, f"skipping its work: {problem.format(error)}")
-            Work(node, order).fail(problem.format(error))
+            problem = str(error)
+            if base is None:  # its study was just deleted
+                problem = f"the base model is unavailable: {problem}"
+            self.warn_once(name, f"skipping its work: {problem}")
+            Work(node, order).fail(problem)
             return None
         return base
 
     def _evaluate_initial_model(self, work: "_InitialEvaluation") -> Iterator[Work]:
+        """Let the program evaluate the initial model, and submit the model if the program has not submitted it."""
         self.node.local_models = {work.base or "": work.initial}
         try:
             with self._heartbeats(work):
@@ -155,14 +185,17 @@ class WorkLoop:
             raise
         finally:
             self.node.local_models = {}
+
         if not work.is_submitted:
+            result = Result(weights=work.initial, metrics=self.latest_metrics or b"")
             with contextlib.suppress(*_INTERRUPTIONS):
-                send_result(self.node, work.number, Result(work.initial, metrics=self.latest_metrics or b""))
+                send_result(self.node, work.number, result)
 
     @contextlib.contextmanager
     def _heartbeats(self, work: "_LoopWork") -> Iterator[None]:
         done = threading.Event()
-        threading.Thread(target=self._send_heartbeats, args=(work, done), name="p2pfl-heartbeat", daemon=True).start()
+        thread = threading.Thread(target=self._send_heartbeats, args=(work, done), name="p2pfl-heartbeat", daemon=True)
+        thread.start()
         try:
             yield
         finally:
@@ -174,26 +207,45 @@ class WorkLoop:
         with contextlib.closing(self.node.copy()) as node:
             while not done.wait(HEARTBEAT_S):
                 with contextlib.suppress(OperatorError):  # the program's own next request meets the same error
-                    has_ended = Work(node, work.order).progress(*work.latest_progress)
+                    share, problem = work.latest_progress
+                    ending = Work(node, work.order).progress(share, problem)
+
                     is_overdue = time.monotonic() > deadline
-                    if not self.model.has_first or not (is_overdue or (has_ended and self.latest_metrics is not None)):
+                    if not self.model.has_first:
                         continue
-                    order = self._orders.poll(node)
-                    is_first = order and order["kind"] == "first" and not done.is_set()
-                    if order and is_first and not self._orders.reject(node, order):
-                        self._submit_initial_model(node, order)
+                    has_ended_with_metrics = bool(ending) and self.latest_metrics is not None
+                    if is_overdue or has_ended_with_metrics:
+                        self._serve_new_study(node, done)
+
+    def _serve_new_study(self, node: Connection, done: threading.Event) -> None:
+        """Poll once, and submit an initial model if the node requests it while the program is still busy."""
+        order = self._orders.poll(node)
+        if not order or order["kind"] != "first":
+            return
+        if done.is_set():
+            return
+
+        is_rejected = self._orders.reject(node, order)
+        if not is_rejected:
+            self._submit_initial_model(node, order)
 
     def _submit_initial_model(self, node: Connection, order: Mapping[str, Any]) -> None:
         base = self._fetch_base(node, order)
         if base is None:
             return
-        send_result(node, order["number"], Result(base, metrics=self.latest_metrics or b""))
+
+        result = Result(weights=base, metrics=self.latest_metrics or b"")
+        send_result(node, order["number"], result)
         if self.latest_metrics is None:
             self.warn_once(order["study"]["name"], "it has no custom metrics: this program was too busy to name them")
 
 
 class _LoopWork(Work):
-    """Work whose interruptions the loop handles. Once the loop has ended, they are raised."""
+    """Work whose interruptions the loop handles. Once the loop has ended, the interruptions are raised.
+
+    Attributes:
+        latest_progress: the fraction done and the problem that the program last reported. Heartbeats repeat them.
+    """
 
     def __init__(self, loop: WorkLoop, order: Mapping[str, Any], base: bytes) -> None:
         super().__init__(loop.node, order, loop.model)
@@ -208,7 +260,8 @@ class _LoopWork(Work):
     def progress(self, share: float, problem: str = "") -> Ending:
         ending = super().progress(share, problem)
         self.latest_progress = float(share), problem
-        self._was_told_to_end = self._was_told_to_end or bool(ending)
+        if ending:
+            self._was_told_to_end = True
         return ending
 
     def _post(self, route: str, body: bytes) -> bytes:
@@ -222,12 +275,18 @@ class _LoopWork(Work):
     def _send(self, result: Result) -> bool:
         if result.metrics or self.kind != "describe":
             self._loop.latest_metrics = result.metrics
+
         try:
             return super()._send(result)
         except _INTERRUPTIONS as error:
             if not self._loop.is_running:
                 raise
-            cause = "the node does not respond" if isinstance(error, NodeGoneError) else "the work has ended"
+
+            if isinstance(error, NodeGoneError):
+                cause = "the node does not respond"
+            else:
+                cause = "the work has ended"
+
             # A program that was told to end may have submitted half-trained weights.
             if self._was_told_to_end or self.kind == "first":
                 log.warning("%s: %s, so the result is dropped", _describe(self.order), cause)
@@ -252,31 +311,37 @@ class _InitialEvaluation(_LoopWork):
     """
 
     def __init__(self, loop: WorkLoop, order: Mapping[str, Any], initial: bytes, kind: str = "describe") -> None:
-        digest = f"sha256:{hashlib.sha256(initial).hexdigest()}"
+        digest = compute_digest(initial)
         super().__init__(loop, {**order, "kind": kind, "base": digest}, initial)
         self.initial = initial
         self.is_submitted = False
         self.needs_metrics = kind == "describe" and self.study["rounds"]["watch"] not in ("accuracy", "loss")
 
     def as_judge_work(self) -> "_InitialEvaluation":
-        return _InitialEvaluation(self._loop, self.order, self.initial, "judge")
+        return _InitialEvaluation(self._loop, self.order, self.initial, kind="judge")
 
     def _send(self, result: Result) -> bool:
         if self.needs_metrics and not result.metrics:
-            return True
+            return True  # the loop asks for the metrics again, with ``judge``
+
         metrics = result.metrics or self._loop.latest_metrics or b""
         try:
-            send_result(self._site, self.number, Result(self.initial, metrics=metrics))
+            send_result(self._site, self.number, Result(weights=self.initial, metrics=metrics))
         except _INTERRUPTIONS as error:
             log.warning("study %s: the node did not take the initial model: %s", self.study["name"], error)
             return False
         except OperatorError as error:
             self.fail(str(error))  # ``study start`` prints it
             raise
-        self._loop.latest_metrics, self.is_submitted = metrics, True
+
+        self._loop.latest_metrics = metrics
+        self.is_submitted = True
         return True
 
 
 def _describe(order: Mapping[str, Any]) -> str:
-    round_ = order.get("study_round")
-    return f"study {order['study']['name']}" + (f", round {round_}" if round_ else "")
+    """Return the study and the round of a work order, for the log."""
+    text = f"study {order['study']['name']}"
+    if study_round := order.get("study_round"):
+        text += f", round {study_round}"
+    return text

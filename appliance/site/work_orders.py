@@ -44,8 +44,8 @@ class RecordedStudy(Struct, frozen=True, kw_only=True):
 
     Attributes:
         rounds: the number of rounds that the site has trained.
-        last_round: the latest round, counted across all studies, with its update or its statistics. It is 0 if the
-            number is unknown, and None if there is no such round.
+        last_round: the latest round, counted across all studies, with the site's update or statistics. It is 0 if the
+            number is unknown, and None if the site has contributed to no round.
     """
 
     name: StudyName
@@ -84,7 +84,7 @@ class WorkOrder(Struct, frozen=True):
         base: the digest of the base model, which is the model to start from. None only with ``first``, for a newly
             initialized network.
         study: the complete study definition.
-        task: the fingerprint of the study's task, or empty if unknown. A site with a different one must not train.
+        task: the fingerprint of the study's task, or empty if unknown. A site with another fingerprint must not train.
         classes: the number of classes, or 0 if the task is not classification.
         columns: the number of columns for which ``describe`` returns statistics.
         metrics: the names of the task's custom metrics.
@@ -99,9 +99,10 @@ class WorkOrder(Struct, frozen=True):
         min_updates: the fewest updates with which the round can close.
         site: this site's name.
         origins: the studies from which the initial model descends, by ``start_id``, each with whether this site may
-            have trained in it. ``UNKNOWN_ORIGIN`` stands for those that the node does not know.
+            have trained in it. ``UNKNOWN_ORIGIN`` stands for the studies that the node does not know.
         has_trained: whether this site may have trained in an earlier round of the study.
-        recorded_studies: what the privacy ledgers must hold, in a round of a study that is charged to one.
+        recorded_studies: the studies that the privacy ledgers must hold. Set in a round of a study that is charged to
+            a ledger.
     """
 
     kind: WorkKind
@@ -205,7 +206,10 @@ class FollowedStudy(Struct, frozen=True):
 
 
 class ServerAppOutcome(Struct, frozen=True, forbid_unknown_fields=True):
-    """How the ServerApp of a ``FollowedStudy`` has ended. ``text`` is the cause of a failure, or else its directory."""
+    """How the ServerApp of a ``FollowedStudy`` has ended.
+
+    ``text`` is the cause of a failure, or else the ServerApp's directory.
+    """
 
     id: str
     kind: Literal["agreed", "stopped", "failed"]
@@ -258,5 +262,9 @@ class Assignment:
 
     def fail(self, reason: str, kind: FailureKind = "task") -> None:
         """Make ``wait`` raise PrivacyError if the privacy budget is spent, else OperatorError."""
-        task_error = TrainerDiskFullError if is_disk_full(reason) else OperatorError
-        self._result.set_exception(PrivacyError(reason) if kind == "privacy" else task_error(reason))
+        if kind == "privacy":
+            self._result.set_exception(PrivacyError(reason))
+        elif is_disk_full(reason):
+            self._result.set_exception(TrainerDiskFullError(reason))
+        else:
+            self._result.set_exception(OperatorError(reason))
