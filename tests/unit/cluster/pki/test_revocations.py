@@ -1,5 +1,6 @@
 """Creating, parsing and rejecting CRLs, and their effect on TLS and on signed statements."""
 
+import contextlib
 import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -89,6 +90,26 @@ def test_tls_rejects_only_revoked_certificate_as_client_or_server(tmp_path: Path
             _handshake(server, client, server.node)
     _handshake(good, third, "node0")
     _handshake(third, good, "node2")
+
+
+def test_revoked_client_is_told_why_it_is_rejected(tmp_path: Path) -> None:
+    good = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node0"), "node0")
+    bad = NodeIdentity.load(write_identity(tmp_path, AUTHORITY, "node1"), "node1")
+    crl = revoke(AUTHORITY, [bad.serial], good.trust.crls[0])
+    good.use_trust_store(good.trust.with_crl(crl.der), tmp_path / "trust.pem")
+
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    server = good.server_context().wrap_bio(to_server, to_client, server_side=True)
+    client = bad.client_context().wrap_bio(to_client, to_server, server_hostname="node0")
+    for side in (client, server, client):
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+
+    with pytest.raises(ssl.SSLCertVerificationError):
+        server.do_handshake()
+    with pytest.raises(ssl.SSLError, match="CERTIFICATE_REVOKED"):
+        client.read()
 
 
 def test_both_cas_are_trusted_and_can_revoke_during_rotation(tmp_path: Path) -> None:
