@@ -148,7 +148,7 @@ def _may_repeat(study: Study, other: Study) -> bool:
         return False
     if study.training.seed != other.training.seed:
         return False
-    if study.task.name != other.task.name or study.task.data != other.task.data:
+    if (study.task.name, study.task.data) != (other.task.name, other.task.data):
         return False
     if study.initial is None:
         return other.initial is None and study.task.options == other.task.options
