@@ -5,7 +5,7 @@ DEFAULT_MESSAGE_BYTES = 64 * 2**20
 RESERVED_BYTES = 8 * 2**20
 """Free space that no model may use, so that the consensus log can still be written."""
 MODELS_PER_ROUND = 4
-"""The most model-sized files of a round: the update, the masked sum, the next model, and any message with one."""
+"""The most model-sized files of a round: the update, the masked sum, the next model, and a large message."""
 MAX_MODEL_GROWTH = 3
 """A global model can be this many times as large as the initial one, with both moments of a server optimizer."""
 

@@ -4,7 +4,8 @@ from collections.abc import Iterable
 
 from appliance.common.ids import Monotonic, NodeName
 
-_NEVER = Monotonic(float("-inf"))
+_DISTANT_PAST = Monotonic(float("-inf"))
+_DISTANT_FUTURE = Monotonic(float("inf"))
 _MAX_DOUBLINGS = 30
 
 
@@ -31,7 +32,7 @@ class TransferActivity:
 
     def last_active_at(self, nodes: Iterable[NodeName]) -> Monotonic:
         """Return the latest time at which any of these nodes was active."""
-        return max((self._active_at.get(node, _NEVER) for node in nodes), default=_NEVER)
+        return max((self._active_at.get(node, _DISTANT_PAST) for node in nodes), default=_DISTANT_PAST)
 
     def extend(self, due: float, timeout_s: float, nodes: Iterable[NodeName]) -> Monotonic:
         """Return when a timeout expires if each activity of these nodes restarts it.
@@ -59,7 +60,7 @@ class CongestionGrace:
 
     def __init__(self) -> None:
         self._grace_s = 0.0
-        self._until = _NEVER
+        self._until = _DISTANT_PAST
 
     def observe(self, transfer_s: float, now: Monotonic) -> None:
         """Record a transfer's duration. Its grace lasts twenty times as long, to cover the next round's transfers."""
@@ -139,7 +140,7 @@ class Backoff:
     def reset(self) -> None:
         """Make the next attempt due immediately, and return to the initial delay."""
         self.attempts = 0
-        self._due = _NEVER
+        self._due = _DISTANT_PAST
 
 
 FAILURE_RETRY_S = 10.0, 600.0
@@ -156,9 +157,9 @@ class RoundPacer:
 
     def __init__(self, interval_s: float) -> None:
         self.interval_s = interval_s
-        self._opened_at = _NEVER
-        self._not_before = _NEVER
-        self._suspended: dict[str, Monotonic] = {}
+        self._opened_at = _DISTANT_PAST
+        self._not_before = _DISTANT_PAST
+        self._suspended_opened_at: dict[str, Monotonic] = {}
         self.missed_deadlines = 0
 
         initial_s, max_s = FAILURE_RETRY_S
@@ -172,7 +173,7 @@ class RoundPacer:
     @property
     def is_stopped(self) -> bool:
         """Whether this node has released leadership, and opens no further rounds."""
-        return self._not_before == float("inf")
+        return self._not_before == _DISTANT_FUTURE
 
     def on_round_opened(self, now: Monotonic) -> None:
         """Record the start of a round."""
@@ -180,19 +181,24 @@ class RoundPacer:
 
     def start(self) -> None:
         """Allow a round to open immediately, at the start of a term or a study."""
-        self._opened_at = _NEVER
-        self._not_before = _NEVER
+        self._opened_at = _DISTANT_PAST
+        self._not_before = _DISTANT_PAST
 
     def switch(self, *, suspends: str | None, resumes: str | None) -> None:
-        """Like ``start``, but a study that is suspended between two rounds keeps its interval when it resumes."""
+        """Like ``start``, but a study that is suspended between two rounds keeps its interval when it resumes.
+
+        Args:
+            suspends: the study that is being suspended, if any.
+            resumes: the study that continues its training, if any.
+        """
         if suspends is not None:
-            self._suspended = {suspends: self._opened_at}
+            self._suspended_opened_at = {suspends: self._opened_at}
         self.start()
-        self._opened_at = self._suspended.pop(resumes or "", _NEVER)
+        self._opened_at = self._suspended_opened_at.pop(resumes or "", _DISTANT_PAST)
 
     def stop(self) -> None:
         """Open no further rounds, because leadership is being transferred."""
-        self._not_before = Monotonic(float("inf"))
+        self._not_before = _DISTANT_FUTURE
 
     def on_committed(self) -> None:
         """Clear the failure counts after any leader has committed a model."""
@@ -213,5 +219,5 @@ class RoundPacer:
 
     def resume(self) -> None:
         """Allow the suspended round to reopen: immediately, or after the backoff if it has failed on this node."""
-        self._opened_at = _NEVER
+        self._opened_at = _DISTANT_PAST
         self._not_before = self._failures.next_at

@@ -24,7 +24,7 @@ from appliance.system.files import fsync_directory, remove_durably, write_atomic
 
 APPROVALS_DIR = "approved"
 _FORMAT_SUFFIX = ", format 2"
-"""Ends each approval given by release 0.5 or later, in which datasets with a file in common share a privacy budget."""
+"""Marks a study first approved with release 0.5 or later, in which datasets with a common file share their budget."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 
 

@@ -18,7 +18,7 @@ SOURCE_LINK = ".source"
 """The symbolic link, inside the copy of a study's code, to the source directory."""
 CODE_SUFFIXES = (".py", ".toml", ".yaml", ".yml")
 """Other files, such as .csv, .json and .txt, are often data."""
-_NOT_SOURCE = (LISTING_FILE, "pyvenv.cfg", "conda-meta", "node.toml")
+_FOREIGN_DIRECTORY_MARKERS = (LISTING_FILE, "pyvenv.cfg", "conda-meta", "node.toml")
 """The entries that mark a directory as another bundle, a Python environment or a node's directory."""
 
 
@@ -56,7 +56,7 @@ def collect_files(folder: Path, include: Collection[str], skip: Path) -> tuple[d
 def _is_code(name: str) -> bool:
     """Return whether the file with this relative path is bundled by default."""
     is_hidden = name.startswith(".") or "/." in name
-    if is_hidden or name in _NOT_SOURCE:
+    if is_hidden or name in _FOREIGN_DIRECTORY_MARKERS:
         return False
     return name.endswith(CODE_SUFFIXES)
 
@@ -69,7 +69,9 @@ def _walk(root: Path, prefix: str, include: Collection[str], omitted: list[str])
     for path in paths:
         name = prefix + path.name
         is_included = any(pattern.startswith(f"{name}/") for pattern in include)
-        is_foreign = path.name.startswith(".") or any(os.path.lexists(path / marker) for marker in _NOT_SOURCE)
+        is_foreign = path.name.startswith(".") or any(
+            os.path.lexists(path / marker) for marker in _FOREIGN_DIRECTORY_MARKERS
+        )
 
         if not path.is_dir():
             yield name

@@ -73,6 +73,8 @@ class ClusterFile(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
         changes = tuple(msgspec.msgpack.encode(change) for change in history.changes[start:])
         founders = memberships[start].anchored_records
 
+        # Each disaster recovery moves the term to a later multiple of ``RECOVERY_TERM_STEP``. Founders that accept the
+        # shared CA come from a migration, so no recovery began their history.
         is_migrated = any(record.accepts_shared_ca for record in founders.values())
         recovery = 0 if is_migrated else term // RECOVERY_TERM_STEP
         return cls(name=name, founders=founders, changes=changes, is_export=True, recovery=recovery)

@@ -181,7 +181,7 @@ def _add_cluster_file(content: dict[str, Any], base_dir: Path, path: Path) -> No
     latest = file.latest
     if file.is_export or "members" not in cluster:
         cluster["join"] = node not in latest.voters
-        cluster["protocol"] = file.protocol or 2
+        cluster["protocol"] = file.protocol or 2  # the first version with cluster files
 
     records = {name: record for name, record in latest.anchored_records.items() if name in latest.voters}
     records[node] = member_file.record
@@ -366,7 +366,7 @@ def _validate_addresses(cluster: Cluster, engine: str, reject: _Reject) -> None:
         reject("cluster.members", str(error))
 
     if cluster.file is not None:
-        return  # the log has the current addresses
+        return  # the file's addresses may be outdated: the consensus log has the current ones
 
     mesh_addresses = {name: (member.host, member.mesh_port) for name, member in cluster.members.items()}
     _validate_distinct("mesh_port", mesh_addresses, reject)

@@ -64,10 +64,10 @@ def source_digest(model: Buffer) -> Digest | None:
         return None  # the trainer reports a malformed model
 
 
-def to_initial_model(file: bytes, *, keeps_added: bool) -> bytes:
+def to_initial_model(file: bytes, *, keeps_added_tensors: bool) -> bytes:
     """Return a safetensors file in float32, as an initial model.
 
-    ``keeps_added``: whether to keep the tensors that its export added, which a task's sites don't exchange.
+    An export adds the tensors that a task's sites don't exchange. ``keeps_added_tensors`` says whether they stay.
     """
     try:
         metadata = read_metadata(file)
@@ -83,9 +83,9 @@ def to_initial_model(file: bytes, *, keeps_added: bool) -> bytes:
     if has_unknown_dtype or is_already_suitable:
         return file
 
-    if added and keeps_added:
-        metadata.pop(DESCRIPTION_KEY, None)  # it describes the file without the added tensors
-    arrays = {name: _to_float32(tensor) for name, tensor in stored if keeps_added or name not in added}
+    if added and keeps_added_tensors:
+        metadata.pop(DESCRIPTION_KEY, None)  # the description covers the file without the added tensors
+    arrays = {name: _to_float32(tensor) for name, tensor in stored if keeps_added_tensors or name not in added}
     return serialize_arrays(arrays, metadata)
 
 

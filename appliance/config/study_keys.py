@@ -102,9 +102,9 @@ STUDY_KEYS: KeyRules = {
     "task.bundle": ALWAYS_APPLIES,
     "training.learning_rate": (NEEDS_TRAINING,),
     "training.epochs": (NEEDS_TRAINING,),
-    "training.batch_size": ALWAYS_APPLIES,  # also to evaluation
+    "training.batch_size": ALWAYS_APPLIES,  # it also applies to evaluation
     "training.proximal": (NEEDS_TRAINING,),
-    "training.seed": ALWAYS_APPLIES,  # also to frozen weights, which no initial model has
+    "training.seed": ALWAYS_APPLIES,  # it also seeds the frozen weights, which no initial model has
     "rounds.last": ALWAYS_APPLIES,
     "rounds.patience": (NEEDS_TRAINING, _NEEDS_MORE_ROUNDS),
     "rounds.quorum": (_BELOW_PRIVACY_MINIMUM,),

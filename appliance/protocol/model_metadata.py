@@ -123,7 +123,8 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     @property
     def has_accuracy(self) -> bool:
         """Whether ``accuracy`` is meaningful. A task without classes may not define it, and then reports 0."""
-        return self.usual is not None or self.accuracy > 0
+        has_majority_baseline = self.usual is not None
+        return has_majority_baseline or self.accuracy > 0
 
     def __str__(self) -> str:
         return self.format(margins={})
@@ -404,7 +405,9 @@ class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     @property
     def effective_metrics(self) -> Metrics:
         """The metrics of the predictor that the site uses: the ensemble if there is one, else the global model."""
-        return self.own or self.together
+        ensemble_metrics = self.own
+        global_metrics = self.together
+        return ensemble_metrics or global_metrics
 
     @property
     def is_beneficial(self) -> bool | None:
@@ -412,9 +415,11 @@ class Gain(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
 
         The threshold is three standard errors. With two, a quarter of the verdicts were wrong in our measurements.
         """
-        if not self.error or abs(self.saved) <= _SIGNIFICANCE_Z * self.error:
+        loss_reduction = self.saved
+        standard_error = self.error
+        if not standard_error or abs(loss_reduction) <= _SIGNIFICANCE_Z * standard_error:
             return None
-        return self.saved > 0
+        return loss_reduction > 0
 
 
 _SIGNIFICANCE_Z = 3.0

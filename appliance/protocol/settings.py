@@ -445,7 +445,10 @@ class Delivery(Section, frozen=True):
 
     @property
     def max_summed_sites(self) -> int:
-        """The most updates in a secure sum. Each needs room to round up, which may take a quarter of the range."""
+        """The largest number of updates in a secure sum.
+
+        Each update may round up by one step. Together, these steps may take a quarter of the encoding's positive range.
+        """
         magnitude_bits = ENCODING_BITS[self.compression] - 1
         return int(2**magnitude_bits) // 4
 
@@ -509,10 +512,10 @@ class Privacy(Section, frozen=True):
 
         includes_all_updates = self.trusted_sites or self.min_updates >= members
         if includes_all_updates:
-            majority = members // 2 + 1
+            needed = members // 2 + 1
         else:
-            majority = (members + self.colluding) // 2 + 1
-        return max(self.colluding + 1, majority)
+            needed = (members + self.colluding) // 2 + 1  # the colluders, plus a majority of the other members
+        return max(self.colluding + 1, needed)
 
 
 class StudiesSettings(Section, frozen=True):

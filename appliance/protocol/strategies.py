@@ -1,4 +1,4 @@
-"""The list of aggregation strategies, with the facts that a study's validation needs. Their names are a format."""
+"""The list of aggregation strategies, with the facts that a study's validation needs. Never rename a strategy."""
 
 from dataclasses import dataclass
 

@@ -1,6 +1,6 @@
 """The errors for which the replicated state machine rejects a study.
 
-They are a format: nodes of different releases must reach the same verdict in the same words. A new rule for an
+They must not change: nodes of different releases must reach the same verdict in the same words. A new rule for an
 existing key therefore belongs in ``appliance.config.task_types``.
 """
 
@@ -236,7 +236,7 @@ def _tree_errors(study: Study) -> Iterator[str]:
         yield "training: has no effect on trees; remove this section, and see task.options.trees"
 
     try:
-        _ = study.tree_settings
+        _ = study.tree_settings  # reading the property validates the table
     except msgspec.ValidationError:
         yield "task.options.trees: may have learning_rate (up to 0.25), max_depth (1 to 6) and l2 (1 or more)"
 
@@ -271,7 +271,8 @@ def find_initial_error(study: Study, initial: InitialModel) -> str:
             return "an analysis must begin without totals"
         return ""
 
-    if study.is_evaluation_only and initial.columns:
+    needs_statistics_round = initial.columns > 0
+    if study.is_evaluation_only and needs_statistics_round:
         return "initial: this model is untrained, so it can't be evaluated"
 
     available = ["loss"]

@@ -45,9 +45,9 @@ class Question(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
             raise ValueError("the question is too large")
 
         if self.is_final:
-            has_misplaced_field = self.floats != 0
+            has_misplaced_field = self.floats != 0  # the result is summed as integers
         else:
-            has_misplaced_field = self.error != ""
+            has_misplaced_field = self.error != ""  # only the final question reports a failure
         if has_misplaced_field or not self.error.isprintable():
             raise ValueError("the question is malformed")
 

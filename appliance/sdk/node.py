@@ -36,7 +36,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
-from appliance.site.payloads import network_in
+from appliance.site.payloads import decode_weights
 
 Row = dict[str, Any]
 """A flat record whose values are numbers, strings, timezone-aware datetimes or None."""
@@ -154,7 +154,7 @@ def _describe_remedy(view: StudyView) -> str:
     return f"; to end the wait: {view.command}" if view.command else ""
 
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 """The interval at which ``Node.watch`` polls the node, in seconds."""
 
 log = logging.getLogger(__name__)
@@ -330,7 +330,7 @@ class Node:
         A warning is logged when the study is waiting or the node is restarting.
         An analysis has no models: the iteration only waits for its end, after which ``result`` can be called.
         """
-        last_version = -1
+        last_version = -1  # below every version
         last_reason = ""
         for view, lineage in self._poll(study):
             for entry in _settled_entries(view, lineage):
@@ -338,12 +338,14 @@ class Node:
                     continue
                 last_version = entry.version
                 if entry.version == 0 and entry.metrics is None:
-                    continue
+                    continue  # a statistics round does not evaluate the initial model
                 yield model_row(entry)
+
             if view.state == "finished":
                 return
 
-            is_training = view.state == "training" and not view.lacks
+            missing_approvals = view.lacks
+            is_training = view.state == "training" and not missing_approvals
             wait_reason = "" if is_training else view.text
             if wait_reason and wait_reason != last_reason:
                 log.warning("%s %s%s", study, wait_reason, _describe_remedy(view))
@@ -353,6 +355,7 @@ class Node:
         """Poll a study's state and lineage forever. After the first response, wait through node restarts."""
         has_responded = False
         is_unavailable = False
+
         while True:
             try:
                 view = self._api.study(study).view
@@ -368,7 +371,7 @@ class Node:
                 is_unavailable = False
                 yield view, lineage
 
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
 
     def weights(self, study: str, version: int | VersionAlias | None = None) -> dict[str, Any]:
         """Return a model's tensors by name: PyTorch tensors if torch is imported, otherwise NumPy arrays.
@@ -383,7 +386,7 @@ class Node:
 
         entry = self._api.lineage_entry(version, study)
         log.info("loading %s", describe_version(version, entry))
-        return network_in(self._api.model(entry))
+        return decode_weights(self._api.model(entry))
 
 
 def _log_key_notices(study: Study) -> None:

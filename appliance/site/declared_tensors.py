@@ -24,9 +24,10 @@ from appliance.site.float32_conversion import dtype_name, is_integer_dtype
 
 
 class DeclaredTensors:
-    """A network's tensors. Methods raise RemoteError if a model does not fit them.
+    """The tensors of this site's network, with their roles. Methods raise RemoteError if a model does not fit them.
 
-    A model has all the exchanged tensors. It also has the frozen tensors to which an earlier study gave other values.
+    A tensor's role (``TensorRole``) says how it is aggregated. A study's model has all the tensors that sites exchange.
+    It also has the frozen tensors to which an earlier study gave other values.
     """
 
     def __init__(
@@ -36,21 +37,23 @@ class DeclaredTensors:
         frozen: Mapping[str, Any] | None,
         others: Mapping[str, str] | None = None,
     ) -> None:
-        """Raises OperatorError.
+        """Record which tensors are exchanged and which are frozen. Raises OperatorError if a name is invalid.
 
         Args:
             exchanged: the tensors that sites train or average, in the network's order.
-            statistics: the names of the exchanged tensors that are not trained. None selects PyTorch's names.
-            frozen: the other parameters; None if they are unknown. ``digests`` reads their values on first use.
-            others: the other entries that the network's state dict needs, each with the first name of its tensor.
+            statistics: the names of the exchanged tensors that are not trained. With None, they are recognized by the
+                names that PyTorch gives them, such as ``running_mean``.
+            frozen: the other parameters; None if they are unknown. ``digests`` hashes them on first use.
+            others: the remaining entries of the network's state dict. A tied tensor occurs under several names, so each
+                entry maps its own name to the name under which its tensor occurs first.
         """
         self.frozen = frozen
-        self._others = others or {}
+        self._other_entries = others or {}
 
         if isinstance(statistics, str):
             statistics = [statistics]
         self._statistics = None if statistics is None else {*statistics}
-        self._declares_roles = statistics is not None
+        self._has_named_statistics = statistics is not None
 
         self.declare_exchanged(exchanged)
 
@@ -80,19 +83,19 @@ class DeclaredTensors:
         frozen = self.frozen or {}
         return {name: _tensor_digest(name, value) for name, value in frozen.items()}
 
-    def initial_model(self, own: Arrays, given: bytes | None, metadata: Metadata | None = None) -> bytes:
+    def initial_model(self, untrained: Arrays, given: bytes | None, metadata: Metadata | None = None) -> bytes:
         """Return a study's initial model with its description.
 
         Args:
-            own: the untrained values of the exchanged tensors. It needs only the tensors that ``given`` lacks.
+            untrained: the initial values of the exchanged tensors. It needs only the tensors that ``given`` lacks.
             given: the model that the study's ``initial`` names; None if the study has no ``initial``.
         """
         if given is None:
             origin = None
-            arrays = {name: own[name] for name in self.tensors}
+            arrays = {name: untrained[name] for name in self.tensors}
         else:
             origin = read_description(given)
-            arrays = self._continue(own, given, origin)
+            arrays = self._tensors_from_given(untrained, given, origin)
 
         description = self._describe(arrays, origin)
         metadata = metadata or {}
@@ -109,12 +112,12 @@ class DeclaredTensors:
 
         frozen_digest: str | None = None
         if self.frozen is not None:
-            frozen_digest = _combine(self.digests, without=arrays)
+            frozen_digest = _combined_digest(self.digests, without=arrays)
         elif origin is not None:
             frozen_digest = origin.frozen
 
-        tied = {name: first_name for name, first_name in self._others.items() if first_name in arrays}
-        not_exchanged = {*frozen, *self._others}
+        tied = {name: first_name for name, first_name in self._other_entries.items() if first_name in arrays}
+        not_exchanged = {*frozen, *self._other_entries}
         omitted = not_exchanged - arrays.keys() - tied.keys()
 
         unfrozen = []
@@ -134,10 +137,10 @@ class DeclaredTensors:
     def _describe_exchanged(self, origin: Description | None) -> tuple[list[TensorDescription], bool]:
         """Return the exchanged tensors, and whether their roles are known.
 
-        If this site declares no roles, the tensors inherit their roles from ``origin``.
+        If this site has not named its statistics, the tensors inherit their roles from ``origin``.
         """
         tensors = list(self.tensors.values())
-        if self._declares_roles:
+        if self._has_named_statistics:
             return tensors, True
         if origin is None or not origin.has_roles:
             has_statistics = any(tensor.role == "statistic" for tensor in tensors)
@@ -150,10 +153,10 @@ class DeclaredTensors:
             inherited.append(TensorDescription(name=tensor.name, dtype=tensor.dtype, role=role))
         return inherited, True
 
-    def _continue(self, own: Arrays, given: bytes, origin: Description | None) -> Arrays:
+    def _tensors_from_given(self, untrained: Arrays, given: bytes, origin: Description | None) -> Arrays:
         """Return the tensors of a study that starts from ``given``. The study may freeze or unfreeze layers."""
         arrays = network_arrays(given)
-        added = {name: own[name] for name in self._shapes if name not in arrays}
+        added = {name: untrained[name] for name in self._shapes if name not in arrays}
         combined = arrays | added
         self._check_shapes({name: values.shape for name, values in combined.items()})
 
@@ -168,7 +171,7 @@ class DeclaredTensors:
         # The added tensors were frozen in the earlier study, so the origin's digest covers them.
         digests = self.digests | {name: _tensor_digest(name, values) for name, values in added.items()}
         can_compare = self.frozen is not None and origin_digest is not None
-        if can_compare and _combine(digests, without=arrays) != origin_digest:
+        if can_compare and _combined_digest(digests, without=arrays) != origin_digest:
             raise RemoteError(
                 "it was trained with other frozen weights than this network has; use the pretrained weights, the "
                 "layers and the training.seed of the study that trained it, and don't freeze its local layers"
@@ -191,7 +194,7 @@ class DeclaredTensors:
             return None
 
         if self.frozen is not None:
-            own_digest = _combine(self.digests, without=shapes)
+            own_digest = _combined_digest(self.digests, without=shapes)
             if description.frozen is not None and description.frozen != own_digest:
                 raise RemoteError(
                     "this site's frozen weights differ from those of the site that started the study; load the same "
@@ -210,7 +213,7 @@ class DeclaredTensors:
 
             is_frozen_on_one_side = "frozen" in (own_role, tensor.role)
             # A parameter under another role would escape its norm limit.
-            is_declared_parameter = own_role == "parameter" and self._declares_roles
+            is_declared_parameter = own_role == "parameter" and self._has_named_statistics
             if is_frozen_on_one_side or is_declared_parameter:
                 raise RemoteError(
                     f"the tensor {tensor.name} has the role {tensor.role} in the study, and {own_role} at this site"
@@ -271,7 +274,7 @@ def _tensor_digest(name: str, value: Any) -> bytes:
     return hasher.digest()
 
 
-def _combine(digests: Mapping[str, bytes], *, without: Collection[str]) -> str:
+def _combined_digest(digests: Mapping[str, bytes], *, without: Collection[str]) -> str:
     """Return one digest of the tensors' digests, skipping the names in ``without``; empty if no tensor remains."""
     selected = sorted(digest for name, digest in digests.items() if name not in without)
     if not selected:

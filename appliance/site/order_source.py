@@ -39,12 +39,12 @@ class OrderSource:
     """
 
     def __init__(self, node: Connection, study: str | None, *, until_finished: bool) -> None:
-        own_study, _, own_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
-        self._own_digest = own_digest
+        bundle_study, _, bundle_study_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
+        self._bundle_study_digest = bundle_study_digest
         self.node = node
-        self.study = own_study or study
-        self._until_finished = until_finished or bool(own_study)
-        self._has_started = False
+        self.study = bundle_study or study
+        self._until_finished = until_finished or bool(bundle_study)
+        self._has_seen_study = False
         self._absent_since: float | None = None
 
     def wait(self) -> dict[str, Any]:
@@ -53,28 +53,29 @@ class OrderSource:
         Blocks until there is work, also while the node is not running.
         """
         while order := self.node.wait_for(self._poll_until_end):
-            is_rejected = self.reject(self.node, order)
+            is_rejected = self.reject_if_unsupported(self.node, order)
             if not is_rejected:
                 return order
         return {}
 
     def poll(self, node: Connection, timeout_s: float | None = None) -> dict[str, Any] | None:
         """Return a work order, or None if the long poll ends without one."""
-        if not self._own_digest:
+        if not self._bundle_study_digest:
             return node.poll(self.study, timeout_s)
 
-        # For any study, because the node issues no work that nobody polls for. The trainer then ends this program.
+        # Poll for all studies, because the node issues no work that nobody polls for. When the node issues another
+        # study's work, the trainer ends this program.
         order = node.poll(study=None, timeout_s=timeout_s)
         if order is None:
             return None
 
         study = msgspec.convert(order["study"], Study)
-        if study.digest == self._own_digest:
+        if study.digest == self._bundle_study_digest:
             return order
         time.sleep(POLL_TIMEOUT_S)
         return None
 
-    def reject(self, node: Connection, order: Mapping[str, Any]) -> bool:
+    def reject_if_unsupported(self, node: Connection, order: Mapping[str, Any]) -> bool:
         """Report the work as failed if it needs the built-in trainer. Return whether the work was rejected."""
         task = order["study"].get("task", {})
         if task.get("kind") == "analysis":
@@ -90,7 +91,10 @@ class OrderSource:
         return True
 
     def _poll_until_end(self) -> dict[str, Any] | None:
-        """Return a work order; None if there is no work yet; or an empty dict if the program ends with its study."""
+        """Return a work order, or None if there is no work yet.
+
+        A program that runs only until its study ends gets an empty dict once the study has ended.
+        """
         if not self._until_finished:
             return self.poll(self.node)
         if self._has_ended():
@@ -104,11 +108,11 @@ class OrderSource:
             self._absent_since = None
             return False
 
-        has_disappeared = self._has_started and self.study not in states
+        has_disappeared = self._has_seen_study and self.study not in states
         if not has_disappeared:
             state: str | None = states.get(self.study)
             if state is not None:
-                self._has_started = True
+                self._has_seen_study = True
             self._absent_since = None
             return state == "finished"
 

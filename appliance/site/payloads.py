@@ -16,12 +16,14 @@ from appliance.site.float32_conversion import from_float32, to_float32
 Weights = dict[str, Any]
 
 
-def network_in(content: bytes, declared: Mapping[str, TensorDescription] = {}, *, has_dtypes: bool = False) -> Weights:
+def decode_weights(
+    content: bytes, declared: Mapping[str, TensorDescription] = {}, *, restores_dtypes: bool = False
+) -> Weights:
     """Load a model's tensors, excluding strategy state: PyTorch tensors if torch is imported, else NumPy arrays.
 
     Args:
         declared: this program's tensors. Their order and dtypes take precedence over the model's description.
-        has_dtypes: whether to convert the tensors from float32 to their dtypes.
+        restores_dtypes: whether to convert the tensors from float32 to their dtypes.
     """
     if "torch" in sys.modules:
         tensors = _load_torch(content)
@@ -39,7 +41,7 @@ def network_in(content: bytes, declared: Mapping[str, TensorDescription] = {}, *
     for name in [*described, *undescribed]:
         if name not in tensors or name.startswith(STATE_PREFIX):
             continue
-        if has_dtypes and name in described:
+        if restores_dtypes and name in described:
             weights[name] = from_float32(tensors[name], described[name].dtype)
         else:
             weights[name] = tensors[name]

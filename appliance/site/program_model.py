@@ -10,7 +10,7 @@ from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
-from appliance.site.payloads import Weights, encode_weights, network_in
+from appliance.site.payloads import Weights, decode_weights, encode_weights
 
 
 class ProgramModel:
@@ -24,7 +24,7 @@ class ProgramModel:
     ) -> None:
         weights: Mapping[str, Any]
         if isinstance(first, bytes):
-            weights = network_in(first)
+            weights = decode_weights(first)
             self._metadata = read_metadata(first)
         else:
             weights = first or {}
@@ -35,45 +35,50 @@ class ProgramModel:
         self.declared = DeclaredTensors(weights, statistics, frozen)
 
         # A state dict shares memory with the model, and a later study must not start from trained weights.
-        self._first = _copy_arrays(weights, self.declared)
-        _ = self.declared.digests  # caches the digests while the frozen tensors have their original values
-        self._own_frozen: Weights = {}
-        self._order = list(weights)
+        self._initial_weights = _copy_arrays(weights, self.declared)
+        _ = self.declared.digests  # cached while the frozen tensors have their original values
+        self._original_frozen: Weights = {}
+        self._tensor_order = list(weights)
 
-        self.has_first = first is not None
-        self.is_declared = self.has_first or statistics is not None or frozen is not None
+        self.has_initial_weights = first is not None
+        self.has_declared_tensors = self.has_initial_weights or statistics is not None or frozen is not None
 
-    def weights(self, base: bytes, *, has_dtypes: bool = False) -> Weights:
+    def weights(self, base: bytes, *, restores_dtypes: bool = False) -> Weights:
         """Return the tensors that the program must load.
 
         If an earlier study has replaced frozen tensors that ``base`` lacks, the result has their original values.
         """
         frozen = self.declared.frozen or {}
-        weights = network_in(base, self.declared.tensors, has_dtypes=has_dtypes)
+        weights = decode_weights(base, self.declared.tensors, restores_dtypes=restores_dtypes)
 
         # Save the frozen tensors that the program is about to overwrite for the first time.
-        unsaved = weights.keys() - self._own_frozen.keys()
+        unsaved = weights.keys() - self._original_frozen.keys()
         for name in frozen.keys() & unsaved:
-            self._own_frozen[name] = _copy_tensor(frozen[name])
+            self._original_frozen[name] = _copy_tensor(frozen[name])
 
-        for name, original in self._own_frozen.items():
+        for name, original in self._original_frozen.items():
             if name not in weights:
                 weights[name] = _copy_tensor(original)
 
-        ordered = {name: weights[name] for name in self._order if name in weights}
+        ordered = {name: weights[name] for name in self._tensor_order if name in weights}
         return ordered | weights  # the tensors that ``first`` lacks come last
 
     def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None) -> bytes:
-        """Return a study's initial model: ``base`` if the study has ``initial``, or else ``weights`` or ``first``."""
+        """Return a study's initial model.
+
+        Args:
+            base: the model that the study's key ``initial`` names; empty if the study starts from untrained weights.
+            weights: the untrained weights. They default to the constructor's ``first``.
+        """
         declared = self.declared
-        own = self._first
+        untrained = self._initial_weights
         if weights is not None:
             declared = copy.copy(declared)
             declared.declare_exchanged(weights)
-            own = _copy_arrays(weights, declared)
+            untrained = _copy_arrays(weights, declared)
 
         try:
-            return declared.initial_model(own, given=base or None, metadata=self._metadata)
+            return declared.initial_model(untrained, given=base or None, metadata=self._metadata)
         except RemoteError as error:
             raise OperatorError(f"initial: this program trains another model: {error.reason}") from None
 

@@ -28,7 +28,7 @@ class Result:
     Attributes:
         weights: the safetensors bytes of the update or the initial model.
         query: the query parameters of the request that uploads the weights.
-        statistics: evaluation statistics by route.
+        statistics: the encoded evaluation statistics, by the last part of the URL path to which they are uploaded.
         metrics: the result of ``encode_metrics``; empty if there are no metrics.
     """
 
@@ -103,7 +103,7 @@ class Work:
 
     def state_dict(self) -> dict[str, Any]:
         """Return ``weights`` in the dtypes of ``first``. The mean of integers is rounded."""
-        return self._model.weights(self._read_base(), has_dtypes=True)
+        return self._model.weights(self._read_base(), restores_dtypes=True)
 
     def _read_base(self) -> bytes:
         if self.base is None:
@@ -221,7 +221,7 @@ def _encode_report(metrics: Mapping[str, object], samples: int, validation_sampl
 
 
 def _encode_statistics(counts: Encodable | bytes | None, kept: Encodable | bytes | None) -> dict[str, bytes]:
-    """Return the given evaluation statistics as bytes, by route."""
+    """Return the given evaluation statistics as bytes, in the form of ``Result.statistics``."""
     statistics = {}
     if counts is not None:
         statistics["counts"] = counts if isinstance(counts, bytes) else counts.encode()

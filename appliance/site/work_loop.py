@@ -45,11 +45,11 @@ class WorkIterator:
         while order := self._orders.wait():
             work = Work(node, order, model)
             try:
-                if work.kind == "first" and model.has_first:
+                if work.kind == "first" and model.has_initial_weights:
                     work.submit(self._initial_model(work))
                     continue
 
-                if work.kind != "first" and model.is_declared:
+                if work.kind != "first" and model.has_declared_tensors:
                     self._check_base(work)
             except _INTERRUPTIONS:
                 raise
@@ -126,7 +126,7 @@ class WorkLoop:
         if base is None:
             return None
 
-        if order["kind"] == "first" and self.model.has_first:
+        if order["kind"] == "first" and self.model.has_initial_weights:
             return _InitialEvaluation(self, order, base)
         return _LoopWork(self, order, base)
 
@@ -140,7 +140,7 @@ class WorkLoop:
         is_same = all(order[key] == earlier.get(key) for key in compared_keys)
         if is_same:
             send_result(self.node, order["number"], result)
-            log.info("%s: submitted the result that was kept", _describe(order))
+            log.info("%s: submitted the result that was kept", _format_order(order))
 
         self.unsent = None
         return is_same
@@ -155,7 +155,7 @@ class WorkLoop:
         try:
             base = b"" if order["base"] is None else node.model(order["base"])
             if order["kind"] == "first":
-                return self.model.initial_model(base) if self.model.has_first else base
+                return self.model.initial_model(base) if self.model.has_initial_weights else base
 
             warnings = self.model.check(base, order["study"])
             for warning in warnings:
@@ -164,7 +164,7 @@ class WorkLoop:
             raise
         except OperatorError as error:
             problem = str(error)
-            if base is None:  # its study was just deleted
+            if base is None:  # the download has failed, as it does if the study was just deleted
                 problem = f"the base model is unavailable: {problem}"
             self.warn_once(name, f"skipping its work: {problem}")
             Work(node, order).fail(problem)
@@ -202,7 +202,7 @@ class WorkLoop:
             done.set()
 
     def _send_heartbeats(self, work: "_LoopWork", done: threading.Event) -> None:
-        """Tell the node that the program is alive, and provide the initial models that it is too busy for."""
+        """Tell the node that the program is alive. While the program is busy, submit new studies' initial models."""
         deadline = time.monotonic() + INITIAL_EVALUATION_TIMEOUT_S
         with contextlib.closing(self.node.copy()) as node:
             while not done.wait(HEARTBEAT_S):
@@ -211,7 +211,7 @@ class WorkLoop:
                     ending = Work(node, work.order).progress(share, problem)
 
                     is_overdue = time.monotonic() > deadline
-                    if not self.model.has_first:
+                    if not self.model.has_initial_weights:
                         continue
                     has_ended_with_metrics = bool(ending) and self.latest_metrics is not None
                     if is_overdue or has_ended_with_metrics:
@@ -225,7 +225,7 @@ class WorkLoop:
         if done.is_set():
             return
 
-        is_rejected = self._orders.reject(node, order)
+        is_rejected = self._orders.reject_if_unsupported(node, order)
         if not is_rejected:
             self._submit_initial_model(node, order)
 
@@ -270,9 +270,10 @@ class _LoopWork(Work):
         except NodeGoneError:
             if not self._loop.is_running:
                 raise
-            return json.dumps({"ending": ""}).encode()
+            return json.dumps({"ending": ""}).encode()  # the program keeps training while the node is down
 
     def _send(self, result: Result) -> bool:
+        # A statistics round needs no metrics, so a result without them must not erase the earlier metrics.
         if result.metrics or self.kind != "describe":
             self._loop.latest_metrics = result.metrics
 
@@ -289,11 +290,11 @@ class _LoopWork(Work):
 
             # A program that was told to end may have submitted half-trained weights.
             if self._was_told_to_end or self.kind == "first":
-                log.warning("%s: %s, so the result is dropped", _describe(self.order), cause)
+                log.warning("%s: %s, so the result is dropped", _format_order(self.order), cause)
             else:
                 self._loop.unsent = self.order, result
                 text = "%s: %s, so the result is dropped, unless the node requests the same work again"
-                log.warning(text, _describe(self.order), cause)
+                log.warning(text, _format_order(self.order), cause)
             return False
 
     def _warn(self, text: str) -> None:
@@ -331,7 +332,7 @@ class _InitialEvaluation(_LoopWork):
             log.warning("study %s: the node did not take the initial model: %s", self.study["name"], error)
             return False
         except OperatorError as error:
-            self.fail(str(error))  # ``study start`` prints it
+            self.fail(str(error))  # ``study start`` prints this reason
             raise
 
         self._loop.latest_metrics = metrics
@@ -339,7 +340,7 @@ class _InitialEvaluation(_LoopWork):
         return True
 
 
-def _describe(order: Mapping[str, Any]) -> str:
+def _format_order(order: Mapping[str, Any]) -> str:
     """Return the study and the round of a work order, for the log."""
     text = f"study {order['study']['name']}"
     if study_round := order.get("study_round"):

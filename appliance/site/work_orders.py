@@ -18,6 +18,7 @@ from appliance.site.connection import Ending, FailureKind
 
 WorkKind = Literal["first"] | RoundKind
 UNKNOWN_ORIGIN = "unknown"
+"""The key of ``WorkOrder.origins`` for ancestors of the initial model whose studies the node does not know."""
 
 
 def start_id(study: Digest, started_at: float) -> str:
@@ -35,7 +36,8 @@ def is_served_by_own_program(study: Study, fingerprint: str, *, is_starter: bool
     if not study.task.is_built_in or study.task.has_built_in_fingerprint(fingerprint):
         return False
 
-    # A trainer rejects another fingerprint, but accepts an empty one, so it may have trained at the other sites.
+    # The built-in trainer rejects another program's fingerprint, but accepts an empty one. An empty fingerprint
+    # therefore shows only that the site that started the study ran its own program.
     return is_starter or bool(fingerprint)
 
 

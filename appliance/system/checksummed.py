@@ -66,7 +66,7 @@ def read_checksummed(
         try:
             return decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            pass  # a different schema
+            pass  # another release wrote a different schema, so the file is quarantined below
 
     for other in related:
         quarantine(other)

@@ -41,7 +41,7 @@ class FileBuffer:
         if start < stop:
             is_deleted = os.fstat(self._fd).st_nlink == 0
             if is_deleted:
-                raise ConnectionAbortedError("the data was discarded")  # a peer was still pulling it
+                raise ConnectionAbortedError("the data was discarded")  # while a peer was still pulling the file
             raise StateError(f"can't read in {self._directory}: unexpected end of a file")
         return b"".join(pieces)
 

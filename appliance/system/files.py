@@ -197,8 +197,8 @@ _REMEDIES = {
 
 def state_error(verb: str, path: Path, error: OSError) -> StateError:
     """Convert an OSError to a StateError that names the operation, the path and the remedy."""
-    fallback = f"system error: {error.strerror or error}"
-    remedy = _REMEDIES.get(error.errno or 0, fallback)
+    description = error.strerror or error
+    remedy = _REMEDIES.get(error.errno or 0, f"system error: {description}")
     if isinstance(error, PermissionError) and Path(path).is_relative_to(TRAINER_SERVICE_DIR):
         remedy = "permission denied; only the user p2pfl-trainer may own it, so run commands that read it with sudo"
 

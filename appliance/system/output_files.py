@@ -13,7 +13,7 @@ from appliance.system.files import replace_durably
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[Path]:
     """Yield a path to write to. The written file replaces ``target`` once the block has ended without an error."""
-    if target.exists() and not target.is_file():  # a pipe or a device
+    if target.exists() and not target.is_file():  # a pipe or a device can't be replaced, so it is written directly
         yield target
         return
 

@@ -8,7 +8,9 @@ _TRAINER_LOG_COMMAND = ABSENCES["task"].service_command
 _LIST_COMMAND = "p2pfl-node member list"
 
 
-def _error(area: str, remedy: str, command: str = "", service_command: str = "", line: str = "{reason}") -> Problem:
+def _error_fault(
+    area: str, remedy: str, command: str = "", service_command: str = "", line: str = "{reason}"
+) -> Problem:
     return Problem(
         kind=KIND_PREFIX + area,
         message="{node}: " + line,
@@ -19,7 +21,7 @@ def _error(area: str, remedy: str, command: str = "", service_command: str = "",
     )
 
 
-def _explained(
+def _fault_with_advice(
     area: str, finding: str, advice: str = "", command: str = "", *, subject: str = "{node}: ", separator: str = "; "
 ) -> Problem:
     """Return a fault whose line includes its remedy and its command."""
@@ -34,34 +36,34 @@ def _explained(
     return Problem(kind=KIND_PREFIX + area, message=subject + finding, remedy=remedy, command=command, line=line)
 
 
-OTHER_ERROR = _error(
+OTHER_ERROR = _error_fault(
     area="{area}", remedy="See the log of {node} for details.", service_command="journalctl -u p2pfl-node -p warning"
 )
 ERRORS = {
-    "training": _error(
+    "training": _error_fault(
         area="training",
         remedy="See the trainer's log for the full error. {node} retries automatically.",
         service_command=_TRAINER_LOG_COMMAND,
     ),
-    "checkpoint": _error(
+    "checkpoint": _error_fault(
         area="checkpoint",
         remedy="Check the disk of {node}. Without a checkpoint, a restart repeats the round's training.",
         command=ABSENCES["disk"].command,
         service_command=ABSENCES["disk"].service_command,
     ),
-    "task": _error(
+    "task": _error_fault(
         area="task",
         remedy="Fix the task or its data. The trainer on {node} retries automatically.",
         service_command=_TRAINER_LOG_COMMAND,
     ),
     "trainer": ABSENCES["trainer"]._replace(kind="fault-trainer", message="no trainer is connected."),
-    "state": _error(
+    "state": _error_fault(
         area="state", remedy="Check the disk of {node} and the owner of its state directory.", command=CHECK_COMMAND
     ),
-    "study": _error(
+    "study": _error_fault(
         area="study", remedy="Fix the file named by studies.first. {node} retries automatically.", command=CHECK_COMMAND
     ),
-    "equivocation": _error(
+    "equivocation": _error_fault(
         area="equivocation",
         remedy="That node is faulty or compromised. Have its operator check it, or remove it. It gets no further "
         "shards.",
@@ -75,7 +77,7 @@ ERRORS = {
     ),
 }
 """The problem for an error in each area. All other areas have ``OTHER_ERROR``."""
-UNSERVED_STUDY = _explained(
+UNSERVED_STUDY = _fault_with_advice(
     area="trainer",
     finding="no program serves this study ({study})",
     advice="the programs at this site request only other studies' work, so start this study's program, or p2pfl-node "
@@ -88,7 +90,7 @@ SUSPECT_DATA = Problem(
     remedy="{advice} Training continues with this data. Only {node} shows this warning.",
     command=CHECK_COMMAND,
 )
-RUNNING_TWICE = _explained(
+RUNNING_TWICE = _fault_with_advice(
     area="copy",
     finding="{nodes} {are} running twice, causing disconnects",
     advice="the node's directory was copied to another machine; stop the copy, and give it its own name and key",
@@ -98,24 +100,24 @@ RUNNING_TWICE = _explained(
 
 # --- consensus --------------------------------------------------------------------------------------------------------
 
-OTHER_VOTERS = _error(
+OTHER_VOTERS = _error_fault(
     area="members",
     remedy="Set cluster.members in the node.toml of {node} to the nodes in p2pfl-node member list, plus {node} itself. "
     "Then restart {node}.",
     line="{leader} reports voters that differ from cluster.members",
 )
-NOT_SIGNING = _error(
+NOT_SIGNING = _error_fault(
     area="signing",
     remedy="Meanwhile one failure fewer is tolerated. If it persists, force an election.",
     command="p2pfl-node resign",
     line="this node entered a later term in a failed election, and signs nothing until the next election",
 )
-ENTRY_REJECTED = _error(
+ENTRY_REJECTED = _error_fault(
     area="validation",
     remedy="If too few members sign, they elect a new leader. If this recurs, check the leader's log.",
     line="this node is not signing entry {index} from leader {leader}: {reason}",
 )
-LOST_ENTRIES = _explained(
+LOST_ENTRIES = _fault_with_advice(
     area="log of {node}",
     finding="it was rolled back from entry {previous} to entry {current}",
     advice="its directory was erased, or restored from an old copy. The leader will replicate the missing entries. If "
@@ -123,7 +125,7 @@ LOST_ENTRIES = _explained(
     subject="The log of {node}: ",
     separator=": ",
 )._replace(on="")
-CONFLICTING_VOTES = _explained(
+CONFLICTING_VOTES = _fault_with_advice(
     area="log of {node}",
     finding="the node has signed conflicting votes",
     advice="Either it is Byzantine, or an old copy of its state directory was started. Compare p2pfl-node model list "
@@ -147,25 +149,25 @@ RESTORED = Problem(
     line=f"{_RESTORED} {_RESTORED_ADVICE} p2pfl-node member recover --help",
 )
 _RESTORE_LIMIT = "{node} has reached the limit of {limit} restores, and can't vote"
-RESTORE_LIMIT_OWN_ANCHOR = _explained(
+RESTORE_LIMIT_OWN_ANCHOR = _fault_with_advice(
     area="restore",
     finding=_RESTORE_LIMIT,
     advice="a majority of the members must replace its trust anchor",
     command="p2pfl-node member create --replace",
 )
-RESTORE_LIMIT_SHARED_CA = _explained(
+RESTORE_LIMIT_SHARED_CA = _fault_with_advice(
     area="restore",
     finding=_RESTORE_LIMIT,
     advice="the others must remove it, and add it again",
     command="p2pfl-node member remove NODE",
 )
-CHANGE_BLOCKED = _error(
+CHANGE_BLOCKED = _error_fault(
     area="membership",
     remedy="The leader retries automatically. See the pending requests.",
     command=_LIST_COMMAND,
     line="a requested membership change can't take effect: {reason}",
 )
-WRONG_PORT = _explained(
+WRONG_PORT = _fault_with_advice(
     area="address",
     finding="the other members dial port {port}, on which this node does not listen",
     advice="Set network.listen, or run p2pfl-node member update --host {host} --mesh-port {port}; then restart it",
@@ -178,53 +180,57 @@ MIGRATION_WAITS = Problem(
     command="p2pfl-node member {step}",
     line="the move to own trust anchors waits for: p2pfl-node member {step}",
 )
-MIGRATION_OTHER_MEMBERS = _explained(
+MIGRATION_OTHER_MEMBERS = _fault_with_advice(
     area="migration",
     finding="the cluster file lists {listed}, but the members are {members}",
     advice="make a new one",
     command="p2pfl-node member found --help",
 )
-MIGRATION_OTHER_FILE = _explained(
+MIGRATION_OTHER_FILE = _fault_with_advice(
     area="migration", finding="{nodes} joined with another cluster file", advice="compare the fingerprints"
 )._replace(command=_LIST_COMMAND)
 
 # --- certificates -----------------------------------------------------------------------------------------------------
 
 
-def _anchor(finding: str, command: str = "", advice: str = "") -> Problem:
+def _anchor_fault(finding: str, command: str = "", advice: str = "") -> Problem:
     """Return a fault of the member's trust anchor, with a default remedy and a default command."""
-    fault = _explained("trust anchor", finding, advice, command, subject="The trust anchor of {node}: ", separator=". ")
+    fault = _fault_with_advice(
+        "trust anchor", finding, advice, command, subject="The trust anchor of {node}: ", separator=". "
+    )
     return fault._replace(remedy=fault.remedy or "Correct it on {node}.", command=command or CHECK_COMMAND)
 
 
-NO_SHARED_IDENTITY = _anchor("the cluster has a shared CA, but {reason}")
-NO_CLUSTER_FILE = _anchor(
+NO_SHARED_IDENTITY = _anchor_fault("the cluster has a shared CA, but {reason}")
+NO_CLUSTER_FILE = _anchor_fault(
     finding="the members have their own trust anchors, but node.toml has no cluster.file",
     command="p2pfl-node member join",
 )
-OTHER_ANCHOR = _anchor(
+OTHER_ANCHOR = _anchor_fault(
     finding="the cluster has another one for this member, which does not certify this node's certificate",
     command="p2pfl-node member add --replace FILE",
     advice="If you had it replaced, join with a new export and restart: p2pfl-node member join FILE. Otherwise a "
     "majority can replace it",
 )
-NEW_INTERMEDIATE = _anchor(
+NEW_INTERMEDIATE = _anchor_fault(
     finding="the cluster has not committed the intermediate CA of this node's certificate",
     command="p2pfl-node member create --replace",
     advice="If this lasts, run p2pfl-node pki install again, which names the cause. Before the cluster's upgrade is "
     "finalized, a majority must replace the anchor instead",
 )
-CRL_TOO_LARGE = _anchor("a CRL in its ca.pem is larger than {limit} bytes, so the other members do not receive it")
-NO_CONSENSUS_KEY = _anchor(
+CRL_TOO_LARGE = _anchor_fault(
+    "a CRL in its ca.pem is larger than {limit} bytes, so the other members do not receive it"
+)
+NO_CONSENSUS_KEY = _anchor_fault(
     finding="this node lacks the member's consensus key, so it can't vote", command="p2pfl-node member update --new-key"
 )
-SHARED_CRL_EXPIRES = _explained(
+SHARED_CRL_EXPIRES = _fault_with_advice(
     area="revocation list",
     finding="of the shared CA {expires}, and after that the nodes reject each other",
     advice="have the CA issue a new one, and put it into ca.pem on every node",
     subject="{node}: the revocation list ",
 )
-OWN_CRL_EXPIRES = _explained(
+OWN_CRL_EXPIRES = _fault_with_advice(
     area="revocation list",
     finding="of this member's CA {expires}, but stays in effect",
     advice="to pass on later revocations, put the CA's current one into pki/member/ca.pem",

@@ -38,4 +38,4 @@ class Images(TaskType):
 
     @property
     def scaffold_arguments(self) -> list[str]:
-        return []  # it is the default for a directory of images
+        return []  # this task is the default for a directory of images
