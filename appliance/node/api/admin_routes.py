@@ -78,16 +78,16 @@ async def _get_served_model(backend: BackendSlot, request: web.Request) -> web.R
 
 
 async def _get_model(backend: BackendSlot, request: web.Request) -> web.Response:
-    which = request.match_info["which"]
+    reference = request.match_info["which"]  # a version, a digest, or an alias such as "best"
     study = request.query.get("study")
 
     headers = {}
     with on_operator_error(web.HTTPNotFound):
-        if which in VERSION_ALIASES:
-            study, version = _resolve_alias(backend.node, which, study)
-            which = str(version)
+        if reference in VERSION_ALIASES:
+            study, version = _resolve_alias(backend.node, reference, study)
+            reference = str(version)
             headers["Content-Location"] = f"/v1/models/{version}?study={study}"
-        digest, content = await backend.node.find_model(which, study)
+        digest, content = await backend.node.find_model(reference, study)
         response = await _model_response(request, digest, content)
 
     response.headers.update(headers)

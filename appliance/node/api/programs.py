@@ -101,7 +101,10 @@ class QueuedJobs:
         await asyncio.to_thread(self._save)
 
     def active(self) -> list[QueuedJob]:
-        """Return the jobs that have not timed out, and forget the others, which a reboot would revive."""
+        """Return the jobs that have not timed out, and forget the others.
+
+        A reboot restarts the monotonic clock, and would revive an expired job that is still on disk.
+        """
         jobs = [job for job in self._jobs if self._clock() < job.declared_at + job.declaration.timeout_s]
         if jobs != self._jobs:
             self._jobs = jobs

@@ -22,7 +22,7 @@ from appliance.site.work_orders import WorkOrder
 MAX_CUSTOM_METRICS = MAX_METRICS - 1
 """One of a study's metrics is ``EXACT_ACCURACY`` or ``NO_ACCURACY``."""
 
-_PRIMARY = ("loss", "accuracy")
+_LOSS_AND_ACCURACY = ("loss", "accuracy")
 _BUILTIN_PATTERNS = {"loss": "loss", "accuracy": "acc(?:uracy)?", "f1": "f1", "auroc": "auroc"}
 _SPLIT_PREFIX = r"(?:(?:eval|val|valid|validation|test)[ /-])?"
 _EPOCH_SUFFIX = r"(?: epoch)?"
@@ -51,19 +51,19 @@ class ConvertedReport:
 
     Attributes:
         counts: the statistics that the site shares.
-        kept: the statistics that stay at the site.
+        private_counts: the statistics that stay at the site.
         warnings: what was left out, and why.
     """
 
     counts: bytes = b""
-    kept: bytes = b""
+    private_counts: bytes = b""
     warnings: tuple[str, ...] = ()
 
 
 def declared_metrics(report: MetricsReport, order: WorkOrder) -> tuple[MetricName, ...]:
     """Return the names of a study's metrics, given the report for its initial model. Raises RemoteError."""
     values = _normalize(report.metrics, order)
-    custom = [name for name in values if name not in _PRIMARY]
+    custom = [name for name in values if name not in _LOSS_AND_ACCURACY]
     if len(custom) > MAX_CUSTOM_METRICS:
         raise RemoteError(
             f"metrics has {len(custom)} names besides loss and accuracy, and a study can have {MAX_CUSTOM_METRICS}: "
@@ -78,12 +78,14 @@ def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     """Return the statistics for a work order. Raises RemoteError if the report is invalid for any study."""
     values = _normalize(report.metrics, order)
     warnings = []
+
     has_loss_or_accuracy = "loss" in values or "accuracy" in values
     if not has_loss_or_accuracy:
-        name = _watched_name(order)
+        name = _monitored_metric_name(order)
         value = values[name]
         if value is None:
             return ConvertedReport(warnings=(f"no metrics are reported: {name} is not a number, and there is no loss",))
+
         is_negated = order.study.rounds.monitored_metric.better == "higher"
         values["loss"] = -value if is_negated else value
         substitute = f"minus {name}" if is_negated else name
@@ -116,17 +118,29 @@ def convert_report(report: MetricsReport, order: WorkOrder) -> ConvertedReport:
     if EXACT_ACCURACY in custom:
         custom[EXACT_ACCURACY] = accuracy
 
-    hides_row_counts = order.study.privacy.hides_row_counts
     total = min(report.samples, MAX_EVALUATED_SAMPLES)
-    shared = round_down_count(total) if hides_row_counts else total
-    if shared < MIN_SHARED_SAMPLES:
-        shared = 0
-        needed = _MIN_ROUNDED_SAMPLES if hides_row_counts else MIN_SHARED_SAMPLES
-        warnings.append(f"the metrics stay at this site: sharing needs {needed} validation samples, and it has {total}")
+    shared = _shared_sample_count(total, order)
+    if not shared:
+        warnings.append(_describe_too_few_samples(total, order))
 
     counts = _to_counts(shared, loss, accuracy, custom).encode()
-    kept = _to_counts(total - shared, loss, accuracy, custom).encode()
-    return ConvertedReport(counts=counts, kept=kept, warnings=tuple(warnings))
+    private_counts = _to_counts(total - shared, loss, accuracy, custom).encode()
+    return ConvertedReport(counts=counts, private_counts=private_counts, warnings=tuple(warnings))
+
+
+def _shared_sample_count(total: int, order: WorkOrder) -> int:
+    """Return how many of a site's validation samples its shared statistics cover; 0 if it has too few to share."""
+    shared = total
+    if order.study.privacy.hides_row_counts:
+        shared = round_down_count(total)
+    return 0 if shared < MIN_SHARED_SAMPLES else shared
+
+
+def _describe_too_few_samples(total: int, order: WorkOrder) -> str:
+    needed = MIN_SHARED_SAMPLES
+    if order.study.privacy.hides_row_counts:
+        needed = _MIN_ROUNDED_SAMPLES
+    return f"the metrics stay at this site: sharing needs {needed} validation samples, and it has {total}"
 
 
 def _allowed_custom_metrics(order: WorkOrder) -> tuple[MetricName, ...]:
@@ -147,7 +161,10 @@ def _describe_ignored(ignored: list[MetricName], order: WorkOrder) -> str:
 
 
 def complete_counts(content: bytes, order: WorkOrder) -> bytes:
-    """Add the study's internal metric, which programs don't see, to encoded statistics. Raises RemoteError."""
+    """Add ``EXACT_ACCURACY`` or ``NO_ACCURACY``, if the study has either, to a program's encoded statistics.
+
+    Programs don't see these internal metrics. Raises RemoteError.
+    """
     visible = without_internal_metrics(order.metrics)
     template = Counts.none(order.classes, visible, multi_label=order.is_multi_label)
     counts = template.parsed(content)
@@ -180,7 +197,7 @@ def _to_counts(samples: int, loss: float | None, accuracy: float | None, custom:
     return counts.with_own(means, defined)
 
 
-def _watched_name(order: WorkOrder) -> MetricName:
+def _monitored_metric_name(order: WorkOrder) -> MetricName:
     return order.study.rounds.watch.replace("_", " ")
 
 
@@ -207,7 +224,7 @@ def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[Me
             value = min(value, 1.0)
         values[name] = value
 
-    if values.keys().isdisjoint({*_PRIMARY, _watched_name(order)}):
+    if values.keys().isdisjoint({*_LOSS_AND_ACCURACY, _monitored_metric_name(order)}):
         choices = ", ".join(values) if values else "your metrics"
         raise RemoteError(
             f"metrics has no loss, no accuracy, and not the metric of rounds.watch ({order.study.rounds.watch}): add "
@@ -219,7 +236,7 @@ def _normalize(metrics: Mapping[str, float | None], order: WorkOrder) -> dict[Me
 def _metric_name(given: str) -> MetricName:
     """Return a program's name for a metric in the form that a study stores. Raises RemoteError if it is invalid."""
     name = given.replace("_", " ").strip()  # nodes of release 0.2 reject an underscore
-    if name.lower() in {*_PRIMARY, *REPORTED_PROPORTIONS}:
+    if name.lower() in {*_LOSS_AND_ACCURACY, *REPORTED_PROPORTIONS}:
         return name.lower()
 
     try:

@@ -12,7 +12,8 @@ from appliance.common.ids import NodeName, StudyName, compute_digest
 from appliance.protocol.transcript import Transcript
 from appliance.sdk.views.studies import StudyView
 
-msgspec.msgpack.Decoder(Transcript)  # as in ``result_view``: worker threads must not be the first to use the type
+# Have msgspec prepare the type at import. Worker threads must not be the first to use it; see ``result_view``.
+msgspec.msgpack.Decoder(Transcript)
 
 
 def require_result(study: StudyView) -> None:

@@ -63,7 +63,7 @@ class WorkQueue:
         self._loop = asyncio.get_running_loop()
 
         self._holders: dict[StudyName | None, Program] = {}
-        # Stands for programs that have not polled yet: they are starting, or their work is from before a restart.
+        # A placeholder for programs that have not polled yet: they are starting, or got their work before a restart.
         self._unknown_program = Program(caller=_UNKNOWN_CALLER, study=None, contact_at=clock())
         self._refusal_throttle = Throttle(REFUSAL_LOG_INTERVAL_S)
 
@@ -75,7 +75,7 @@ class WorkQueue:
         self._last_completed: Assignment | None = None
         self._work_available = asyncio.Event()
         self._is_closed = False
-        self._problem = ""
+        self._process_failure = ""
 
         self.idle_policy = IdlePolicy()
         self.info = SiteInfo()
@@ -96,8 +96,8 @@ class WorkQueue:
 
     def status(self) -> TrainerStatus:
         """Return whether the trainer is healthy, or its fault."""
-        if self._problem:
-            return TrainerStatus(absence="task", reason=self._problem)
+        if self._process_failure:
+            return TrainerStatus(absence="task", reason=self._process_failure)
 
         # A study of None stands for all studies.
         programs = (self._unknown_program, *self._holders.values())
@@ -111,7 +111,7 @@ class WorkQueue:
             return TrainerStatus(
                 absence="trainer", reason="no program serves this study", unserved_study=self.round_study
             )
-        return TrainerStatus(job_wait=self._job_wait())
+        return TrainerStatus(job_wait=self._queued_job_wait_reason())
 
     @property
     def device(self) -> str:
@@ -120,7 +120,7 @@ class WorkQueue:
         devices.discard("")
         return ", ".join(sorted(devices))
 
-    def _job_wait(self) -> WaitReason | None:
+    def _queued_job_wait_reason(self) -> WaitReason | None:
         """Return the wait for a queued job, unless a program has begun the current work."""
         current = self.current
         if current is None or current.fraction_done:
@@ -223,8 +223,8 @@ class WorkQueue:
         Raises:
             WorkHeldError: another program holds this work.
         """
-        program = self._hold(study, caller)
-        self._problem = ""
+        program = self._register_holder(study, caller)
+        self._process_failure = ""
 
         program.pending_polls += 1
         try:
@@ -249,16 +249,16 @@ class WorkQueue:
             )
         return order
 
-    def _hold(self, study: StudyName | None, caller: Caller) -> Program:
+    def _register_holder(self, study: StudyName | None, caller: Caller) -> Program:
         """Make the caller the holder of the work that it polls for. Raises WorkHeldError."""
-        if rival := self._find_rival(study, caller):
+        if other_holder := self._find_other_holder(study, caller):
             work = "this site's work"
             if study is not None:
                 work += f" for the study {study}"
             if self._refusal_throttle.allows(work, self._clock()):
-                log.warning("refused a second training program, %s: %s holds %s", caller, rival.caller, work)
+                log.warning("refused a second training program, %s: %s holds %s", caller, other_holder.caller, work)
             raise WorkHeldError(
-                f"another program holds {work}: {rival.caller}; stop it first "
+                f"another program holds {work}: {other_holder.caller}; stop it first "
                 "(for the built-in trainer: systemctl mask --now p2pfl-trainer, or p2pfl-node run --no-trainer)"
             )
 
@@ -272,7 +272,7 @@ class WorkQueue:
             program.connections = [*program.open_connections, caller.connection]
         return program
 
-    def _find_rival(self, study: StudyName | None, caller: Caller) -> Program | None:
+    def _find_other_holder(self, study: StudyName | None, caller: Caller) -> Program | None:
         """Return the live program other than the caller that holds a study's work; None if there is none."""
         holder = self._holders.get(study)
         if holder is None or holder.caller == caller:
@@ -303,7 +303,7 @@ class WorkQueue:
         order = current.order
         if program.study not in {None, order.study.name}:
             return None
-        if self._find_rival(order.study.name, program.caller):
+        if self._find_other_holder(order.study.name, program.caller):
             return None
         return order
 
@@ -341,7 +341,8 @@ class WorkQueue:
 
         study = assignment.order.study.name
         holder = self._holders.get(study)
-        if holder is not None and holder.study is None:  # the study's own program may take over
+        # If the failed program polls for all studies, release this study, so that a program for it alone may take over.
+        if holder is not None and holder.study is None:
             del self._holders[study]
 
     def _on_process_failure(self, pid: int, reason: str) -> None:
@@ -350,7 +351,7 @@ class WorkQueue:
         if any(self._is_alive(holder) for holder in others):
             log.warning("a second training program has failed: %s", reason)
         else:
-            self._problem = reason
+            self._process_failure = reason
 
     def _record_outcome(self, assignment: Assignment, *, has_failed: bool) -> None:
         """Replace or remove the entry of the assignment's study in ``problems``, which all sites see."""

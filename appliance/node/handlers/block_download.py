@@ -81,7 +81,7 @@ class ModelDownload:
         self._models = models
 
         self._loop = asyncio.get_running_loop()
-        self._sizes: dict[NodeName, int] = {}
+        self._claimed_sizes: dict[NodeName, int] = {}
         """The size that each source claims."""
         self._probes: dict[NodeName, asyncio.Task[None]] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -89,7 +89,7 @@ class ModelDownload:
 
     @property
     def has_source(self) -> bool:
-        return bool(self._sizes)
+        return bool(self._claimed_sizes)
 
     async def run(self) -> None:
         """Download the model, and store it durably. Raises StateError.
@@ -132,20 +132,20 @@ class ModelDownload:
 
     def _order_suspects(self, contributors: Collection[NodeName]) -> list[NodeName]:
         """Return all sources as a stack, from which the contributors to a wrong model are popped last."""
-        involved = sorted(peer for peer in self._sizes if peer in contributors)
-        uninvolved = sorted(peer for peer in self._sizes if peer not in contributors)
+        involved = sorted(peer for peer in self._claimed_sizes if peer in contributors)
+        uninvolved = sorted(peer for peer in self._claimed_sizes if peer not in contributors)
         return involved + uninvolved
 
     async def _wait_for_size(self, source: NodeName | None) -> int:
         """Return the size that ``source`` claims or, if ``source`` is None, the size that the most peers claim."""
         if source is not None:
-            while source not in self._sizes:
-                await self._wait()
-            return self._sizes[source]
+            while source not in self._claimed_sizes:
+                await self._probe_and_wait()
+            return self._claimed_sizes[source]
 
-        while not self._sizes:
-            await self._wait()
-        claims = Counter(self._sizes.values())
+        while not self._claimed_sizes:
+            await self._probe_and_wait()
+        claims = Counter(self._claimed_sizes.values())
         size, _ = claims.most_common(1)[0]
         return size
 
@@ -169,7 +169,7 @@ class ModelDownload:
             assembly = _Assembly(size=size, file=file, source=source, blocks=blocks)
             while self._needs_blocks(assembly):
                 if self._is_paused():
-                    await self._wait()
+                    await self._probe_and_wait()
                 else:
                     await self._pull_until_paused(assembly)
             if assembly.written < size:
@@ -188,7 +188,7 @@ class ModelDownload:
         if assembly.source is not None:
             return True
 
-        claims = Counter(self._sizes.values())
+        claims = Counter(self._claimed_sizes.values())
         most_claims = max(claims.values(), default=0)
         return claims[assembly.size] == most_claims
 
@@ -205,15 +205,15 @@ class ModelDownload:
                 while self._needs_blocks(assembly) and not self._is_paused():
                     transfer.download = "background" if self._is_background() else "round"
                     self._assign_blocks(assembly, transfer)
-                    await self._wait()
+                    await self._probe_and_wait()
             finally:
                 for worker in assembly.workers.values():
                     worker.cancel()
 
-    async def _wait(self) -> None:
+    async def _probe_and_wait(self) -> None:
         """Probe new peers, and wait for a change. Raises what a task has raised."""
         for peer in sorted(self._peers()):
-            if peer in self._sizes:
+            if peer in self._claimed_sizes:
                 continue
             was_probed = peer in self._probes
             if not was_probed or self._probes[peer].done():
@@ -248,9 +248,9 @@ class ModelDownload:
                 async with self._blobs.reader(peer, size_request) as reader:
                     size = await reader.open()
                 if size in self._valid_sizes:
-                    self._sizes[peer] = size
+                    self._claimed_sizes[peer] = size
                     return
-                if size >= self._valid_sizes.stop and not self._sizes:
+                if size >= self._valid_sizes.stop and not self._claimed_sizes:
                     self._on_too_large(size)
 
             await asyncio.sleep(interval_s)
@@ -259,7 +259,7 @@ class ModelDownload:
     def _idle_sources(self, assembly: _Assembly) -> list[NodeName]:
         """Return the sources that could take a block, ordered by when they were last assigned a block."""
         busy = {peer for peer, worker in assembly.workers.items() if not worker.done()}
-        sources = [peer for peer, size in self._sizes.items() if size == assembly.size and peer not in busy]
+        sources = [peer for peer, size in self._claimed_sizes.items() if size == assembly.size and peer not in busy]
         if assembly.source is None:
             return sources
         return [peer for peer in sources if peer == assembly.source]
@@ -269,19 +269,19 @@ class ModelDownload:
             if not assembly.blocks:
                 return
             block = assembly.blocks.pop()
-            self._sizes[peer] = self._sizes.pop(peer)  # moves the peer to the end of the dict's order
+            self._claimed_sizes[peer] = self._claimed_sizes.pop(peer)  # moves the peer to the end of the dict's order
             assembly.workers[peer] = self._spawn(self._pull_block(peer, block, assembly, transfer))
 
     async def _pull_block(self, peer: NodeName, block: range, assembly: _Assembly, transfer: Transfer) -> None:
         """Pull a block. After a while, leave its rest to an idle source, so that no slow source delays the end."""
         request = BlobRequest(kind="model", id=self._id, start=block.start, stop=block.stop)
         start = block.start
-        yields_at = self._loop.time() + SILENCE_TIMEOUT_S
+        handover_at = self._loop.time() + SILENCE_TIMEOUT_S
 
         try:
             async with self._blobs.reader(peer, request, transfer) as reader:
                 while start < block.stop:
-                    if self._loop.time() > yields_at and self._idle_sources(assembly):
+                    if self._loop.time() > handover_at and self._idle_sources(assembly):
                         break
 
                     async with asyncio.timeout(2 * SILENCE_TIMEOUT_S):  # a source may claim to be verifying forever
@@ -291,7 +291,7 @@ class ModelDownload:
                     assembly.written += len(piece)
                     start += len(piece)
         except (TransferError, TimeoutError):
-            del self._sizes[peer]
+            del self._claimed_sizes[peer]
         finally:
             if start < block.stop:
                 assembly.blocks.append(range(start, block.stop))

@@ -21,14 +21,14 @@ class BundleHandler(Handler):
     """Downloads bundles into the model store, and reads them. Runs on the event loop.
 
     Attributes:
-        starting: the archive of each bundle whose study this node is starting, by ``task.bundle``.
+        pending_archives: the archive's digest for each study that this node is starting, by ``task.bundle``.
     """
 
     def __init__(self, context: Context, archive: StudyArchive) -> None:
         super().__init__(context)
         self._archive = archive
         self._downloads: dict[Digest, asyncio.Task[None]] = {}
-        self.starting: dict[Digest, Digest] = {}
+        self.pending_archives: dict[Digest, Digest] = {}
         self.read_cached: Callable[[Digest], Bundle] = functools.lru_cache(maxsize=8)(self.read)
 
     def tick(self) -> None:
@@ -94,8 +94,8 @@ class BundleHandler(Handler):
 
     def _candidates(self, digest: Digest) -> Iterator[tuple[ModelStore, Digest]]:
         """Yield the store and the digest of each archive that a study offers for this value of ``task.bundle``."""
-        if digest in self.starting:
-            yield self._models, self.starting[digest]
+        if digest in self.pending_archives:
+            yield self._models, self.pending_archives[digest]
 
         states = [(self._models, state) for state in self._core.studies.by_name.values()]
         states += [(item.models, item.state) for item in self._archive.by_name(self._core.studies).values()]

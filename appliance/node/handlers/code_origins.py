@@ -1,4 +1,4 @@
-"""Keeps the record of ``appliance.config.code_origins`` current."""
+"""Records which member proposed each study's code, in the file that ``appliance.config.code_origins`` defines."""
 
 import contextlib
 import logging
@@ -35,7 +35,7 @@ class CodeOriginHandler(Handler):
         super().__init__(context)
         self._state = state
         self._read_bundle = read_bundle
-        self._recorded: set[tuple[Digest, NodeName, bool, bool]] | None = None
+        self._recorded_facts: set[tuple[Digest, NodeName, bool, bool]] | None = None
         """The facts about each study from which the record was last written. ``tick`` compares them."""
         self._retry_at = 0.0
 
@@ -45,7 +45,7 @@ class CodeOriginHandler(Handler):
         current = {
             (state.digest, state.started_by, self._is_refused(state), self._has_bundle(state)) for state in with_code
         }
-        if current == self._recorded or self._clock() < self._retry_at:
+        if current == self._recorded_facts or self._clock() < self._retry_at:
             return
 
         try:
@@ -54,7 +54,7 @@ class CodeOriginHandler(Handler):
             self._executor.report_fault("state", error)
             self._retry_at = self._clock() + RETRY_INTERVAL_S
         else:
-            self._recorded = current
+            self._recorded_facts = current
 
     def _is_refused(self, state: StudyState) -> bool:
         return state.approvals.get(self._core.node) is False

@@ -22,7 +22,7 @@ def find_site_origins(studies: Mapping[StudyName, StudyState], state: StudyState
     if state.study.initial is None:
         return {}
     if state.progress.origin is None:  # it began before protocol 3, and must keep its validation set
-        return {UNKNOWN_ORIGIN: True}
+        return _unknown_origins()
 
     earlier = []
     for other in studies.values():
@@ -34,8 +34,8 @@ def find_site_origins(studies: Mapping[StudyName, StudyState], state: StudyState
     if parent_digest is not None:
         parents = [other for other in earlier if other.digest == parent_digest]
     else:
-        parents = _with_model(earlier, state.initial.source or None)
-    return _origins(studies, parents, site)
+        parents = _studies_with_model(earlier, state.initial.source or None)
+    return _origins_from_parents(studies, parents, site)
 
 
 def find_new_origins(studies: Studies, study: Study, source: Digest | None, site: NodeName) -> dict[str, bool]:
@@ -49,11 +49,16 @@ def find_new_origins(studies: Studies, study: Study, source: Digest | None, site
     if study.initial.startswith(STUDY_REF_PREFIX):
         parent_name = study.initial.removeprefix(STUDY_REF_PREFIX)
         candidates = [state for state in candidates if state.study.name == parent_name]
-    parents = _with_model(candidates, source)
-    return _origins(studies.by_name, parents, site)
+    parents = _studies_with_model(candidates, source)
+    return _origins_from_parents(studies.by_name, parents, site)
 
 
-def _with_model(states: Sequence[StudyState], model: Digest | None) -> list[StudyState]:
+def _unknown_origins() -> dict[str, bool]:
+    """Return the origins of a model whose history is unknown, and which the site therefore may have trained."""
+    return {UNKNOWN_ORIGIN: True}
+
+
+def _studies_with_model(states: Sequence[StudyState], model: Digest | None) -> list[StudyState]:
     """Return the studies whose lineage has the model."""
     matches = []
     for state in states:
@@ -62,10 +67,12 @@ def _with_model(states: Sequence[StudyState], model: Digest | None) -> list[Stud
     return matches
 
 
-def _origins(studies: Mapping[StudyName, StudyState], parents: Sequence[StudyState], site: NodeName) -> dict[str, bool]:
+def _origins_from_parents(
+    studies: Mapping[StudyName, StudyState], parents: Sequence[StudyState], site: NodeName
+) -> dict[str, bool]:
     """Return the origins that consist of the earliest of ``parents`` and that study's own origins."""
     if not parents:
-        return {UNKNOWN_ORIGIN: True}
+        return _unknown_origins()
 
     parent = parents[0]  # later studies have only started from the model
     parent_id = start_id(parent.digest, parent.started_at)

@@ -37,7 +37,7 @@ class OverlapStore:
         if kind == "none":
             return
         if kind == "removed" and order.study.privacy.epsilon is not None:
-            return  # it is private, because one row can decide it
+            return  # a single row can cause this report, so sharing it would bypass differential privacy
 
         report = SiteOverlap(study=order.study.name, started_at=order.started_at, kind=kind)
         if report in self.latest:

@@ -12,6 +12,9 @@ from appliance.node.status.past_members import PastMembers
 from appliance.node.status.site_participation import round_outcomes, site_participation
 from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger, is_served_by_own_program
 
+_UNKNOWN_ROUND: Round = 0
+"""The last round of a site that is assumed to have contributed, although no entry shows when."""
+
 
 def find_recorded_studies(
     studies: Studies,
@@ -54,7 +57,7 @@ def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName], 
 
 
 def _find_last_round(state: StudyState, site: NodeName, past: PastMembers) -> Round | None:
-    """Return the latest round to which a site has contributed; 0 if its number is unknown, None if there is none."""
+    """Return the latest round to which a site has contributed; ``_UNKNOWN_ROUND`` if unsure, None if it has not."""
     may_have_contributed = False
     for entry in reversed(state.lineage.entries):
         if not entry.updates or site in entry.absent:
@@ -70,6 +73,7 @@ def _find_last_round(state: StudyState, site: NodeName, past: PastMembers) -> Ro
     if not may_have_contributed:
         return None
 
-    # Each round lacked an anonymous update. That counts against a site, unless it could bar one that has yet to begin.
+    # Each of the rounds lacked an update from an unknown site. Assume that this site has contributed, unless it may
+    # have yet to begin the study: its ledger would then seem incomplete, and bar it from training.
     may_yet_begin = not state.approvals[site] or state.state == "open"
-    return None if may_yet_begin else 0
+    return None if may_yet_begin else _UNKNOWN_ROUND

@@ -34,7 +34,7 @@ from appliance.protocol.versioning import PROTOCOL_VERSION
 
 POLL_INTERVAL_S = 0.05
 
-_SUCCESS = ""
+SUCCESS = ""
 """The result of a committed request: there is no reason for a rejection."""
 
 
@@ -90,7 +90,7 @@ class RequestProcessor(Handler):
                     self._dispatch(self._core.roll_back(version, self._clock(), id_))
                 return await self._wait_for_result(lambda: self._rollback_result(id_))
             case AddMember():
-                return await self._add(request)
+                return await self._add_member(request)
             case Finalize():
                 return await self._finalize()
             case EnableBft():
@@ -119,7 +119,7 @@ class RequestProcessor(Handler):
             case RemoveMember():
                 return await self._execute_removal(id_, signed, change, is_new=is_new)
             case StartStudy():
-                if problem := self._check_study(change, is_new=is_new):
+                if problem := self._find_start_error(change, is_new=is_new):
                     return problem  # reject it before it is replicated
             case AuthorizeRollback() if is_new:
                 # This raises for an invalid version. Otherwise the log would authorize a rejected rollback.
@@ -132,9 +132,9 @@ class RequestProcessor(Handler):
         is_pending = self._check_addition(addition)
         if is_pending:
             result = await self._commit(id_, signed, is_new=is_new)
-            if result != _SUCCESS:
+            if result != SUCCESS:
                 return result
-        return await self._add(addition)
+        return await self._add_member(addition)
 
     async def _execute_removal(
         self, id_: RequestId, signed: SignedRequest, removal: RemoveMember, *, is_new: bool
@@ -148,11 +148,11 @@ class RequestProcessor(Handler):
                 return f"{removal.node} is not a member of the cluster"
 
             result = await self._commit(id_, signed, is_new=is_new)
-            if result != _SUCCESS:
+            if result != SUCCESS:
                 return result
-            return await self._remove(removal.node)
+            return await self._remove_member_if_agreed(removal.node)
 
-    def _check_study(self, request: StartStudy, *, is_new: bool) -> str:
+    def _find_start_error(self, request: StartStudy, *, is_new: bool) -> str:
         """Return why a study can't be started, or "" if it can."""
         members = self._consensus.status().membership.names
         if problem := find_study_error(request.study):
@@ -193,14 +193,14 @@ class RequestProcessor(Handler):
             raise OperatorError(f"{request.node} is already a member of the cluster")
         return False
 
-    async def _add(self, request: AddMember) -> str | None:
+    async def _add_member(self, request: AddMember) -> str | None:
         consensus = self._consensus
         is_pending = self._check_addition(request)
         if is_pending:
             await consensus.add_member(request.node, request.member)
         return await self._wait_until(lambda: request.node in consensus.status().membership.names)
 
-    async def _remove(self, node: NodeName) -> str | None:
+    async def _remove_member_if_agreed(self, node: NodeName) -> str | None:
         """Remove a member if enough sites have requested it."""
         consensus = self._consensus
         membership = consensus.status().membership
@@ -208,7 +208,7 @@ class RequestProcessor(Handler):
         requested_by = studies.removals.get(node, ())
         demoted = studies.member_requests.demoted
         if node not in membership.names or not may_remove(node, requested_by, membership, demoted):
-            return _SUCCESS
+            return SUCCESS
 
         await consensus.remove_member(node)
         return await self._wait_until(lambda: node not in consensus.status().membership.names)
@@ -217,7 +217,7 @@ class RequestProcessor(Handler):
         """Return "" for success once ``is_done`` returns True, or None if this node loses leadership first."""
 
         def poll() -> str | None:
-            return _SUCCESS if is_done() else None
+            return SUCCESS if is_done() else None
 
         return await self._wait_for_result(poll)
 

@@ -1,4 +1,7 @@
-"""Supplies the ServerApp of each Flower study that this site has started, and pauses the study if it disagrees."""
+"""Supplies the committed rounds to the ServerApp of each Flower study that this site has started.
+
+The site's trainer runs the ServerApp. If that fails, or disagrees with a committed model, the study is paused.
+"""
 
 import asyncio
 import logging
@@ -43,9 +46,9 @@ class ServerAppHandler(Handler):
             default={}, path=path, magic=_MAGIC, decode=_decoder.decode
         )
         # A ServerApp that restarts needs all models again.
-        self._core.retains_all_models = self._is_followed
+        self._core.retains_all_models = self._needs_server_app
 
-    def _is_followed(self, state: StudyState) -> bool:
+    def _needs_server_app(self, state: StudyState) -> bool:
         """Return whether this site must still run the study's ServerApp."""
         task = state.study.task
         node = self._core.node
@@ -59,7 +62,7 @@ class ServerAppHandler(Handler):
 
     def followed(self) -> list[FollowedStudy]:
         """Return the studies whose ServerApp has not ended."""
-        return [self._describe(state) for state in self._core.studies.by_name.values() if self._is_followed(state)]
+        return [self._describe(state) for state in self._core.studies.by_name.values() if self._needs_server_app(state)]
 
     def _describe(self, state: StudyState) -> FollowedStudy:
         """Return a study with the model and the metrics of each training round. Round 0 is the base of round 1."""
@@ -80,7 +83,7 @@ class ServerAppHandler(Handler):
             metrics = None
             is_evaluated = is_finished or model is not state.lineage.head
             if is_evaluated:
-                metrics = _by_name(state.lineage.get_metrics(model.version))
+                metrics = _metrics_by_name(state.lineage.get_metrics(model.version))
 
             del rounds[number:]  # a later model replaces an earlier model of the same round
             rounds.append(FollowedRound(model=model.digest, is_stored=model.digest in stored, metrics=metrics))
@@ -98,7 +101,7 @@ class ServerAppHandler(Handler):
         """
         states = {start_id(state.digest, state.started_at): state for state in self._core.studies.by_name.values()}
         state = states.get(outcome.id)
-        if state is None or not self._is_followed(state):
+        if state is None or not self._needs_server_app(state):
             return
 
         is_paused = False
@@ -118,7 +121,7 @@ class ServerAppHandler(Handler):
     def annotate(self, view: StudyView) -> StudyView:
         """Add the state of the ServerApp to a study's view."""
         state = self._core.studies.by_name[view.name]
-        if self._is_followed(state):
+        if self._needs_server_app(state):
             notes = list(view.notes)
             if state.state == "finished":
                 notes.append("This site's trainer has not finished running the ServerApp.")
@@ -139,7 +142,7 @@ class ServerAppHandler(Handler):
         return replace(view, server_app=kind, notes=[*view.notes, note])
 
 
-def _by_name(metrics: Metrics | None) -> dict[str, float]:
+def _metrics_by_name(metrics: Metrics | None) -> dict[str, float]:
     """Return the metrics that have a value, under the names with which a program reports them."""
     if metrics is None:
         return {}

@@ -35,7 +35,7 @@ class TransferHandlers(Handler):
         self.downloader = ModelDownloader(context, is_expected=is_expected)
         self.reporter = TransferReporter(context)
         self._max_model_bytes = max_model_bytes
-        self._grace_s = 0.0
+        self._round_grace_period_s = 0.0
 
     async def open_blob(self, peer: NodeName, request: BlobRequest) -> Buffer | None:
         """Return the model or shard that a peer requests."""
@@ -61,7 +61,8 @@ class TransferHandlers(Handler):
         if announcement is not None:
             state = self._core.studies.by_name.get(announcement.study)
             if state is not None:
-                self._grace_s = state.study.rounds.grace_period_s  # a node that is cut off forgets the round
+                # Store the value, because a node that is cut off from the leader forgets the announcement.
+                self._round_grace_period_s = state.study.rounds.grace_period_s
         self._mesh.transfers.blobs.awaits_message = self._awaits_message
         self._mesh.transfers.offered.keep_alive()
 
@@ -75,7 +76,7 @@ class TransferHandlers(Handler):
 
     def _awaits_message(self, peer: NodeName, silent_s: float) -> bool:
         """Return whether a transfer keeps waiting for a silent peer: in the grace period, if it may be cut off."""
-        if silent_s >= self._grace_s:
+        if silent_s >= self._round_grace_period_s:
             return False
         is_too_early_to_tell = silent_s < OUTAGE_DETECTION_S
         return is_too_early_to_tell or peer not in self._consensus.live_peers()

@@ -53,10 +53,10 @@ class Credentials:
         self, identities: Identities, state: Path, executor: Executor, *, on_change: Callable[[], None]
     ) -> None:
         self._identities = identities
-        self._shared = identities.shared
-        self._own = identities.own
-        self._store = state / "trust.pem"
-        self._crl_store = state / "crls.pem"
+        self._shared_files = identities.shared
+        self._own_files = identities.own
+        self._trust_path = state / "trust.pem"
+        self._crl_path = state / "crls.pem"
         self._executor = executor
         self._on_change = on_change
 
@@ -73,20 +73,20 @@ class Credentials:
             self.migration = file.migration
         self._records = {} if file is None else file.latest.anchored_records
         self._former_records: dict[NodeName, MemberRecord] = {}
-        self._is_anchored = self._shared is None
+        self._is_anchored = self._shared_files is None
 
-        if self._shared is None:
+        if self._shared_files is None:
             self._shared_trust = TrustStore(authorities=(), crls=())
         else:
-            self._shared_trust = self._read_shared_trust(self._shared)
-        self._anchor_crls = split_crls(read_if_exists(self._crl_store) or b"")
+            self._shared_trust = self._read_shared_trust(self._shared_files)
+        self._anchor_crls = split_crls(read_if_exists(self._crl_path) or b"")
         self._activate(self._build_trust())
         self._report_if_revoked()
 
     @property
     def shared_identity(self) -> NodeIdentity | None:
         """This node's identity under the shared CA, if it has one."""
-        return None if self._shared is None else self._shared.identity
+        return None if self._shared_files is None else self._shared_files.identity
 
     def tick(self, now: Monotonic) -> bool:
         """Poll the identity files and warn of certificates that expire soon.
@@ -95,10 +95,10 @@ class Credentials:
         """
         if now >= self._next_poll:
             self._next_poll = Monotonic(now + POLL_INTERVAL_S)
-            if self._shared is not None and self.trust.authorities:
-                self._poll(self._shared)
-            if self._own is not None:
-                self._poll(self._own)
+            if self._shared_files is not None and self.trust.authorities:
+                self._reload_if_changed(self._shared_files)
+            if self._own_files is not None:
+                self._reload_if_changed(self._own_files)
 
         if now >= self._next_warning:
             self._next_warning = Monotonic(now + EXPIRY_WARNING_INTERVAL_S)
@@ -145,28 +145,28 @@ class Credentials:
         record = committed.anchored_records.get(self.identity.node)
         if record is None or record.anchor is None:
             has_shared_ca = bool(committed.names) and not committed.is_anchored
-            if has_shared_ca and self._shared is None:
+            if has_shared_ca and self._shared_files is None:
                 reason = identities.shared_error or "node.toml has no [identity]"
                 return Fault(faults.NO_SHARED_IDENTITY, reason=reason)
             return None
 
-        if self._own is None or identities.consensus_keys is None:
+        if self._own_files is None or identities.consensus_keys is None:
             return Fault(faults.NO_CLUSTER_FILE)
 
-        certificate = x509.load_der_x509_certificate(self._own.identity.certificate_der)
+        certificate = x509.load_der_x509_certificate(self._own_files.identity.certificate_der)
         if not find_chain(record.anchor, certificate):
             if self.has_new_intermediate(record):
                 return Fault(faults.NEW_INTERMEDIATE)
             return Fault(faults.OTHER_ANCHOR)
 
-        if any(len(crl.der) > MAX_CRL_BYTES for crl in self._own.identity.trust.all_crls):
+        if any(len(crl.der) > MAX_CRL_BYTES for crl in self._own_files.identity.trust.all_crls):
             return Fault(faults.CRL_TOO_LARGE, limit=MAX_CRL_BYTES)
         if identities.consensus_keys.find(record.consensus_key) is None:
             return Fault(faults.NO_CONSENSUS_KEY)
         return None
 
     def has_new_intermediate(self, record: MemberRecord) -> bool:
-        """Return whether this node's certificate has the record's root and subject, but an issuer that it lacks."""
+        """Return whether this node's certificate has the record's root and subject, but an unlisted issuer."""
         own = self.identity.anchor
         pinned = record.anchor
         if own is None or pinned is None or not own.has_same_root(pinned):
@@ -203,7 +203,7 @@ class Credentials:
             if received_at is not None and not self._crl_throttle.allows(ca.subject, received_at):
                 return False
             crls = [crl.pem for crl in updated.anchor_crls.values()]
-            write_atomically(self._crl_store, b"".join(crls))
+            write_atomically(self._crl_path, b"".join(crls))
             self._anchor_crls = crls
 
         self._activate(updated)
@@ -228,12 +228,12 @@ class Credentials:
         return [message for message in current if message not in previous]
 
     def _read_shared_trust(self, shared: IdentityFiles) -> TrustStore:
-        if not self._store.exists():
+        if not self._trust_path.exists():
             return shared.identity.trust
         try:
-            return shared.identity.trust.merged(TrustStore.read(self._store))
+            return shared.identity.trust.merged(TrustStore.read(self._trust_path))
         except OperatorError:
-            raise OperatorError(f"{self._store}: is corrupt; remove it, peers will resend the CRLs") from None
+            raise OperatorError(f"{self._trust_path}: is corrupt; remove it, peers will resend the CRLs") from None
 
     def _build_trust(self) -> TrustStore:
         """Return the trust store with the members' anchors, the shared CAs while they are in use, and all CRLs.
@@ -252,18 +252,18 @@ class Credentials:
         trust = replace(shared, anchors=anchors, shared_names=shared_names)
 
         crls = list(self._anchor_crls)
-        if self._own is not None:
-            crls += [crl.der for crl in self._own.identity.trust.all_crls]
+        if self._own_files is not None:
+            crls += [crl.der for crl in self._own_files.identity.trust.all_crls]
         return trust.with_crls(crls)
 
     def _activate(self, trust: TrustStore) -> None:
         """Switch to a trust store and the identity that goes with it, or to neither if it can't be written to disk."""
-        files = self._shared
-        if self._own is not None and self._is_anchored:
-            files = self._own
+        files = self._shared_files
+        if self._own_files is not None and self._is_anchored:
+            files = self._own_files
         assert files is not None  # noqa: S101 - a node has an identity, and is anchored without a shared one
 
-        files.identity.use_trust_store(trust, self._store)
+        files.identity.use_trust_store(trust, self._trust_path)
         self.identity = files.identity
         self.trust = trust
 
@@ -272,7 +272,7 @@ class Credentials:
         if self.trust.is_revoked(certificate):
             self._executor.report_fault("certificate", OperatorError(REVOKED_MESSAGE))
 
-    def _poll(self, files: IdentityFiles) -> None:
+    def _reload_if_changed(self, files: IdentityFiles) -> None:
         """Switch to the identity in the files if they have changed. After an error, the previous identity stays."""
         previous_identity = files.identity
         previous_trust = self._shared_trust
@@ -281,7 +281,7 @@ class Credentials:
             if identity is None:
                 return
             files.identity = identity
-            if files is self._shared:
+            if files is self._shared_files:
                 self._shared_trust = identity.trust.merged(self._shared_trust)
             self._activate(self._build_trust())
         except StateError as error:  # retried at the next poll

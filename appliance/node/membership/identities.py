@@ -25,8 +25,8 @@ class IdentityFiles:
         self._files = files
         self._node = node
         self._is_anchored = is_anchored
-        self._previous = self._fingerprint()
-        self._handled = self._previous
+        self._polled_fingerprint = self._fingerprint()
+        self._handled_fingerprint = self._polled_fingerprint
         self.identity = NodeIdentity.load(files, node, is_anchored=is_anchored)
 
     def poll(self) -> NodeIdentity | None:
@@ -36,20 +36,20 @@ class IdentityFiles:
         OperatorError, once, if the changed files are unusable.
         """
         fingerprint = self._fingerprint()
-        is_stable = fingerprint == self._previous
-        self._previous = fingerprint
-        if not is_stable or fingerprint == self._handled:
+        is_stable = fingerprint == self._polled_fingerprint
+        self._polled_fingerprint = fingerprint
+        if not is_stable or fingerprint == self._handled_fingerprint:
             return None
 
         try:
             return NodeIdentity.load(self._files, self._node, is_anchored=self._is_anchored)
         except OperatorError:
-            self._handled = fingerprint
+            self._handled_fingerprint = fingerprint
             raise
 
     def accept(self) -> None:
         """Mark the files that ``poll`` has just loaded as handled."""
-        self._handled = self._previous
+        self._handled_fingerprint = self._polled_fingerprint
 
     def _fingerprint(self) -> _Fingerprint:
         fingerprint = []

@@ -34,7 +34,7 @@ from appliance.system.files import fsync_directory, lock_directory, replace_dura
 CLUSTER_FILE = "cluster.json"
 _OPERATOR_PORT_OFFSET = 2  # offset from the mesh port
 _PACKAGED_STATE = "/var/lib/p2pfl-node"
-_KEPT_STATE = ("lock", "site", "trainer", "lost+found", "former")
+_SITE_STATE_PREFIXES = ("lock", "site", "trainer", "lost+found", "former")
 """Prefixes of what belongs to the site and not to its cluster. The trainer's directory has the spent privacy budget."""
 
 
@@ -54,14 +54,14 @@ class Join:
     """
 
     def __init__(self, path: Path, file: ClusterFile, values: Mapping[KeyPath, Value]) -> None:
-        self._path = path
-        self._file = file
-        self._text = read_config_text(path) if path.exists() else ""
-        self._content: dict[str, Any] = parse_toml(self._text, path)
-        cluster = self._content.get("cluster")
-        self._cluster: dict[str, Any] = cluster if isinstance(cluster, dict) else {}
-        file_name = self._cluster.get("file", CLUSTER_FILE)
-        self._target = path.parent / str(file_name)
+        self._config_path = path
+        self._cluster_file = file
+        self._old_config_text = read_config_text(path) if path.exists() else ""
+        self._old_config: dict[str, Any] = parse_toml(self._old_config_text, path)
+        cluster = self._old_config.get("cluster")
+        self._old_cluster_table: dict[str, Any] = cluster if isinstance(cluster, dict) else {}
+        file_name = self._old_cluster_table.get("file", CLUSTER_FILE)
+        self._cluster_file_path = path.parent / str(file_name)
 
         self.identity = self._select_identity()
         self.own = read_member_file(self.identity.member_file)
@@ -71,7 +71,7 @@ class Join:
         state = str(values.get(("state",), configured_state))
         self.state = path.parent / state
         self._has_log = (self.state / "consensus" / "log").exists()
-        if self._cluster and not self._has_log:
+        if self._old_cluster_table and not self._has_log:
             current = path.parent / configured_state
             if (current / "consensus" / "log").exists():
                 raise OperatorError(f"this node's log is in {current}; leave out --state, or move the directory first")
@@ -80,30 +80,32 @@ class Join:
         self.is_migration = False
         self.is_new = False
         self.leaves_log = False
-        if "file" in self._cluster:
+        if "file" in self._old_cluster_table:
             self._plan_update()
         else:
             self._plan_first_join()
 
         if self.is_new:
-            content = with_values(self._new_content(state), values)
-            self._new_text = render_document(content)
+            content = with_values(self._new_config(state), values)
+            self._new_config_text = render_document(content)
         else:
-            self._new_text = edit_document(self._text, {("cluster", "file"): file_name, **values}, path)
+            self._new_config_text = edit_document(
+                self._old_config_text, {("cluster", "file"): file_name, **values}, path
+            )
         self._check_config()
 
     def _configured_state(self) -> str:
         """Return the state directory that the existing configuration names, or else the default directory."""
-        is_packaged = self._path.parent.resolve() == DEFAULT_PATH.parent or "node" in self._content
-        if state := self._content.get("state"):
+        is_packaged = self._config_path.parent.resolve() == DEFAULT_PATH.parent or "node" in self._old_config
+        if state := self._old_config.get("state"):
             return str(state)
         return _PACKAGED_STATE if is_packaged else "state"
 
     def _select_identity(self) -> MemberIdentity:
-        directory = self._target.parent
+        directory = self._cluster_file_path.parent
         if name := find_own_name(directory, is_replacement=True):
             replacement = MemberIdentity(directory=directory, name=name, is_replacement=True)
-            record = self._file.latest.anchored_records.get(name)
+            record = self._cluster_file.latest.anchored_records.get(name)
             # A node that is not a member is admitted with its newest identity.
             if record is None or record.consensus_key in read_consensus_keys(replacement.consensus_key):
                 return replacement
@@ -118,7 +120,7 @@ class Join:
     def _check_own_entry(self) -> None:
         """Raise OperatorError unless the cluster file lists this node's identity, or the node could be added."""
         name = self.own.name
-        records = self._file.latest.anchored_records
+        records = self._cluster_file.latest.anchored_records
         NodeIdentity.load(self.identity.files, name, is_anchored=True)  # raises if the files are unusable
         keys = read_consensus_keys(self.identity.consensus_key)
 
@@ -127,7 +129,7 @@ class Join:
             self._check_addition(records)
             return
 
-        if not self._file.is_export:
+        if not self._cluster_file.is_export:
             if record.digest != self.own.record.digest or record.consensus_key not in keys:
                 raise OperatorError(
                     f"the entry of {name} is not this node's member file, {self.identity.member_file}: it is outdated "
@@ -144,7 +146,7 @@ class Join:
     def _check_addition(self, records: Mapping[NodeName, MemberRecord]) -> None:
         """Raise OperatorError unless the cluster is running, and this node could be added to its members."""
         name = self.own.name
-        if not self._file.is_export:
+        if not self._cluster_file.is_export:
             raise OperatorError(
                 f"{name} is not among the founders, {format_names(records)}. Ask for a cluster file with "
                 f"{self.identity.member_file.name} or, if the cluster is running, for p2pfl-node member export"
@@ -158,13 +160,13 @@ class Join:
 
     def _plan_update(self) -> None:
         """Plan the join of a node whose configuration already names a cluster file."""
-        file = self._file
+        file = self._cluster_file
         name = self.own.name
-        if self._content.get("node") != name:
-            raise OperatorError(f"{self._path}: node is not {name}, whose keys are in {self.identity.pki}")
+        if self._old_config.get("node") != name:
+            raise OperatorError(f"{self._config_path}: node is not {name}, whose keys are in {self.identity.pki}")
 
         try:
-            previous = read_cluster_file(self._target)
+            previous = read_cluster_file(self._cluster_file_path)
         except OperatorError:
             return  # a damaged file says nothing about the log
 
@@ -172,7 +174,9 @@ class Join:
         reverts_to_founding = previous.is_export and not file.is_export
         if self.is_known:
             if len(file.changes) < len(previous.changes) or reverts_to_founding:
-                raise OperatorError(f"it is older than {self._target}; ask for a new one: p2pfl-node member export")
+                raise OperatorError(
+                    f"it is older than {self._cluster_file_path}; ask for a new one: p2pfl-node member export"
+                )
             return
         if not self._has_log:
             return
@@ -181,11 +185,11 @@ class Join:
             raise OperatorError(self._other_cluster_text(previous.name))
         if file.is_export and file.recovery < previous.recovery:
             raise OperatorError(
-                f"it predates the recovery in {self._target}; ask for a new one: p2pfl-node member export"
+                f"it predates the recovery in {self._cluster_file_path}; ask for a new one: p2pfl-node member export"
             )
 
         are_founding_files = not previous.is_export and not file.is_export
-        if "members" in self._cluster and are_founding_files:
+        if "members" in self._old_cluster_table and are_founding_files:
             self._plan_migration()
         else:
             is_sole_founder = file.founders.keys() == {name}
@@ -193,9 +197,9 @@ class Join:
 
     def _plan_first_join(self) -> None:
         """Plan the join of a node that has no cluster file yet: a new node, or a node under a shared CA."""
-        if self._has_log and not self._cluster:
+        if self._has_log and not self._old_cluster_table:
             raise OperatorError(
-                f"{self.state} has the state of a cluster that {self._path} does not describe; restore that "
+                f"{self.state} has the state of a cluster that {self._config_path} does not describe; restore that "
                 "configuration, move the state away, or choose another directory with --state"
             )
         if not self._has_log:
@@ -203,12 +207,12 @@ class Join:
             return
 
         members = self._current_members()
-        name = str(self._cluster.get("name"))
-        is_other_cluster = members != self._file.founders.keys() or name != self._file.name
+        name = str(self._old_cluster_table.get("name"))
+        is_other_cluster = members != self._cluster_file.founders.keys() or name != self._cluster_file.name
         if len(members) == 1 and is_other_cluster:
             self.is_new = True
             self.leaves_log = True
-        elif name != self._file.name:
+        elif name != self._cluster_file.name:
             raise OperatorError(
                 f"{self._other_cluster_text(name)}. To migrate it instead, the cluster file must have its name"
             )
@@ -217,11 +221,11 @@ class Join:
 
     def _plan_migration(self) -> None:
         self.is_migration = True
-        founders = self._file.founders.keys()
-        node = self._content.get("node")
+        founders = self._cluster_file.founders.keys()
+        node = self._old_config.get("node")
         if node != self.own.name:
             raise OperatorError(f"this node is {node}, but its member file is for {self.own.name}")
-        if self._file.is_export:
+        if self._cluster_file.is_export:
             return
 
         members = self._current_members()
@@ -233,7 +237,7 @@ class Join:
 
     def _current_members(self) -> frozenset[NodeName]:
         """Return the committed members, from the running node or from its log; without any, the configured members."""
-        config = load(self._path)
+        config = load(self._config_path)
         with contextlib.suppress(NodeGoneError):
             view = NodeApi(config.state).members()
             committed = frozenset([*view.voters, *view.learners])
@@ -248,9 +252,9 @@ class Join:
             f"contents of {self.state} away"
         )
 
-    def _new_content(self, state: str) -> dict[str, Any]:
+    def _new_config(self, state: str) -> dict[str, Any]:
         """Return a new configuration, which keeps the existing settings that do not belong to a cluster."""
-        kept = {key: value for key, value in self._content.items() if key not in {"node", "cluster", "identity"}}
+        kept = {key: value for key, value in self._old_config.items() if key not in {"node", "cluster", "identity"}}
 
         # Whoever accepted all studies of a trial has not decided that for the other organisations' studies.
         former_studies = kept.pop("studies", {})
@@ -270,12 +274,12 @@ class Join:
         """Load the planned configuration in a temporary directory, and set ``has_data``. Raises OperatorError."""
         with tempfile.TemporaryDirectory() as name:
             directory = Path(name)
-            content = parse_toml(self._new_text, self._path)
+            content = parse_toml(self._new_config_text, self._config_path)
             content = with_values(content, {("cluster", "file"): CLUSTER_FILE})
-            (directory / CLUSTER_FILE).write_bytes(encode_file(self._file))
+            (directory / CLUSTER_FILE).write_bytes(encode_file(self._cluster_file))
             MemberIdentity(directory=directory, name=self.own.name).save_record(self.own.record)
 
-            config = parse_config(render_document(content), self._path, directory.resolve())
+            config = parse_config(render_document(content), self._config_path, directory.resolve())
             self.has_data = bool(config.data)
 
     def apply(self) -> list[str]:
@@ -286,7 +290,9 @@ class Join:
                 former_state = self._move_state()
                 lines.append(f"{former_state}: has the former cluster's state")
 
-            is_voter = self._file.is_export and self.own.name in self._file.latest.voters
+            # An export comes from a running cluster, where a listed voter may have voted already. Without its log, the
+            # node has forgotten those votes, so it must abstain like a restored node.
+            is_voter = self._cluster_file.is_export and self.own.name in self._cluster_file.latest.voters
             starts_without_log = self.leaves_log or not self._has_log
             if is_voter and starts_without_log:
                 make_directory(self.state)
@@ -297,19 +303,19 @@ class Join:
                 former_identity = self.identity.activate()
                 lines.append(f"{former_identity}: has the former identity; the new one is in use")
 
-            if self._target.exists() and not self.is_known:
-                former_file = keep_copy(self._target)
+            if self._cluster_file_path.exists() and not self.is_known:
+                former_file = keep_copy(self._cluster_file_path)
                 lines.append(f"{former_file}: has the former cluster file")
-            write_atomically(self._target, encode_file(self._file), PUBLIC_MODE)
-            lines.append(f"{self._target}: written")
+            write_atomically(self._cluster_file_path, encode_file(self._cluster_file), PUBLIC_MODE)
+            lines.append(f"{self._cluster_file_path}: written")
 
-            if self.is_new and self._text:
-                former_config = keep_copy(self._path)
+            if self.is_new and self._old_config_text:
+                former_config = keep_copy(self._config_path)
                 lines.append(f"{former_config}: has the former configuration")
-            if self._new_text != self._text:
-                _rewrite(self._path, self._new_text)
+            if self._new_config_text != self._old_config_text:
+                _rewrite(self._config_path, self._new_config_text)
                 verb = "written" if self.is_new else "updated"
-                lines.append(f"{self._path}: {verb}")
+                lines.append(f"{self._config_path}: {verb}")
         return lines
 
     @contextlib.contextmanager
@@ -335,7 +341,7 @@ class Join:
         # The log goes last, so that an interrupted command can be repeated.
         for path in sorted(self.state.iterdir(), key=lambda path: path.name == "consensus"):
             # "locks" has the cluster's self-mask seeds, and only shares its prefix with the lock file.
-            belongs_to_site = path.name.startswith(_KEPT_STATE) and path.name != "locks"
+            belongs_to_site = path.name.startswith(_SITE_STATE_PREFIXES) and path.name != "locks"
             if not belongs_to_site:
                 replace_durably(path, former / path.name)
         fsync_directory(self.state)

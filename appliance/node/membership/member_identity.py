@@ -193,6 +193,7 @@ def verify_chain(
         chain_pem = b"".join(certificate_pem(ca) for ca in chain)
         files.ca.write_bytes(chain_pem)
         files.certificate.write_bytes(certificate_pem(certificate))
+
         try:
             NodeIdentity.load(files, name, is_anchored=True)
         except CertificateError as error:  # its message names a temporary file

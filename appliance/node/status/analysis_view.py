@@ -103,7 +103,7 @@ def _describe_wait(
         return _Wait("next")
 
     has_begun = state.lineage.head is not None
-    if has_begun:  # once it has begun, it gives up its turn only if it can't continue
+    if has_begun:  # an analysis that has begun gives up its turn only if it can't continue
         phrase = f"waiting to retry {next_sum}"
         failed = [site for site, reason in absences.items() if reason in ("task", "privacy")]
         if absences and not failed:

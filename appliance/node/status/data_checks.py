@@ -31,10 +31,11 @@ def binary_class_totals(pooled: Metrics, own: Counts) -> ClassTotals | None:
     own_correct, own_rows = class_totals(own)
     if own.right != own_correct.sum():
         return None  # the task has its own definition of a correct prediction
-    if pooled.usual is None or pooled.f1 is None:
+    majority_fraction = pooled.usual
+    if majority_fraction is None or pooled.f1 is None:
         return None
     if pooled.f1 == 1.0:
-        return None
+        return None  # without errors, F1 does not determine the true positives
 
     rows = pooled.samples
     total_correct = round(pooled.accuracy * rows)
@@ -45,7 +46,7 @@ def binary_class_totals(pooled: Metrics, own: Counts) -> ClassTotals | None:
     true_negatives = total_correct - true_positives
     correct = np.array([true_negatives, true_positives], np.int64)
 
-    larger = round(pooled.usual * rows)
+    larger = round(majority_fraction * rows)
     smaller = rows - larger
     candidate_sizes = np.array([[larger, smaller], [smaller, larger]], np.int64)
 

@@ -49,7 +49,7 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
 
     warnings = []
     if empty:
-        finding = f"the study {study.name} can't standardize {_enumerate(empty)}"
+        finding = f"the study {study.name} can't standardize {_list_briefly(empty)}"
         advice = f"no site has reported {MIN_ROWS} values, so the model may be poor; add rows and start a new study"
         warnings.append(DataWarning(finding=finding, advice=advice))
     if study.privacy.epsilon is not None:  # the noise can exceed any threshold
@@ -72,13 +72,13 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
             "check the unit, and whether a code such as 0 or 999 stands for a missing value; after a correction, start "
             "a new study"
         )
-        warnings.append(DataWarning(finding=f"in the study {study.name}, {_enumerate(outlying)}", advice=advice))
+        warnings.append(DataWarning(finding=f"in the study {study.name}, {_list_briefly(outlying)}", advice=advice))
     return warnings
 
 
 def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
     """Return the warning about classes with a low recall at this site only."""
-    names = _option(study, "classes")
+    names = _list_option(study, "classes")
     labels = []
     for index in sorted(classes):
         label = names[index] if index < len(names) else str(index)
@@ -86,7 +86,7 @@ def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
 
     noun = "class" if len(classes) == 1 else "the classes"
     return DataWarning(
-        finding=f"in the study {study.name}, the recall of {noun} {_enumerate(labels)} is below "
+        finding=f"in the study {study.name}, the recall of {noun} {_list_briefly(labels)} is below "
         f"{100 * LOW_RECALL:.0f} % here and above {100 * HIGH_RECALL:.0f} % at the other sites",
         advice="check whether this site's labels are swapped or coded differently",
     )
@@ -94,8 +94,8 @@ def label_warning(study: Study, classes: Collection[int]) -> DataWarning:
 
 def _columns(study: Study, count: int) -> list[_Column]:
     """Return the columns of statistics with ``count`` positions. If the study's names do not fit, number them."""
-    features = _option(study, "numbers")
-    is_regression = not _option(study, "classes")
+    features = _list_option(study, "numbers")
+    is_regression = not _list_option(study, "classes")
 
     # The statistics hold the features, then their logarithms, and last the target of a regression.
     expected_count = 2 * len(features)
@@ -113,7 +113,7 @@ def _columns(study: Study, count: int) -> list[_Column]:
     return columns
 
 
-def _option(study: Study, key: str) -> list[str]:
+def _list_option(study: Study, key: str) -> list[str]:
     """Return the items of a task option as printable texts; empty if the option is not a list."""
     values = study.task.options.get(key)
     if not isinstance(values, list | tuple):
@@ -121,7 +121,7 @@ def _option(study: Study, key: str) -> list[str]:
     return [escape_unprintable(str(value)) for value in values]
 
 
-def _enumerate(items: Sequence[str]) -> str:
+def _list_briefly(items: Sequence[str]) -> str:
     """List the first few items, e.g. "age, height, weight (and 2 more)"."""
     text = ", ".join(items[:MAX_NAMES])
     omitted = len(items) - MAX_NAMES

@@ -172,7 +172,8 @@ def _path_problems(status: Status) -> Iterator[ProblemView]:
 def _fault_problems(status: Status, faults: Sequence[Fault]) -> Iterator[ProblemView]:
     for fault in faults:
         if fault.problem.message:
-            node = status.node if fault.problem.on else None  # otherwise this node has only observed it
+            # A fault that names no machine for its remedy is one that this node has only observed.
+            node = status.node if fault.problem.on else None
             problem = for_host(fault.problem, status, status.node)
             facts = {"node": node, **fault.facts}  # the fault's own facts may name another node
             yield report(problem, **facts)
@@ -183,11 +184,12 @@ def _relay_problems(status: Status) -> Iterator[ProblemView]:
     if status.uptime_s < STARTUP_GRACE_S:
         return
 
+    max_byzantine = status.liars
     routes = status.network.routes
     relay_candidates = sum(1 for route in routes.values() if route.kind == "direct")
     for node, route in sorted(routes.items()):
         has_two_relays = len(route.relays) > 1
-        is_tolerant = has_two_relays and relay_candidates > status.liars
+        is_tolerant = has_two_relays and relay_candidates > max_byzantine
         if route.relays and not is_tolerant:
             relays = format_names(route.relays)
             fail = "fail" if has_two_relays else "fails"

@@ -68,7 +68,7 @@ def describe_command(study: StudyView) -> str:
         return ""
     if study.state == "paused":
         return f"to resume {study.name}: {study.command}"
-    if not study.lacks:
+    if has_approvals(study):
         return f"to {study.kind.verb} {study.name} now: {study.command}"
     if study.awaits_approval:
         return f"to review it: p2pfl-node study show {study.name}\nat each site that agrees: {study.command}"
@@ -119,6 +119,11 @@ _METRIC_NAMES: dict[MetricName, str] = {
 }
 
 
+def has_approvals(study: StudyView) -> bool:
+    """Return whether a study needs no further approvals."""
+    return not study.lacks
+
+
 def active_study(studies: Sequence[StudyView]) -> StudyView | None:
     """Return the study that is training or computing a sum; None if no study is."""
     for study in studies:
@@ -144,16 +149,17 @@ def explain_idle(status: Status) -> tuple[str, str] | None:
     Being idle is not a problem: an operator has stopped the training, or has not started a study yet.
     """
     if not status.studies:
-        if status.is_beginning:
+        if status.is_beginning:  # the cluster is starting its first study
             return None
         return "No studies yet.", f"There is nothing to train. Run {_START_COMMAND} to start a study."
 
     if queue := _queued_studies(status):
-        if all(study.lacks for study in queue):
-            return _explain_unapproved(status, queue)
-        return None
+        if any(has_approvals(study) for study in queue):
+            return None
+        return _explain_unapproved(status, queue)
 
     paused = [study for study in status.studies if study.state == "paused"]
+    # A trial that has given way to another study is named only if the cluster has no other study.
     are_all_preempted = all(study.is_preempted for study in status.studies)
     if not are_all_preempted:
         paused = [study for study in paused if not study.is_preempted]
@@ -194,12 +200,13 @@ def describe_activity(status: Status) -> str:
             return f"Round {status.study_round} is waiting for a leader."
         return "The next round is waiting for a leader."
 
-    approved = [study for study in _queued_studies(status) if not study.lacks]
+    approved = [study for study in _queued_studies(status) if has_approvals(study)]
     current = active_or_first_study(approved)
     if current is None:
         return "The initial model is being prepared."
     if not current.kind.has_model:
         return _describe_sum(current)
+
     if current.model is None:
         study_suffix = f" of {current.name}" if len(status.studies) > 1 else ""
         return f"The initial model{study_suffix} is being prepared."
@@ -319,8 +326,9 @@ def build_quality_view(status: Status) -> QualityView | None:
     details = []
     if metrics.f1 is not None and metric.name != "f1":
         details.append(f"F1 {format_percent(metrics.f1)}")
-    if metric.name == "loss" and metrics.usual is not None:
-        baseline = format_percent(metrics.usual)
+    majority_baseline = metrics.usual
+    if metric.name == "loss" and majority_baseline is not None:
+        baseline = format_percent(majority_baseline)
         details.append(f"accuracy {format_percent(metrics.accuracy)} (majority baseline {baseline})")
     if metric == LOSS:  # the loss alone is hard to interpret
         details.extend(f"{name} {value:.4g}" for name, value in metrics.own.items())
@@ -368,14 +376,17 @@ def _describe_local_quality(status: Status, noise_note: str) -> tuple[str, str]:
 
 def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
     """Describe whether this site benefits from federation, if its validation set is large enough to tell."""
-    if gain.why and gain.alone is None:
-        return f"; no local model: {gain.why}"
+    local_only = gain.alone
+    personalized = gain.own
+    fallback_reason = gain.why
+    if fallback_reason and local_only is None:
+        return f"; no local model: {fallback_reason}"
 
     scores = []
-    if gain.alone is not None:
-        scores.append(f"local only {_format_metric(metric, gain.alone)}")
-    if gain.own is not None:
-        scores.append(f"personalized {_format_metric(metric, gain.own)}")
+    if local_only is not None:
+        scores.append(f"local only {_format_metric(metric, local_only)}")
+    if personalized is not None:
+        scores.append(f"personalized {_format_metric(metric, personalized)}")
 
     if gain.is_beneficial is None:
         conclusion = "too few samples to compare"
@@ -385,8 +396,8 @@ def _describe_gain(gain: Gain, metric: MetricSpec) -> str:
         conclusion = "local-only training is better"
 
     text = f"; {', '.join(scores)}: {conclusion}"
-    if gain.why:
-        text += f"; the global model predicts: {gain.why}"
+    if fallback_reason:
+        text += f"; the global model predicts: {fallback_reason}"
     return text
 
 

@@ -98,7 +98,7 @@ def _request_view(
 def past_changes(studies: Studies) -> list[MemberChangeView]:
     """Return the changes that took effect, oldest first."""
     changes = []
-    migrating = set[str]()
+    migrating = set[str]()  # the members that have had no change since the migration from a shared CA
     for event in studies.member_requests.events:
         template = _CHANGE_TEXTS[event.kind]
         if event.kind == "migrated":
@@ -132,7 +132,7 @@ def add_membership(status: Status, membership: Membership, studies: Studies) -> 
     if events and events[-1].at > cutoff:
         recent = [change for change in past_changes(studies) if change.at > cutoff]
 
-    # A member can change its own record often, which must not hide a removal or a recovery.
+    # Routine changes are dropped first. A member can make many of them, which must not hide a removal or a recovery.
     routine = [change for change in recent if change.kind in _ROUTINE_CHANGES]
     important = [change for change in recent if change.kind not in _ROUTINE_CHANGES]
     shown = (routine + important)[-MAX_RECENT_CHANGES:]

@@ -72,7 +72,7 @@ def lineage_view(
 ) -> list[LineageEntry]:
     """Return the latest ``limit`` models of a lineage in their operator API form; 0 returns all."""
     local_metrics_by_model = {} if evaluation is None else evaluation.answers
-    models = state.lineage.models[-limit:]
+    models = state.lineage.models[-limit:]  # a limit of 0 slices from the start
     has_model = state.study.kind.has_model
     study_rounds = {}
     if has_model:

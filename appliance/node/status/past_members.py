@@ -36,7 +36,7 @@ class PastMembers:
             is_voter = site in membership.voters
             if is_voter:
                 may_be_listed = True
-            if may_be_listed and _fits(membership, state, model):
+            if may_be_listed and _matches_entry(membership, state, model):
                 is_voter_at[position] = is_voter
 
         in_term = self.positions_in_term(model.term)
@@ -49,7 +49,7 @@ class PastMembers:
         return possible_answers.pop()
 
 
-def _fits(membership: Membership, state: StudyState, model: GlobalModel) -> bool:
+def _matches_entry(membership: Membership, state: StudyState, model: GlobalModel) -> bool:
     """Return whether a membership agrees with the number of members and the absent sites in a model's entry."""
     voters = {node for node in membership.voters if state.study.includes(node)}
     # An entry also counts the learners that are demoted members.

@@ -40,7 +40,7 @@ def is_service(state: Path) -> bool:
     Both the state directory and systemd's two environment variables must match: a container uses the same directory,
     and a shell may have inherited one of the variables.
     """
-    return state == INSTALLED and _SYSTEMD_VARIABLES.issubset(os.environ)
+    return state == INSTALLED and all(name in os.environ for name in _SYSTEMD_VARIABLES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,12 +89,12 @@ class PeerReports:
         upgraded = self._upgraded.intersection(peers)
         self._upgraded = set()
 
-        ability = own_report.lacks, own_report.problems
-        if now < self._next_broadcast and ability == self._announced_ability:
+        ability_to_train = own_report.lacks, own_report.problems
+        if now < self._next_broadcast and ability_to_train == self._announced_ability:
             return upgraded.union(came_up)
 
         self._next_broadcast = Monotonic(now + REPORT_INTERVAL_S)
-        self._announced_ability = ability
+        self._announced_ability = ability_to_train
         return peers
 
     def views(self, local_node: NodeName, own_report: NodeReport, membership: MembersView) -> dict[NodeName, NodeView]:

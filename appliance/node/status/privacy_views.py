@@ -48,8 +48,9 @@ def pooled_metrics(state: StudyState | None, model: GlobalModel, metrics: Metric
 
 def local_metrics(state: StudyState, metrics: Metrics) -> tuple[Metrics, Margins]:
     """Return this site's metrics for display, and the margins of any DP noise in them."""
-    # Only exact metrics have more than an accuracy and a loss.
-    is_exact = metrics.usual is not None or bool(metrics.own)
-    if is_exact:
+    # Metrics with DP noise have only an accuracy and a loss, so any further value shows that they are exact.
+    has_majority_baseline = metrics.usual is not None
+    has_custom_metrics = bool(metrics.own)
+    if has_majority_baseline or has_custom_metrics:
         return metrics, {}
     return with_margins(state.study, metrics)

@@ -18,8 +18,9 @@ from appliance.sdk.views.studies import ParticipationView
 RECENT_ROUNDS = 5
 """An outage or a lost update is a problem if it recurs within this many rounds."""
 _OUTAGES = (*OFFLINE_REASONS, "trainer", "disk")
-"""The absences whose end status sees at once. A rolling restart waits for that, and a round may be hours away."""
-_DECISIONS = (*PLANNED_ABSENCES, "approval")
+"""The absences whose end the status shows at once. They count as a problem of a past round only if they recur, because
+a rolling restart waits until the status has no problems, and the next round may be hours away."""
+_DELIBERATE_ABSENCES = (*PLANNED_ABSENCES, "approval")
 
 _Outcome = Literal["present", "unknown", SiteAbsence]
 _cache: WeakKeyDictionary[Lineage, tuple[object, dict[NodeName, ParticipationView]]] = WeakKeyDictionary()
@@ -68,13 +69,13 @@ def missing_updates(state: StudyState) -> int:
     return latest if any(earlier) else 0
 
 
-def _left_out(state: StudyState, site: NodeName, recent: list[GlobalModel]) -> SiteAbsence | None:
+def _left_out_reason(state: StudyState, site: NodeName, recent: list[GlobalModel]) -> SiteAbsence | None:
     """Return the reason why the latest round lacked a site, unless the site decided so or it was a single outage."""
     latest_reason, *earlier_reasons = [model.absent.get(site) for model in recent]
-    if latest_reason in _DECISIONS or not state.approvals.get(site):
+    if latest_reason in _DELIBERATE_ABSENCES or not state.approvals.get(site):
         return None
 
-    has_recurred = any(reason is not None and reason not in _DECISIONS for reason in earlier_reasons)
+    has_recurred = any(reason is not None and reason not in _DELIBERATE_ABSENCES for reason in earlier_reasons)
     if latest_reason in _OUTAGES and not has_recurred:
         return None
     return latest_reason
@@ -131,7 +132,7 @@ def _participation_views(
             present=counts[site]["present"],
             unknown=counts[site]["unknown"],
             absences=missed,
-            left_out=_left_out(state, site, recent) if site in members else None,
+            left_out=_left_out_reason(state, site, recent) if site in members else None,
             since_round=None if is_complete else first_round,
             trains=state.study.trains_at(site),
         )

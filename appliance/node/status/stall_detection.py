@@ -51,6 +51,7 @@ class StallTimer:
         version = None if status.model is None else status.model.version
         sums = sum(study.sums for study in status.studies)
         latest_model = status.study, version, sums
+
         has_advanced = latest_model != self._latest_model
         if has_advanced or explain_idle(status) is not None:
             self._latest_model = latest_model
@@ -70,7 +71,8 @@ def is_transferring(status: Status) -> bool:
 
 def max_transfer_s(status: Status, rounds: Rounds) -> float:
     """Return the time for which transfers explain why a round takes longer."""
-    return (1 + status.liars) * rounds.deadline_s
+    max_byzantine = status.liars
+    return (1 + max_byzantine) * rounds.deadline_s
 
 
 def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:

@@ -65,15 +65,15 @@ def base_view(
     core = context.core
     name = state.study.name
     is_open = state.state == "open"
-    lacks = core.scheduler.missing_approvals(state) if is_open else 0
-    needs = core.scheduler.sites_needed(state)
+    missing_approvals = core.scheduler.missing_approvals(state) if is_open else 0
+    sites_needed = core.scheduler.sites_needed(state)
 
     present = core.aggregator.membership.sites
     awaits_approval = False
-    if lacks > 0:
+    if missing_approvals > 0:
         # A site that has not decided yet may still approve.
         willing = [site for site in members if site in present and state.approvals.get(site, True)]
-        awaits_approval = len(state.study.training_sites(willing)) >= needs
+        awaits_approval = len(state.study.training_sites(willing)) >= sites_needed
     undecided = state.undecided_sites(present) if awaits_approval else ()
 
     if core.node in sites and core.is_approval_inherited(state):
@@ -84,7 +84,7 @@ def base_view(
     names_ahead = [other.study.name for other in ahead]
     if awaits_approval:
         command = f"p2pfl-node study approve {name}"
-    elif lacks:
+    elif missing_approvals:
         command = f"p2pfl-node study stop {name}"
     elif state.state == "paused":
         command = f"p2pfl-node study resume {name}"
@@ -104,8 +104,8 @@ def base_view(
         best=None,
         sites=sites,
         approvals="" if phase == "finished" else describe_approvals(other_sites),
-        needs=needs,
-        lacks=lacks,
+        needs=sites_needed,
+        lacks=missing_approvals,
         awaits_approval=awaits_approval,
         age_s=max(0.0, context.wall_now.timestamp() - state.started_at),
         stall=context.stalls.get(name),

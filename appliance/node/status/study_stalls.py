@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.federation.rounds.participation import STALL_TIMEOUT_S
-from appliance.node.status.formatting import active_or_first_study
+from appliance.node.status.formatting import active_or_first_study, has_approvals
 from appliance.node.status.stall_detection import is_transferring, max_transfer_s
 from appliance.protocol.settings import Rounds
 from appliance.sdk.views.status import Status
@@ -67,8 +67,10 @@ class StudyStallDetector:
         self._waits = {}
         self.stalls = {}
 
-        runnable = [study for study in status.studies if study.state in ("training", "waiting") and not study.lacks]
+        open_studies = [study for study in status.studies if study.state in ("training", "waiting")]
+        runnable = [study for study in open_studies if has_approvals(study)]
         due = active_or_first_study(runnable)
+
         for study in runnable:
             rounds = settings[study.name]
             commit = _commit_key(study)
@@ -88,7 +90,7 @@ class StudyStallDetector:
 
             limit_s = stall_limit_s(rounds)
             if study.state == "training":
-                _record_sites(wait, status, study, elapsed_s, limit_s)
+                _update_awaited_sites(wait, status, study, elapsed_s, limit_s)
             self._waits[study.name] = wait
 
             transfer_allowance_s = min(wait.transfer_s, max_transfer_s(status, rounds))
@@ -140,7 +142,7 @@ def _is_within_hours(status: Status, study: StudyView) -> bool:
     return len(available) >= _sites_needed(study)
 
 
-def _record_sites(wait: _Wait, status: Status, study: StudyView, elapsed_s: float, limit_s: float) -> None:
+def _update_awaited_sites(wait: _Wait, status: Status, study: StudyView, elapsed_s: float, limit_s: float) -> None:
     """Update the sites that the study waits for. If enough other sites are available, no site is blamed."""
     sites = _eligible_sites(status, study) & study.sites.keys()
     missing = set()

@@ -17,7 +17,7 @@ from appliance.sdk.views.status import TransferView
 REPORT_INTERVAL_S = 1.0
 """The interval of reports to the leader. Shorter transfers are not reported at all."""
 PEERS_PER_REPORT = 5
-"""The number of other peers that get each report, in turn, so that reports do not grow with the square of the size."""
+"""Besides the leader, this many peers get each report, in turn, so that traffic is linear in the cluster's size."""
 
 _SPARE_INTERVALS = 3
 """A peer's report stays valid for this many intervals after its next report was due."""
@@ -31,7 +31,7 @@ class TransferReporter(Handler):
         super().__init__(context)
         self._received: dict[NodeName, tuple[TransferReport, Monotonic]] = {}
         self._informed: dict[NodeName, None] = {}
-        """The peers that take this node to be busy, the least recently informed first."""
+        """The peers that were last told that this node is busy, the least recently informed first."""
         self._next_report_at = context.clock()
         self.congestion = CongestionGrace()
 

@@ -50,8 +50,8 @@ async def test_request_fails_if_leader_commits_nothing(tmp_path, monkeypatch, pr
 async def test_request_fails_if_leader_commits_it_but_not_its_effect(tmp_path, monkeypatch):
     async with running(tmp_path, **SETTINGS) as cluster:
         site = await find_follower(cluster)
-        monkeypatch.setattr(RequestProcessor, "_add", claim_success)
-        monkeypatch.setattr(RequestProcessor, "_remove", claim_success)
+        monkeypatch.setattr(RequestProcessor, "_add_member", claim_success)
+        monkeypatch.setattr(RequestProcessor, "_remove_member_if_agreed", claim_success)
         await assert_unconfirmed(cluster, site, ADD, RemoveMember(site))
 
 

@@ -146,7 +146,7 @@ def test_shared_sample_count_is_rounded_and_has_a_minimum(privacy, samples, shar
     converted, empty = convert_report(report(metrics, samples), order), Counts.empty_for(order)
     counts = empty.parsed(converted.counts)
     assert {counts.cases, *counts.defined.values()} == {shared}
-    assert empty.parsed(converted.kept).cases == samples - shared
+    assert empty.parsed(converted.private_counts).cases == samples - shared
     assert (counts == empty) == bool(converted.warnings) == (not shared)
 
 
