@@ -21,7 +21,7 @@ from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.protocol.settings import Machine
 from appliance.protocol.study import Study
 from appliance.trainer.dry_run import describe_task, format_rows
-from appliance.trainer.evaluation.evaluator import HeartbeatCallback
+from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES, HeartbeatCallback
 from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.tabular.task import TabularTask
@@ -73,11 +73,11 @@ class TreeTrainer(Trainer):
         task: Task,
         machine: Machine,
         *,
-        min_validation_samples: int,
-        share_subset: bool,
-        account: PrivacyAccount | None,
-        layer_store: LocalLayerStore,
-        may_train: bool,
+        min_validation_samples: int = MIN_VALIDATION_SAMPLES,
+        share_subset: bool = False,
+        account: PrivacyAccount | None = None,
+        layer_store: LocalLayerStore | None = None,
+        may_train: bool = True,
     ) -> None:
         """See ``Trainer`` for the keyword arguments."""
         self.study = study
@@ -102,7 +102,7 @@ class TreeTrainer(Trainer):
     def initial_model(self, given: bytes | None = None) -> bytes:
         """See ``Trainer.initial_model``."""
         schema = self.task.model_schema()
-        forest = self.network.empty if given is None else self._parse_given(given, schema)
+        forest = self.network.empty if given is None else self._parse_initial_model(given, schema)
 
         used_trees = max(len(forest.columns), GROWING_TREES)
         max_rounds = (forest.max_trees - used_trees) // TREES_PER_ROUND
@@ -111,7 +111,7 @@ class TreeTrainer(Trainer):
             raise OperatorError(f"rounds.last: this model has room for the trees of {max_rounds} rounds; lower it")
         return serialize_arrays(forest.to_arrays(), schema.to_metadata())
 
-    def _parse_given(self, given: bytes, schema: Schema) -> Forest:
+    def _parse_initial_model(self, given: bytes, schema: Schema) -> Forest:
         """Return the forest of a given initial model. Raises OperatorError unless the model fits the task."""
         try:
             given_schema = read_schema(given) or Schema()
@@ -119,7 +119,7 @@ class TreeTrainer(Trainer):
                 raise OperatorError(f"initial: {difference}")
 
             forest = load_model(self.options, given).forest
-            # This study's sites may have other category values.
+            # This study's sites may have other category values, so the next round must count them again.
             return dataclasses.replace(forest, binned_rows=0.0)
         except RemoteError as error:
             raise OperatorError(f"initial: {error.reason}; name a study with trees, or remove the key") from None
