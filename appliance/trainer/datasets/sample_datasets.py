@@ -86,7 +86,7 @@ class Samples:
 
         features = map_tensors(lambda tensor: tensor.to(CPU), self.features)
         targets = map_tensors(lambda tensor: tensor.to(CPU), self.targets)
-        # The dataclass is frozen.
+        # The dataclass is frozen, so a plain assignment would raise.
         object.__setattr__(self, "features", features)
         object.__setattr__(self, "targets", targets)
 

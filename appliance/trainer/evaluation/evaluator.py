@@ -229,14 +229,14 @@ class Evaluator:
             if index > 0 and heartbeat is not None:
                 heartbeat()
             if isinstance(result, _Failure):
-                yield Scored(counts=self._resolve(result, network, checker))
+                yield Scored(counts=self._score_failure(result, network, checker))
             else:
                 yield result
 
     def _evaluate_batch(
         self, network: nn.Module, stop: Event | None, batch: Batch | None, indices: Tensor
     ) -> Scored | _Failure:
-        """Return a batch's statistics, or a failure for ``_resolve``. ``batch`` is None if it could not be read."""
+        """Return a batch's statistics, or a failure for ``_score_failure``. ``batch`` is None if it is unreadable."""
         if stop is not None and stop.is_set():
             return Scored(counts=self.empty)
         if batch is None:
@@ -271,7 +271,7 @@ class Evaluator:
                 raise
         return self._score(outputs[None], targets, count)  # ``squeeze()`` has removed the batch dimension
 
-    def _resolve(self, failure: _Failure, network: nn.Module, checker: SampleChecker) -> Counts:
+    def _score_failure(self, failure: _Failure, network: nn.Module, checker: SampleChecker) -> Counts:
         """Return the statistics of a failed batch if the model is the cause.
 
         Any other cause raises an error. With ``omit_bad_samples``, the samples that fail are omitted instead.
@@ -298,7 +298,7 @@ class Evaluator:
         for sample, index in zip(samples, split_indices(failure.indices, size=1), strict=True):
             result = self._evaluate_batch(network, stop=None, batch=sample, indices=index)
             if isinstance(result, _Failure):
-                yield Scored(counts=self._resolve(result, network, checker))
+                yield Scored(counts=self._score_failure(result, network, checker))
             else:
                 yield result
 

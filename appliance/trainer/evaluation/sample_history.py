@@ -1,5 +1,8 @@
 """Records which samples trained each study's models, so that they don't validate a study that starts from one.
 
+A study's *origins* are the earlier studies from which its initial model descends, each with whether this site may have
+trained in it. A study that is deleted and started again has the same digest, but is another *start*.
+
 trained-samples/STUDY_DIGEST    the ``WorkOrder.origins`` of the study's latest start
 trained-samples/START_ID        the keys of the samples that trained in that start, and of those that validated
 """
@@ -40,7 +43,7 @@ MAX_BYTES = 2**30
 
 _FILE_NAME = re.compile(r"[0-9a-f]{64}(-[0-9.]+)?")
 _MAGIC = b"p2pfl-node trained samples 1\n"
-_CHANGED = "training rows were edited or removed since, and an edited row is not recognized"
+_EDITED_ROWS_REASON = "training rows were edited or removed since, and an edited row is not recognized"
 T = TypeVar("T")
 FindTrained = Callable[[Keys], tuple[NDArray[np.bool_], str]]
 """``SampleHistory.find_trained`` for one study and one table or directory."""
@@ -92,19 +95,21 @@ class SampleHistory:
         self.removed_samples = 0
 
     def begin(self, order: WorkOrder) -> bool:
-        """Store a study's origins at its first work; return whether they are new or differ from the stored origins.
+        """Store the order's origins; return whether they are new or differ from the stored origins.
 
-        Later work leaves the origins as they are, so that deleting an origin does not change the validation set.
+        They are stored at the beginning of each start of the study. Later rounds leave them as they are, so that the
+        validation set does not change if one of the earlier studies is deleted.
         """
-        if self._study.initial is None:
+        if self._starts_untrained:
             return False
 
         stored = self._read(self._origins_file, _Origins)
         is_same_start = stored is not None and stored.started_at == order.started_at
-        if is_same_start and order.kind != "first":
+        asks_for_initial_model = order.kind == "first"
+        if is_same_start and not asks_for_initial_model:
             return False
 
-        origins = order.origins or {UNKNOWN_ORIGIN: True}
+        origins = order.origins or _unknown_origins()
         self._write(self._origins_file, _Origins(started_at=order.started_at, origins=origins))
         return stored is None or stored.origins != origins
 
@@ -151,7 +156,7 @@ class SampleHistory:
 
         Raises DataError if too few remain.
         """
-        if self._study.initial is None:
+        if self._starts_untrained:
             return
 
         records, doubt = self._find_records(self._origins(started_at=None))
@@ -165,7 +170,7 @@ class SampleHistory:
             is_trained = _find_trained(records, keys, self._candidates)
             present = np.concatenate([self._training, self._candidates])
             untrained_keys = keys[~is_trained]
-            has_changed = _has_changed(records, untrained_keys, present, self._sources)
+            has_changed = _may_be_edited(records, untrained_keys, present, self._sources)
             self._validation = untrained_keys
 
         if doubt:
@@ -177,10 +182,14 @@ class SampleHistory:
                 self.overlap = "removed"
 
         if doubt or has_changed:
-            reason = doubt or _CHANGED
+            reason = doubt or _EDITED_ROWS_REASON
             log.warning("study %s: validation rows may have trained its initial model: %s", self._study.name, reason)
         if is_trained.any():
             self._remove_from_validation(task, is_trained)
+
+    @property
+    def _starts_untrained(self) -> bool:
+        return self._study.initial is None
 
     @property
     def _is_private(self) -> bool:
@@ -247,9 +256,9 @@ class SampleHistory:
 
         is_trained = _find_trained(records, keys, candidates=keys)
         source = str(table.absolute())
-        has_changed = _has_changed(records, keys[~is_trained], present=keys, sources=frozenset([source]))
+        has_changed = _may_be_edited(records, keys[~is_trained], present=keys, sources=frozenset([source]))
         if has_changed and not doubt:
-            doubt = _CHANGED
+            doubt = _EDITED_ROWS_REASON
         return is_trained, doubt
 
     def _origins_of_models(self, started_at: float) -> dict[str, bool]:
@@ -260,14 +269,14 @@ class SampleHistory:
 
     def _origins(self, started_at: float | None) -> dict[str, bool]:
         """Return the initial model's ``WorkOrder.origins`` in one start of the study; for None, in the latest start."""
-        if self._study.initial is None:
+        if self._starts_untrained:
             return {}
 
         stored = self._read(self._origins_file, _Origins)
         if stored is None:
-            return {UNKNOWN_ORIGIN: True}
+            return _unknown_origins()
         if started_at is not None and started_at != stored.started_at:
-            return {UNKNOWN_ORIGIN: True}
+            return _unknown_origins()
         return stored.origins
 
     def _find_records(self, origins: Mapping[str, bool]) -> tuple[list[_Record], str]:
@@ -331,13 +340,18 @@ def leave_out_trained(labels: NDArray[np.int64], keys: Keys, find: FindTrained, 
         yield f"without the {is_trained.sum()} {noun} that trained the model,"
 
 
-def _keys(content: bytes) -> Keys:
+def _unknown_origins() -> dict[str, bool]:
+    """Return the origins to assume if none are known: an unknown study, in which this site may have trained."""
+    return {UNKNOWN_ORIGIN: True}
+
+
+def _decode_keys(content: bytes) -> Keys:
     return np.frombuffer(content, "<u8")
 
 
 def _add_keys(stored: bytes, keys: Keys) -> bytes:
     """Return the union of stored keys and further keys, in the stored form."""
-    merged = merge(_keys(stored), keys)
+    merged = merge(_decode_keys(stored), keys)
     return merged.astype("<u8").tobytes()
 
 
@@ -352,22 +366,22 @@ def _find_trained(records: Iterable[_Record], keys: Keys, candidates: Keys) -> N
 
     is_trained = np.zeros(len(keys), np.bool_)
     for record in records:
-        trained = count_in(keys, _keys(record.training))
-        validated = count_in(keys, _keys(record.validation))
+        trained = count_in(keys, _decode_keys(record.training))
+        validated = count_in(keys, _decode_keys(record.validation))
         untrained_copies = np.maximum(copies - trained, validated)
         is_trained |= (trained > 0) & (copy_index >= untrained_copies)
     return is_trained
 
 
-def _has_changed(records: Iterable[_Record], keys: Keys, present: Keys, sources: frozenset[str]) -> bool:
+def _may_be_edited(records: Iterable[_Record], keys: Keys, present: Keys, sources: frozenset[str]) -> bool:
     """Return whether some of ``keys`` may be edited training samples: they are new, and training samples are gone."""
     for record in records:
-        is_present = count_in(_keys(record.training), present) > 0
+        is_present = count_in(_decode_keys(record.training), present) > 0
         is_same_data = bool(sources & record.sources) or is_present.any()
         if not is_same_data or is_present.all():
             continue
 
-        has_validated = count_in(keys, _keys(record.validation)) > 0
+        has_validated = count_in(keys, _decode_keys(record.validation)) > 0
         if not has_validated.all():
             return True
     return False

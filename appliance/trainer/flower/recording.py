@@ -139,7 +139,7 @@ class RecordingGrid(LocalGrid):
             first_message = current.setdefault("train", message)
         else:
             first_message = current.setdefault("evaluate", message)
-        self._record(message, arrays, first_message)
+        self._record_message(message, arrays, first_message)
 
         if message["type"] not in self.real:
             self.real[message["type"]] = self._call_client(message, content, arrays)
@@ -152,7 +152,7 @@ class RecordingGrid(LocalGrid):
                 current["results"].append(result)
             return decode(records, with_dtypes(arrays, real["dtypes"]))
 
-        update = {name: self._move(name, array, real) for name, array in arrays.items()}
+        update = {name: self._synthetic_update(name, array, real) for name, array in arrays.items()}
         update = with_dtypes(update, real["dtypes"])
         self._updates.append((sample(update), scalar_metrics(records)))
         return decode(records, update)
@@ -192,10 +192,10 @@ class RecordingGrid(LocalGrid):
             variables.extend(frame.f_locals.values())
 
         for value in variables:
-            strategy = value if _is_strategy(value) else _wrapped(value)
+            strategy = value if _is_strategy(value) else _wrapped_strategy(value)
             while _is_strategy(strategy):
                 self._record_strategy(strategy)
-                strategy = _wrapped(strategy)
+                strategy = _wrapped_strategy(strategy)
         write_json(self._folder / "strategies.json", self.facts["strategies"])
 
     def _record_strategy(self, strategy: object) -> None:
@@ -253,7 +253,7 @@ class RecordingGrid(LocalGrid):
         current["means"] = means
         current["magnitude"] = abs(models).max(axis=0).tolist()
 
-    def _record(self, message: Message, arrays: Arrays, first_message: Message) -> None:
+    def _record_message(self, message: Message, arrays: Arrays, first_message: Message) -> None:
         """Replace a message's arrays with the index of their dtypes, and note the keys that depend on the site.
 
         ``first_message`` is what the first site received in this step of the round.
@@ -293,7 +293,7 @@ class RecordingGrid(LocalGrid):
         changed = [name for name, array in arrays.items() if not np.array_equal(array, sent[name])]
         return RealReply(records=encode(reply), dtypes=_dtypes_of(arrays), changed=changed)
 
-    def _move(self, name: str, values: NDArray[Any], real: RealReply) -> NDArray[Any]:
+    def _synthetic_update(self, name: str, values: NDArray[Any], real: RealReply) -> NDArray[Any]:
         """Return an array after a synthetic step. Indices stay valid, and variances positive."""
         if np.dtype(real["dtypes"][name]).kind != "f":
             increments = self._random.integers(50, size=values.shape)
@@ -385,7 +385,7 @@ def _is_flower(value: object) -> bool:
     return any(base.__module__.startswith("flwr") for base in type(value).__mro__)
 
 
-def _wrapped(owner: object) -> object:
+def _wrapped_strategy(owner: object) -> object:
     """Return the strategy that one of Flower's objects holds, or None."""
     if not _is_flower(owner):
         return None
@@ -419,7 +419,7 @@ def main(run: str, sites: str) -> None:
     setup = read_setup()
     code = Path(setup["code"])
     plan: PlanSettings = read_plan(code)
-    has_intercepted_writes = None
+    has_intercepted_writes = None  # stays None if the user allows all writes
     if FILE_WRITES not in plan["accepted"]:
         results = Path.cwd() if run == "initial" else Path.cwd().parent
         has_intercepted_writes = protect_files(Path(setup["scratch"]), code, results)

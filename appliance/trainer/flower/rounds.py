@@ -39,7 +39,7 @@ class FlowerSite:
         self._setup = bootstrap.read_setup()
         self._scratch = Path(self._setup["scratch"])
         self._plan = read_plan(Path(self._setup["code"]))
-        # Flower's FedAvgM steps every array, and a study only its parameters.
+        # Flower's FedAvgM applies its step to every array. A study exempts running statistics, so none are declared.
         self._steps_all_arrays = not is_fedavg(self._plan)
 
     def run(self) -> None:
@@ -59,7 +59,7 @@ class FlowerSite:
         if last is None or last > rounds:
             raise OperatorError(f"rounds.last: must be at most {rounds}, as in the app; see study new --run-config")
 
-        self._call(work, "recording", "initial", self._plan["sites"], cwd=self._scratch)
+        self._run_module(work, "recording", "initial", self._plan["sites"], cwd=self._scratch)
         arrays = files.read_arrays(self._scratch / "model")
         if self._steps_all_arrays:
             for name, array in arrays.items():
@@ -89,22 +89,23 @@ class FlowerSite:
         if "evaluate" in plan["rounds"][number - 1]:
             metrics = self._send(work, step="evaluate", number=number - 1, state=state, folder=folder)
             state = self._scratch / "evaluated"
-            (self._scratch / "state").replace(state)  # the next call deletes ``state``
+            (self._scratch / "state").replace(state)  # ``_run_once`` deletes the file named "state"
             result["metrics"] = {name: metrics.get(key) for key, name in plan["metrics"].items()}
-            result["validation_samples"] = _count(metrics, plan["count_key"])
+            result["validation_samples"] = _reply_weight(metrics, plan["count_key"])
 
         if work.kind == "train":
             metrics = self._send(work, step="train", number=number, state=state, folder=folder)
             state = self._scratch / "state"
             result["weights"] = files.read_arrays(self._scratch / "update")
-            result["samples"] = _count(metrics, plan["weight_key"])
+            result["samples"] = _reply_weight(metrics, plan["weight_key"])
 
         if state is not None and state.parent != folder:  # the ClientApp has written a new state
             shutil.move(state, folder / f"{number}.state")
             for outdated in earlier_rounds[:-1]:
                 (folder / f"{outdated}.state").unlink()
 
-        if not work.study_round:
+        is_final_evaluation = not work.study_round
+        if is_final_evaluation:
             self._wait_for_server_app(work, start)
         work.submit(**result)
 
@@ -129,13 +130,13 @@ class FlowerSite:
         """Send a message to the ClientApp, keep its reply for the follower, and return the reply's metrics."""
         node_id = zlib.crc32(work.site.encode())
         state_path = state or ""
-        self._call(work, "client", step, number, node_id, state_path)
+        self._run_module(work, "client", step, number, node_id, state_path)
 
         reply = files.read_json(self._scratch / "reply")
         files.write_json(folder / f"{number}.{step}", reply)
         return scalar_metrics(reply)
 
-    def _call(self, work: Work, module: str, *arguments: object, cwd: Path | None = None) -> None:
+    def _run_module(self, work: Work, module: str, *arguments: object, cwd: Path | None = None) -> None:
         """Run a module in the app's interpreter. A killed process is retried once, so that the site keeps its round."""
         command = bootstrap.command(self._setup["python"], f"appliance.trainer.flower.{module}", *arguments)
         status = self._run_once(work, command, cwd)
@@ -189,7 +190,7 @@ class FlowerSite:
         return 0
 
 
-def _count(metrics: dict[str, float], key: str) -> float:
+def _reply_weight(metrics: dict[str, float], key: str) -> float:
     """Return the metric that weights a reply, or 1 if ``key`` is empty. Raises OperatorError."""
     if not key:
         return 1

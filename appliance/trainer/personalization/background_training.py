@@ -110,16 +110,16 @@ class BackgroundTrainer:
     def _run(self, preempted: threading.Event) -> None:
         with Site(self.socket) as site:
             while not preempted.is_set():
-                polled = False
+                can_wait_long = False
                 try:
-                    polled = self._poll(site, preempted)
+                    can_wait_long = self._poll(site, preempted)
                 except (ApplianceError, Interrupted) as error:  # for example, the node is unreachable
                     log.debug("local-only training is postponed: %s", error)
                 except Exception:
                     log.exception("local-only training failed unexpectedly")
                     return
 
-                interval_s = POLL_INTERVAL_S if polled else RETRY_INTERVAL_S
+                interval_s = POLL_INTERVAL_S if can_wait_long else RETRY_INTERVAL_S
                 preempted.wait(interval_s)
 
     def _poll(self, site: Site, preempted: threading.Event) -> bool:

@@ -47,8 +47,8 @@ def load_personalized(
     record = store.get(study)
     if record is None:
         raise OperatorError("this site has not trained a local model")
-    if record.why:
-        raise OperatorError(record.why)
+    if disabled_reason := record.why:
+        raise OperatorError(disabled_reason)
 
     # Until a retrained local model has been compared with this version, the model that it replaces predicts.
     if global_digest in record.waiting:

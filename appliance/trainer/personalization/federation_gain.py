@@ -47,9 +47,9 @@ def compare_without_ensemble(trainer: Trainer, global_model: bytes, load_local: 
         error = float(reductions.std()) / math.sqrt(len(reductions))
 
     if math.isfinite(error):
-        saved = local_metrics.loss - global_metrics.loss
+        loss_reduction = local_metrics.loss - global_metrics.loss
     else:
-        saved = 0.0
+        loss_reduction = 0.0
         error = 0.0
 
     reason = NO_ENSEMBLE if trainer.task.classes else ""
@@ -58,7 +58,7 @@ def compare_without_ensemble(trainer: Trainer, global_model: bytes, load_local: 
         together=global_metrics,
         alone=local_metrics,
         own=None,
-        saved=saved,
+        saved=loss_reduction,
         error=error,
         why=reason,
     )
@@ -127,13 +127,13 @@ def compare_classifiers(
         ensemble_metrics = compute_metrics(trainer, cross_fitted, targets)
         used_logits = cross_fitted
 
-    saved, error = loss.reduction(out_of_fold_logits, used_logits, targets)
+    loss_reduction, error = loss.reduction(out_of_fold_logits, used_logits, targets)
     gain = Gain(
         model=compute_digest(global_model),
         together=global_metrics,
         alone=local_metrics,
         own=ensemble_metrics,
-        saved=saved,
+        saved=loss_reduction,
         error=error,
         why=reason,
     )

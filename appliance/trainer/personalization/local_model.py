@@ -151,7 +151,8 @@ class LocalModel:
         unexpected_error = None if isinstance(error, ApplianceError) else error
         log.warning("study %s: local-only training failed", self.study.name, exc_info=unexpected_error)
 
-        if record.why and self._is_up_to_date(record):  # even evaluating the global model fails
+        is_disabled = bool(record.why)
+        if is_disabled and self._is_up_to_date(record):  # even evaluating the global model fails
             return self._save_record(replace(record, waiting=()))
 
         cause = error or type(error).__name__
@@ -169,7 +170,8 @@ class LocalModel:
                 raise OperatorError("the data has a bad sample; p2pfl-node check names it")
 
     def _is_up_to_date(self, record: LocalModelRecord) -> bool:
-        return record.rows == self._data_digest and not record.is_outdated
+        has_same_data = record.rows == self._data_digest
+        return has_same_data and not record.is_outdated
 
     @functools.cached_property
     def _data_digest(self) -> Digest:
@@ -317,9 +319,9 @@ class LocalModel:
         global_model = fetch(digest)
         if global_model is None:
             return self._save_record(record)
-        if record.why:
+        if disabled_reason := record.why:
             global_metrics = self.trainer.evaluate(global_model)
-            report(Gain(model=digest, together=global_metrics, why=record.why))
+            report(Gain(model=digest, together=global_metrics, why=disabled_reason))
             return self._save_record(record)
 
         trainer = self.trainer

@@ -74,7 +74,7 @@ class LocalModelRecord(Struct, frozen=True, forbid_unknown_fields=True, omit_def
 
 
 class _Checks(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The fields of a record that release 0.2 can't read, and a copy of the ensemble weights that it never changes.
+    """The fields of a record that release 0.2 can't read, and a copy of the ensemble weights that 0.2 never changes.
 
     These fields have their own file, so that a node can be downgraded.
     """

@@ -36,7 +36,7 @@ class LedgerEntry(Struct, frozen=True, forbid_unknown_fields=True):
     answers: dict[str, bytes] = {}
 
     def __post_init__(self) -> None:
-        """Reject an entry whose ``stable_spent`` or ``last_round`` can't be decoded."""
+        """Reject an entry whose ``stable_spent`` or ``last_round`` can't be decoded, by reading both."""
         _ = self.stable_spent
         _ = self.last_round
 

@@ -29,7 +29,7 @@ def charge_shortfall(directory: Path, studies: Sequence[RecordedStudy]) -> list[
         is_already_charged = study.digest in record.exhausted.get(study.data, {})
         if is_already_charged or study.data in damaged:
             continue
-        if _is_short(study, ledgers):
+        if _is_ledger_behind(study, ledgers):
             exhausted = record.exhausted.setdefault(study.data, {})
             exhausted[study.digest] = cost_at_limit_delta(study.epsilon, study.delta)
             charged[study.digest] = (study.data, study.name)
@@ -62,7 +62,7 @@ def _read_ledgers(directory: Path) -> tuple[_Ledgers, set[DataName]]:
     return ledgers, damaged
 
 
-def _is_short(study: RecordedStudy, ledgers: _Ledgers) -> bool:
+def _is_ledger_behind(study: RecordedStudy, ledgers: _Ledgers) -> bool:
     """Return whether the cluster has recorded more rounds of a study, or a later round, than its ledger has."""
     if study.last_round is None:
         return False

@@ -46,7 +46,7 @@ class IsolatedPlugin:
 
         Raises OperatorError, or whatever the import raises.
         """
-        with self._using(modules):
+        with self._with_modules(modules):
             module = importlib.import_module(self._module)
             analysis: Analysis = getattr(module, self._function)
         return analysis
@@ -54,19 +54,21 @@ class IsolatedPlugin:
     def __call__(self, rows: Rows, options: dict[str, Any]) -> Sums[Mapping[str, Any]]:
         modules: _Modules = {}
         analysis = self.load(modules)
-        with self._using(modules):
+        with self._with_modules(modules):
             sums = analysis(rows, options)
 
         if isinstance(sums, Generator):
-            return self._step(sums, modules)
+            return self._drive_generator(sums, modules)
         return sums
 
-    def _step(self, sums: Generator[Any, Any, Mapping[str, Any]], modules: _Modules) -> Sums[Mapping[str, Any]]:
+    def _drive_generator(
+        self, sums: Generator[Any, Any, Mapping[str, Any]], modules: _Modules
+    ) -> Sums[Mapping[str, Any]]:
         """Delegate to the plug-in's generator, with its modules in ``sys.modules`` only while it runs."""
         totals = None
         while True:
             try:
-                with self._using(modules):
+                with self._with_modules(modules):
                     arrays = sums.send(totals)
             except StopIteration as end:
                 result: Mapping[str, Any] = end.value
@@ -74,7 +76,7 @@ class IsolatedPlugin:
             totals = yield arrays
 
     @contextlib.contextmanager
-    def _using(self, modules: _Modules) -> Iterator[None]:
+    def _with_modules(self, modules: _Modules) -> Iterator[None]:
         """Put one run's modules into ``sys.modules``. The code is verified each time, since imports may be lazy."""
         task_code.verify_requirements(self._task, self._code_dir)
         others = self._take_modules()

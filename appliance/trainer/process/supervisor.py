@@ -145,7 +145,7 @@ class SupervisedProcess:
         self._pid = None
 
         if stopping:
-            remove_abandoned(self._setup.directory / SCRATCH_DIR)  # otherwise the next task process does
+            remove_abandoned(self._setup.directory / SCRATCH_DIR)  # normally the next task process does this
             return
         if os.waitstatus_to_exitcode(status) == -signal.SIGTERM:  # no failure: the next process resumes its work
             self._backoff.record_attempt(now)
@@ -156,7 +156,7 @@ class SupervisedProcess:
         if has_failed and not self._is_revoked:
             self._report_exit(status, now)
         else:
-            self._start(now)  # a clean exit, to switch to another study
+            self._start(now)  # the process has exited to switch studies, or its study has lost its approval
 
     def _start(self, now: float) -> None:
         self._status.clear()

@@ -31,7 +31,7 @@ from appliance.trainer.programs.failures import Failure
 
 PROBE_TIMEOUT_S = 60.0
 TERMINATION_TIMEOUT_S = 5.0
-_UNINHERITED = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")
+_UNINHERITED_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PYTHONPATH", "P2PFL_CONFIG", "P2PFL_DATA")
 
 
 class MissingPackages(Struct, frozen=True):
@@ -127,7 +127,7 @@ def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> Mi
 
 
 def _inherited_environment() -> dict[str, str]:
-    return {name: value for name, value in os.environ.items() if name not in _UNINHERITED}
+    return {name: value for name, value in os.environ.items() if name not in _UNINHERITED_VARIABLES}
 
 
 class Program:

@@ -50,7 +50,8 @@ class RegressionNetwork(nn.Module):
         """Return the seven outputs for rows in the input format of ``Encoder``."""
         uncalibrated = self.layers(self.encoder(rows))
         standardized = self.interval_calibration(uncalibrated)
-        constants = torch.cat([self.encoder.label, self._bounds])
+        target_mean_and_std = self.encoder.label
+        constants = torch.cat([target_mean_and_std, self._bounds])
         constants_per_row = constants.expand(standardized.shape[0], 4)
         return torch.cat([standardized, constants_per_row], dim=1)
 

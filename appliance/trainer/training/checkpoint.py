@@ -250,11 +250,11 @@ class CheckpointStore:
 
     def load(self) -> Checkpoint | Absent:
         """Return the checkpoint. A corrupt file is quarantined and reported as absent, so training starts over."""
-        if mapped := self._map():
+        if mapped := self._load_mapped():
             return mapped
         return read_checksummed(self._path, _MAGIC, _decode) or Absent("there is no checkpoint")
 
-    def _map(self) -> Checkpoint | None:
+    def _load_mapped(self) -> Checkpoint | None:
         """Return an intact checkpoint from a memory map, or None to leave the diagnosis to ``read_checksummed``.
 
         The kernel can reclaim mapped pages, so a run that fits in the memory limit can also resume within it.

@@ -94,7 +94,7 @@ class SampleChecker:
                 self._pooled[name] = buffer.to(CPU)
 
     @functools.cached_property
-    def _reference(self) -> nn.Module:
+    def _untrained_network(self) -> nn.Module:
         """An untrained network on the CPU, with the column statistics of the network in use."""
         if self.is_untrained and self.device == CPU:
             return self.network
@@ -111,7 +111,7 @@ class SampleChecker:
 
     @functools.cached_property
     def _snapshot(self) -> ModuleSnapshot:
-        return ModuleSnapshot(self.task, self._reference)
+        return ModuleSnapshot(self.task, self._untrained_network)
 
     def is_bad(self, sample: Batch) -> bool:
         """Return whether a batch of one sample has a defect, regardless of the samples examined before."""
@@ -137,7 +137,7 @@ class SampleChecker:
         """Return what the untrained network or the loss raises for a sample; None if both succeed."""
         features, targets = sample
         with self._isolated(), torch.no_grad():
-            reference = self._reference.train(self.is_training)
+            reference = self._untrained_network.train(self.is_training)
             try:
                 outputs = run_network(self.task, reference, features)
                 self.task.loss(outputs, targets)
@@ -208,7 +208,7 @@ class SampleChecker:
         task = self.task
         shape = torch.Size()
         with contextlib.suppress(Exception), torch.no_grad():
-            outputs = run_network(task, self._reference, features)
+            outputs = run_network(task, self._untrained_network, features)
             shape = require_logits(outputs).shape
 
         if task.classes and len(shape) == 2 and shape[1] != task.classes:
@@ -217,7 +217,7 @@ class SampleChecker:
                 "return one logit per class"
             )
 
-    def _as_batch(self, sample: Batch) -> tuple[Batch, _Outcome]:
+    def _run_sample(self, sample: Batch) -> tuple[Batch, _Outcome]:
         """Run a sample, and return the batch that ran last and its outcome.
 
         A sample that raises alone runs again, twice in one batch: ``squeeze()`` removes a batch dimension of 1.
@@ -235,7 +235,7 @@ class SampleChecker:
 
         outliers = []
         for index, sample in zip(indices.tolist(), self.split(batch, indices), strict=True):
-            _, outcome = self._as_batch(sample)
+            _, outcome = self._run_sample(sample)
             if outcome != "passes":
                 outliers.append(index)
 
@@ -257,7 +257,7 @@ class SampleChecker:
 
     def find_defect(self, sample: Batch) -> str:
         """Return what is wrong with a batch of one sample, with the placeholder {sample}; empty if nothing is."""
-        sample, outcome = self._as_batch(sample)
+        sample, outcome = self._run_sample(sample)
         features, targets = sample
         if outcome == "passes":
             return ""
@@ -314,7 +314,7 @@ class SampleChecker:
         """Run a batch through the untrained network and the loss, and return how that ends."""
         task = self.task
         features, targets = batch
-        reference = self._reference.train(mode=False)
+        reference = self._untrained_network.train(mode=False)
         # NaN may reach the gradients although the loss is finite.
         needs_gradients = self.is_training and _has_gaps(batch)
 

@@ -209,9 +209,9 @@ class Network:
 
 
 def _declare_tensors(module: nn.Module, shared: Mapping[str, Tensor]) -> tuple[DeclaredTensors, dict[str, str]]:
-    """Return the declaration of a module's tensors, and the first name of each entry of its state dict.
+    """Return the declaration of a module's tensors, and a map from each name in its state dict to a first name.
 
-    A tied tensor has several names, and sites know it only under the first.
+    A tied tensor has several names. Sites know it only by its first name, which is the first that PyTorch lists.
     """
     parameters = dict(module.named_parameters())
     state = module.state_dict(keep_vars=True)

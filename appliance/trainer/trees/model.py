@@ -52,6 +52,7 @@ class TreeModel(nn.Module):
         self.forest = forest
 
         numeric_features = forest.numbers
+        # Bin 0 is for missing values, so a feature with n bins has n - 2 edges. Infinity pads the rest of its row.
         is_edge = np.arange(2, MAX_BINS) < forest.bin_counts[:numeric_features, None]
         self._edges = _buffer(np.where(is_edge, forest.bins[:numeric_features], np.inf))
 
