@@ -92,4 +92,5 @@ class CompatibleSecAggJobs(SecAggJobs):
 
 
 def _is_protocol_1(cohort: Cohort | MaskedSum) -> bool:
+    """Return whether a sum uses neither the exact encoding nor the encoding of an analysis, which has a question."""
     return not cohort.is_exact and cohort.question is None

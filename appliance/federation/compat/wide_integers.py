@@ -55,22 +55,22 @@ def decode_column_sums(sums: Digits, columns: int) -> ColumnSums:
     return ColumnSums(columns=tuple(column_sums))
 
 
-def decode_counts(sums: Digits, none: Counts, sites: int) -> Counts:
+def decode_counts(sums: Digits, empty: Counts, sites: int) -> Counts:
     """Decode the total evaluation statistics of several sites.
 
-    ``none`` is an empty ``Counts`` that supplies the classes and metric names, and ``sites`` is the number of sites
+    ``empty`` is an empty ``Counts`` that supplies the classes and metric names, and ``sites`` is the number of sites
     in the total. Raises RemoteError if the total is inconsistent.
     """
-    counter_count = 2 + none.answers.size + none.levels.size  # the first two are ``cases`` and ``right``
+    counter_count = 2 + empty.answers.size + empty.levels.size  # the first two are ``cases`` and ``right``
     counter_bytes = _COUNTER_BYTES * counter_count
-    histogram_bytes = _HISTOGRAM_BIN_BYTES * none.histograms.size
-    custom_bytes = SUM_BYTES * len(none.own)
+    histogram_bytes = _HISTOGRAM_BIN_BYTES * empty.histograms.size
+    custom_bytes = SUM_BYTES * len(empty.own)
     boundaries = np.cumsum([SUM_BYTES, counter_bytes, histogram_bytes, custom_bytes]) // DIGIT_BYTES
     loss_digits, counter_digits, histogram_digits, custom_digits, defined_digits = np.split(sums, boundaries)
 
     counters = unsigned_totals(counter_digits, _COUNTER_BYTES)
     samples, correct = counters[:2].tolist()
-    class_counters, calibration_counters = np.split(counters[2:], [none.answers.size])
+    class_counters, calibration_counters = np.split(counters[2:], [empty.answers.size])
     loss = signed_totals(loss_digits, SUM_BYTES)[0]
     histograms = unsigned_totals(histogram_digits, _HISTOGRAM_BIN_BYTES)
     custom_sums = signed_totals(custom_digits, SUM_BYTES)
@@ -80,11 +80,11 @@ def decode_counts(sums: Digits, none: Counts, sites: int) -> Counts:
         cases=samples,
         right=correct,
         loss=loss,
-        answers=class_counters.reshape(none.answers.shape),
-        levels=calibration_counters.reshape(none.levels.shape),
-        histograms=histograms.reshape(none.histograms.shape),
-        own=dict(zip(none.own, custom_sums, strict=True)),
-        defined=dict(zip(none.own, defined_samples, strict=True)),
+        answers=class_counters.reshape(empty.answers.shape),
+        levels=calibration_counters.reshape(empty.levels.shape),
+        histograms=histograms.reshape(empty.histograms.shape),
+        own=dict(zip(empty.own, custom_sums, strict=True)),
+        defined=dict(zip(empty.own, defined_samples, strict=True)),
     )
     check_consistency(counts, sites)
     return counts

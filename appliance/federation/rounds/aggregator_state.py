@@ -200,7 +200,7 @@ class RoundState(RoundParticipation):
 
         epsilon = self.epsilon
         if self.is_unaccounted:
-            # The entry has no field for this flag. Where the protocol allows, a special epsilon stands for it.
+            # ``MaskedSum`` has no field ``is_unaccounted``. From protocol 3 on, a special epsilon stands for the flag.
             epsilon = unaccounted_epsilon(self.plan) or self.epsilon
 
         return masked_sum_entry(

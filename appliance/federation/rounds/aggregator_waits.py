@@ -94,10 +94,10 @@ def _collection_stall_reason(current: RoundState, membership: RoundMembers, now:
     """Name the sites for lack of which a round has stalled. Return an empty string if it has not stalled."""
     plan = current.plan
     has_timed_out = current.missed_deadlines > 0 or now >= current.opened_at + STALL_TIMEOUT_S
-    may_stall = plan.has_fixed_sites or has_timed_out
+    may_stall = plan.has_fixed_sites or has_timed_out  # an analysis stalls as soon as it lacks a site
     if not may_stall:
         return ""
-    if not membership.lacks_sites(current, current.received_count, counts_resting=False):
+    if not membership.lacks_sites(current, current.received_count, counts_outside_hours=False):
         return ""
 
     absent = membership.offline_members() | current.absent

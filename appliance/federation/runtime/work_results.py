@@ -38,7 +38,8 @@ def _expected_layout(order: WorkOrder, weights: Buffer, open_model: Callable[[Di
         return read_layout(weights)
 
     if order.kind == "first":
-        # A described initial model may have other tensors than its base: layers can be frozen or unfrozen.
+        # An initial model that describes its tensors may have other tensors than its base: layers can be frozen or
+        # unfrozen.
         if read_description(weights) or order.study.kind.sums_histograms:
             return read_layout(weights)
 
@@ -58,12 +59,14 @@ def shared_result(order: WorkOrder, result: WorkResult) -> tuple[int, bytes]:
     if not order.is_validation_only:
         return result.samples, result.counts
     if order.kind == "describe":
-        return 0, empty_statistics(order).encode()  # its own sums only serve this site's data checks
+        return 0, empty_statistics(order).encode()  # the real column sums only serve this site's data checks
     return 0, result.counts
 
 
 def local_counts(order: WorkOrder, result: WorkResult) -> Counts:
     """Return the base model's evaluation statistics, including the statistics that never leave the site."""
     empty = Counts.empty_for(order)
-    parts = [empty.parsed(part) for part in (result.counts, result.kept) if part]
+    shared = result.counts
+    local_only = result.kept
+    parts = [empty.parsed(encoded) for encoded in (shared, local_only) if encoded]
     return sum(parts, start=empty)

@@ -120,7 +120,7 @@ class Attempt:
         if silent:
             return silent if self._responded else frozenset()
 
-        return find_culprits(self._waits, self.cohort.leader, max_faulty)
+        return find_culprits(self._awaited_by_owner, self.cohort.leader, max_faulty)
 
     def _down_or_implicated(self, live: Collection[NodeName]) -> frozenset[NodeName]:
         """Return the holders that are down, and enough other nodes to settle every report of a missing share.
@@ -158,7 +158,7 @@ class Attempt:
         if not self._responded:
             return frozenset()
         if self._has_abandoned_transfer:
-            return frozenset(self.lost_owners.union(self._waits))
+            return frozenset(self.lost_owners.union(self._awaited_by_owner))
         return frozenset(self.cohort.members)
 
     @property
@@ -167,7 +167,7 @@ class Attempt:
         return self.silent_at < math.inf
 
     @property
-    def _waits(self) -> dict[NodeName, NodeName]:
+    def _awaited_by_owner(self) -> dict[NodeName, NodeName]:
         """The member that each owner waits for. Once a transfer is abandoned, only reports of silence count."""
         if self._has_abandoned_transfer:
             return {owner: status.waits_for for owner, status in self.shards.items() if status.is_silent}

@@ -126,7 +126,7 @@ class MaskAgreement:
         """For each holder that this node has answered, the ML-KEM secret that this node sent."""
         self._decapsulated: dict[NodeName, tuple[bytes, _Encapsulation]] = {}
         """For each member whose share has arrived, its X25519 public key and the ML-KEM secret that it sent."""
-        self._is_used = False
+        self._has_created_masks = False
         self._has_masked_ranges = False
 
         if node in cohort.members:
@@ -150,7 +150,7 @@ class MaskAgreement:
             return False
         if not self.seed:
             return True  # this node is only a share holder
-        if self._is_used:
+        if self._has_created_masks:
             return True  # this node was ready when ``create_masks`` erased its encapsulations
         return self._other_members() <= self._encapsulated.keys()
 
@@ -223,14 +223,14 @@ class MaskAgreement:
             binding = hashlib.sha256(encoded_ranges).digest()
         added, subtracted = self._pairwise_keys(b"mask", binding)
 
-        self._is_used = True
+        self._has_created_masks = True
         self._encapsulated.clear()  # so that the pairwise keys cannot be derived again
         return Masks(added=[self.seed, *added], subtracted=subtracted)
 
     def _pairwise_keys(self, label: bytes, binding: bytes = b"") -> tuple[list[bytes], list[bytes]]:
         """Return the keys of the masks that this node adds, and the keys of the masks that it subtracts."""
         is_ready_member = bool(self.seed) and self.is_ready
-        if not is_ready_member or self._is_used:
+        if not is_ready_member or self._has_created_masks:
             raise ValueError("the masks are not ready, or have already been used")
 
         added = []

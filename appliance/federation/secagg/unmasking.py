@@ -53,14 +53,15 @@ class SeedRecovery:
     def _recover(self, index: int, member: NodeName) -> None:
         """Try to recover a member's seed, from the member's own message or from enough shares."""
         member_message = self._messages.get(member)
+        revealed_seed = None if member_message is None else member_message.lock
         # Require two holders to agree on the commitment: a member could send a seed other than the one it masked with.
         min_agreeing_holders = min(2, len(self.masked_sum.holders))
 
         for commitment, shares in self._shares_by_commitment(index).items():
             if len(shares) < min_agreeing_holders:
                 continue
-            if member_message is not None and seed_commitment(member_message.lock) == commitment:
-                self._seeds[member] = member_message.lock
+            if revealed_seed is not None and seed_commitment(revealed_seed) == commitment:
+                self._seeds[member] = revealed_seed
                 return
 
             self._recover_from_shares(member, commitment, shares)

@@ -50,7 +50,7 @@ class ModelStore:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._marked: set[Digest] = set()
+        self._pending_deletions: set[Digest] = set()
         self._lock = threading.Lock()
         self._verified: dict[tuple[Digest, int, int], float] = {}
         """When each large file was hashed, by its digest, inode and change time."""
@@ -73,7 +73,7 @@ class ModelStore:
 
     def keep(self, digest: Digest) -> bool:
         """Cancel any pending deletion of a model, and return whether it is intact and durable."""
-        self._claim(digest)
+        self._cancel_deletion(digest)
         if isinstance(self.open(digest), Absent):
             return False
 
@@ -84,15 +84,15 @@ class ModelStore:
     def _sync_directory(self) -> None:
         fsync_directory(self._directory)
 
-    def _claim(self, digest: Digest) -> Path:
+    def _cancel_deletion(self, digest: Digest) -> Path:
         """Cancel any pending deletion of a model, and return its path."""
         with self._lock:
-            self._marked.discard(digest)
+            self._pending_deletions.discard(digest)
         return self.path(digest)
 
     def open_incoming(self, size: int = 0) -> IncomingFile:
         """Return a temporary file for a model that is received in chunks. ``size`` bytes must fit on the disk."""
-        return IncomingFile(self._directory, claim=self._claim, on_stored=self._on_stored, size=size)
+        return IncomingFile(self._directory, claim=self._cancel_deletion, on_stored=self._on_stored, size=size)
 
     def _on_stored(self, digest: Digest, file: FileBuffer) -> None:
         self._sync_directory()
@@ -181,16 +181,16 @@ class ModelStore:
     def mark_for_deletion(self, digests: Collection[Digest]) -> None:
         """Mark models for ``delete_marked``. Storing a model clears its mark: it may be proposed again."""
         with self._lock:
-            self._marked |= set(digests)
+            self._pending_deletions |= set(digests)
 
     def delete_marked(self) -> None:
         """Delete all marked models, durably."""
         has_deleted = False
         while True:
             with self._lock:
-                if not self._marked:
+                if not self._pending_deletions:
                     break
-                digest = self._marked.pop()
+                digest = self._pending_deletions.pop()
                 remove(self.path(digest))
             has_deleted = True
 

@@ -46,7 +46,9 @@ class StudyArchive:
         self._directory = directory
         self._node = node
         self._models = models
-        self._since: int | None = read_or_default(None, directory / "since", _SINCE_MAGIC, _since_decoder.decode)
+        self._enabled_at_index: int | None = read_or_default(
+            None, directory / "since", _SINCE_MAGIC, _since_decoder.decode
+        )
         """The log index after which changes are archived; None before ``enable``."""
 
         self._items: dict[str, ArchiveItem] = {}
@@ -73,10 +75,10 @@ class StudyArchive:
         The log may still have deletions from before an upgrade or a migration. They were final, and must stay so.
         """
         # The index falls only if the log was replaced by a shorter log.
-        if self._since is None or index < self._since:
+        if self._enabled_at_index is None or index < self._enabled_at_index:
             prepare_directory(self._directory)
             write_checksummed(self._directory / "since", _SINCE_MAGIC, msgspec.msgpack.encode(index))
-            self._since = index
+            self._enabled_at_index = index
 
     def add(self, record: ArchivedStudy) -> bool:
         """Archive a study durably, and return whether this call has archived it.
@@ -84,7 +86,7 @@ class StudyArchive:
         A study is skipped if the change predates the archive, if this site asked for the change, if the study was
         archived before, or if this site has neither a model of the study nor a decision on it.
         """
-        if self._since is None or record.index <= self._since:
+        if self._enabled_at_index is None or record.index <= self._enabled_at_index:
             return False
         if record.by == self._node:
             return False

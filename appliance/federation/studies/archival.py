@@ -1,6 +1,6 @@
 """Finds the studies whose best model a deletion or a rollback would remove, so that a site can archive them."""
 
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
@@ -36,21 +36,29 @@ class ArchivedStudy(Struct, frozen=True, forbid_unknown_fields=True):
         return f"{self.saved.study.name}@{self.index}"
 
 
-def copy_if_destructive(studies: Studies, payload: object) -> tuple[Studies, NodeName | None] | None:
-    """Return a copy of the state and the requesting site, if a log entry is a deletion or an operator's rollback.
+class StateBackup(NamedTuple):
+    """A copy of the state before a deletion or an operator's rollback.
 
-    The site is None if no signed request authorizes the rollback. For any other entry, the whole result is None.
+    Attributes:
+        requested_by: the site that asked for the change; None if no signed request authorizes the rollback.
     """
+
+    studies: Studies
+    requested_by: NodeName | None
+
+
+def copy_if_destructive(studies: Studies, payload: object) -> StateBackup | None:
+    """Copy the state if a log entry is a deletion or an operator's rollback. Return None for any other entry."""
     match payload:
         case CommittedChange(by=by, change=SetStudyState(to="delete")):
-            return studies.copy(), by
-        case GlobalModel(study=name, request=request) if request is not None:
+            return StateBackup(studies=studies.copy(), requested_by=by)
+        case GlobalModel(study=name, request=rollback_request) if rollback_request is not None:
             before = studies.copy()
-            before.unshare(name)
+            before.copy_lineage(name)  # applying the rollback changes the original lineage in place
             for by, rollback in before.authorized.rollbacks.items():
-                if rollback.request == request:
-                    return before, by
-            return before, None
+                if rollback.request == rollback_request:
+                    return StateBackup(studies=before, requested_by=by)
+            return StateBackup(studies=before, requested_by=None)
     return None
 
 

@@ -231,7 +231,9 @@ class _EvaluationGroup:
         best = self.by_monitored.best
         if best is None:
             return self.by_loss
-        if self.by_monitored.metric.name == "accuracy" and best.metrics.usual is not None:
+
+        has_baseline = best.metrics.usual is not None
+        if self.by_monitored.metric.name == "accuracy" and has_baseline:
             return self.by_monitored if self.beats_baseline else self.by_loss
         if self.by_loss.varies and not self.by_monitored.varies:
             return self.by_loss
@@ -545,7 +547,7 @@ def is_much_worse(
 
     if metric.is_proportion:
         sampling_error = margin_of_error(best_value, _effective_sample_size(best))
-        difference_error = 2**0.5 * sampling_error
+        difference_error = 2**0.5 * sampling_error  # both values have this error
         tolerated_drop = max_drop + difference_error + margin
         return best_value - head_value > tolerated_drop and head.loss > best.loss
 
@@ -563,7 +565,8 @@ def is_much_worse(
 
 def _effective_sample_size(metrics: Metrics) -> float:
     """Return the effective sample size, which shrinks with class imbalance: rare classes dominate most metrics."""
-    if metrics.usual is None:
+    majority_fraction = metrics.usual
+    if majority_fraction is None:
         return float(metrics.samples)
-    minority_fraction = 1 - metrics.usual
+    minority_fraction = 1 - majority_fraction
     return metrics.samples * min(1.0, 2 * minority_fraction)

@@ -105,8 +105,9 @@ class Lineage:
         if model.version < self._untrained_versions:
             self._untrained.add(model.digest)
 
-        # A statistics round that is repeated yields the untrained network under a later version.
+        # Only entries from protocol 2 on have a study digest.
         is_protocol_2_result = successor.updates > 0 and successor.study_digest is not UNSET
+        # A statistics round that is repeated yields the untrained network under a later version.
         if is_protocol_2_result and self._awaits_statistics(model):
             self._untrained.add(successor.digest)
 
@@ -114,7 +115,8 @@ class Lineage:
         if metrics is not None:
             self._last_evaluated = model.version, metrics
         elif is_protocol_2_result and successor.digest == model.digest:
-            metrics = self.tracker.get_metrics(model.digest)  # a converged study runs out of patience in any case
+            # The round left the model unchanged. Reusing its metrics counts the round towards ``rounds.patience``.
+            metrics = self.tracker.get_metrics(model.digest)
 
         if metrics is not None:
             absent = frozenset(successor.absent) if successor.updates else None
@@ -387,7 +389,7 @@ class Lineage:
         if model.base != base:
             return False
 
-        if model.is_tally:
+        if model.is_tally:  # the final evaluation repeats the head
             if head is None:
                 return False
             return model.version == head.version and model.digest == head.digest

@@ -246,6 +246,8 @@ def _informative_metric(monitored: MetricSpec, *models: Metrics) -> MetricSpec:
     """Return the monitored metric if it can tell these models apart at one site; otherwise the loss."""
     if any(monitored.get_value(metrics) is None for metrics in models):
         return LOSS
+
+    # ``usual`` is the accuracy of always predicting the majority class.
     is_baseline = all(metrics.usual is not None and not beats_baseline(metrics) for metrics in models)
     if monitored == ACCURACY and is_baseline:
         return LOSS

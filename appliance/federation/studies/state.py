@@ -340,7 +340,7 @@ class StudyState:
                 untrained -= 1
 
     def _is_uncounted(self, model: GlobalModel, *, is_statistics: bool) -> bool:
-        """Return whether protocol 2 adds an entry to ``Progress.untrained``."""
+        """Return whether an entry is a rollback or a repeated statistics round that ``rounds.last`` does not count."""
         # A privacy budget is planned for ``rounds.last`` rounds, and a discarded round spends it too.
         if self.study.privacy.epsilon is not None:
             return False
@@ -439,12 +439,13 @@ class StudyState:
     ) -> SiteHistory:
         """Return the value of ``Progress.sites`` after the lineage has accepted ``model``, the result of ``plan``."""
         history = self.progress.sites
-        if model.request is not None:
+        is_operator_rollback = model.request is not None
+        if is_operator_rollback:
             history = history.after_operator_rollback()
 
         if plan.masked_sum is None or not plan.masked_sum.reports:
             return history
-        if model.judged is None:
+        if model.judged is None:  # the round has no metrics of its base model
             return history
 
         reports = self.study.of_training_sites(plan.masked_sum.reports)

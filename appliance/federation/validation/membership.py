@@ -117,7 +117,7 @@ def requests_needed(membership: Membership, demoted: Collection[NodeName] = ()) 
     deciding_count = len(deciding_members(membership, demoted))
     if membership.is_anchored:
         return deciding_count // 2 + 1
-    if membership.guarded:
+    if membership.guarded:  # BFT mode
         return max_byzantine(deciding_count) + 1
     return 1
 

@@ -62,7 +62,7 @@ def validate_request(signed: SignedRequest, context: Context) -> None:
 
 
 def _is_signed_by_requester(signed: SignedRequest, request: SiteRequest, context: Context) -> bool:
-    """Verify a request's signature under the committed membership, or under the renewed anchor that it asks for."""
+    """Verify a request's signature under the context's membership, or under the renewed anchor that it asks for."""
     if context.local.is_signed_by(request.by, signed, context.membership):
         return True
 

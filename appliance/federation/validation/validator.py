@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from appliance.cluster.raft.membership import decode_membership, encode_membership
-from appliance.cluster.raft.messages import Entry
+from appliance.cluster.raft.messages import TERM_START, Entry
 from appliance.cluster.raft.validator_interface import Objection, Proposal
 from appliance.common.errors import RemoteError
 from appliance.federation.studies.state_machine import Studies
@@ -64,10 +64,11 @@ def validate(proposal: Proposal, studies: Studies, local: Observations) -> Objec
 
 def _validate_entry(entry: Entry, context: Context) -> None:
     """Apply the rules for an entry's kind. Raises InvalidEntryError, UnverifiedEntryError or RemoteError."""
+    # Comparing whole entries also rejects a value in any field that has no rule here.
     expected = Entry(index=entry.index, term=context.term, kind=entry.kind, data=entry.data)
     require(entry == expected, "it is not from the leader's term")
 
-    if entry.kind == "leads":
+    if entry.kind == TERM_START:
         require(entry.data == context.leader.encode(), "it names another leader")
         return
 
@@ -115,7 +116,7 @@ def _advance(context: Context, entry: Entry) -> Context:
             studies.apply_masked_sum(masked_sum)
             local = replace(local, waited_s=0.0)
         case GlobalModel() as model:
-            studies.unshare(model.study)
+            studies.copy_lineage(model.study)
             studies.apply_model(model)
             local = replace(local, waited_s=0.0)
     return replace(context, studies=studies, local=local)

@@ -17,7 +17,7 @@ SECAGG = (
     Mutation(
         "mask reused",
         MASKING,
-        "not is_ready_member or self._is_used",
+        "not is_ready_member or self._has_created_masks",
         "not is_ready_member",
         "the difference between two updates is revealed",
     ),

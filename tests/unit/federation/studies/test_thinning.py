@@ -84,7 +84,7 @@ def test_thinning_of_a_copy_leaves_the_original_unchanged(monkeypatch):
     feed = fed(64, ("a", "b"))
     original, before = feed.studies, feed.studies.encode()
     feed.studies = original.copy()
-    feed.studies.unshare("b")
+    feed.studies.copy_lineage("b")
     for _ in range(20):
         feed.commit("b")
     assert original.encode() == before

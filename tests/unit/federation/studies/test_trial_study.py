@@ -70,7 +70,7 @@ def test_uncommitted_model_pauses_the_trial_only_in_the_validators_copy() -> Non
     log = _log_with_trial()
     log.start("real", *MEMBERS)
     before, copy = log.studies.encode(), log.studies.copy()
-    copy.unshare("real")
+    copy.copy_lineage("real")
     assert copy.apply_model(log.next_proposal("real"))
     assert copy.by_name["trial"].is_preempted
     assert log.studies.encode() == before
