@@ -188,7 +188,7 @@ class _PreparedRecord(_BaseRecord, frozen=True, tag="proven"):
         return bool(self.entries) and self.entries[0].index > last_index + 1
 
 
-class _PeerPositionsRecord(_BaseRecord, frozen=True, tag="signed"):
+class _HighWaterMarksRecord(_BaseRecord, frozen=True, tag="signed"):
     """The highest prepared point that each member has signed; see ``HardState``."""
 
     high_water_marks: dict[NodeName, EntryId]
@@ -208,7 +208,7 @@ _Record = (
     | _TruncateRecord
     | _CommitRecord
     | _PreparedRecord
-    | _PeerPositionsRecord
+    | _HighWaterMarksRecord
     | _LegacyPeerRecord
 )
 _Records = tuple[_Record, ...]
@@ -246,7 +246,8 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
             self.hard_state = self._recover_hard_state(replay)
             self._saved = self.hard_state
 
-            if self.recovered.start != replay.start:
+            snapshot_replaces_log = self.recovered.start != replay.start
+            if snapshot_replaces_log:
                 assert self.recovered.snapshot is not None  # noqa: S101 - only a snapshot replaces a log
                 compaction = Compaction(snapshot=self.recovered.snapshot, start=self.recovered.start, entries=())
                 self._rewrite(compaction, self.hard_state)
@@ -330,7 +331,7 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
         try:
             history = _history_decoder.decode(payload)
             for change in history.changes:
-                decode_membership(change.entry)
+                decode_membership(change.entry)  # raises if it is malformed
             check_membership(history.first)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, RemoteError):
             raise _unsupported_error(path, position=0) from None
@@ -399,7 +400,7 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
             prepared_qc=None if prepared is None else prepared.prepared_qc,
             entries=() if prepared is None else prepared.entries,
             voter_history=history,
-            high_water_marks=replay.peer_positions.high_water_marks,
+            high_water_marks=replay.marks_record.high_water_marks,
         )
 
     def _save_snapshot(self, snapshot: Snapshot) -> None:
@@ -417,7 +418,7 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
         records: list[_Record] = [_StartRecord(after=start.index, term=start.term, chain=start.chain)]
         records += [_EntryRecord(entry=entry) for entry in compaction.entries]
         records += _diff_records(saved=HardState(), state=hard_state)
-        self._replace(_encode_records(records))
+        self._replace_log_file(_encode_records(records))
 
     def _copy_to_new_file(self, replay: "_Replay") -> None:
         """Copy the log's intact frames to a new file, and quarantine a torn tail. Later saves append to the copy."""
@@ -430,9 +431,9 @@ class ConsensusLog(AbstractContextManager["ConsensusLog"]):
                 self._directory / "log",
                 torn_path.name,
             )
-        self._replace(replay.intact)
+        self._replace_log_file(replay.intact)
 
-    def _replace(self, content: bytes) -> None:
+    def _replace_log_file(self, content: bytes) -> None:
         path = self._directory / "log"
         write_atomically(path, content)
         with state_errors("open", path):
@@ -464,28 +465,28 @@ class _Replay:
         self.entries: list[Entry] = []
         self.commit: Index = 0
         self.prepared: _PreparedRecord | None = None
-        self.peer_positions = _PeerPositionsRecord(high_water_marks={})
-        self._length = 0
+        self.marks_record = _HighWaterMarksRecord(high_water_marks={})
+        self._intact_bytes = 0
 
         if has_snapshot and not path.exists():
             raise StateError(f"{path} is missing, but a snapshot exists; {_REMEDY}")
         content = read_if_exists(path) or b""
-        while self._length < len(content):
-            records, end = _decode_records(path, content, self._length)
-            may_be_torn = self._length > 0 or not has_snapshot
-            if records is None and may_be_torn and is_torn(content, self._length):
+        while self._intact_bytes < len(content):
+            records, end = _decode_records(path, content, self._intact_bytes)
+            may_be_torn = self._intact_bytes > 0 or not has_snapshot
+            if records is None and may_be_torn and is_torn(content, self._intact_bytes):
                 break
 
             try:
                 is_consistent = records is not None and self._apply_all(records)
             except RemoteError:
-                raise _unsupported_error(path, self._length) from None
+                raise _unsupported_error(path, self._intact_bytes) from None
             if not is_consistent:
-                raise StateError(f"{path} is corrupt at byte {self._length}; {_REMEDY}")
-            self._length = end
+                raise StateError(f"{path} is corrupt at byte {self._intact_bytes}; {_REMEDY}")
+            self._intact_bytes = end
 
-        self.intact = content[: self._length]
-        self.torn = content[self._length :]
+        self.intact = content[: self._intact_bytes]
+        self.torn = content[self._intact_bytes :]
 
     @property
     def committed(self) -> Index:
@@ -511,13 +512,13 @@ class _Replay:
         Raises RemoteError if an entry's payload is invalid for its kind.
         """
         last = self.start.index + len(self.entries)
-        is_file_start = self._length == 0 and not self.entries
+        is_file_start = self._intact_bytes == 0 and not self.entries
         match record:
             case _StartRecord() if is_file_start and record.is_consistent:
                 self.start = record.start
             case _EntryRecord() if record.entry.index == last + 1 and record.entry.term >= self._term_at(last):
                 if record.entry.kind == "members":
-                    decode_membership(record.entry)
+                    decode_membership(record.entry)  # raises if it is malformed
                 self.entries.append(record.entry)
             case _TruncateRecord() if self.committed < record.first <= last:
                 kept = record.first - self.start.index - 1
@@ -526,8 +527,8 @@ class _Replay:
                 self.commit = record.index
             case _PreparedRecord() if record.is_consistent and not record.leaves_gap_after(last):
                 self.prepared = record
-            case _PeerPositionsRecord():
-                self.peer_positions = record
+            case _HighWaterMarksRecord():
+                self.marks_record = record
             case _LegacyPeerRecord():
                 pass
             case _:
@@ -543,7 +544,7 @@ def _diff_records(saved: HardState, state: HardState) -> list[_Record]:
     if state.prepared_qc is not None and state.prepared_qc != saved.prepared_qc:
         records.append(_PreparedRecord(prepared_qc=state.prepared_qc, entries=state.entries))
     if state.high_water_marks != saved.high_water_marks:
-        records.append(_PeerPositionsRecord(high_water_marks=state.high_water_marks))
+        records.append(_HighWaterMarksRecord(high_water_marks=state.high_water_marks))
     return records
 
 

@@ -35,12 +35,12 @@ SILENCE_TIMEOUT_S = 8.0
 """A transfer fails once no byte has arrived for this long, on any connection."""
 OUTAGE_DETECTION_S = 4.0
 """With ``SILENCE_TIMEOUT_S``, this is time enough for the failure detector to report a silent peer as down."""
-RECONNECT_GRACES = 2
+RECONNECT_GRACE_FACTOR = 2
 """``RECONNECT_AFTER_S`` is extended by this multiple of ``TransferMeter.grace_s``."""
-SILENCE_GRACES = 4
+SILENCE_GRACE_FACTOR = 4
 """``SILENCE_TIMEOUT_S`` is extended by this multiple of ``TransferMeter.grace_s``."""
 COPIES_AT_ONCE = 4.0
-"""How often a peer can pull the same blob in a burst. An honest peer needs it once, and parts again after a cut."""
+"""How often a peer can pull the same blob in a burst. An honest peer repeats only what a broken link has lost."""
 COPIES_PER_S = 0.1
 """The sustained rate at which a peer can pull the same blob."""
 
@@ -86,7 +86,10 @@ class Blobs:
     def reader(
         self, peer: NodeName, request: BlobRequest, transfer: Transfer | None = None, awaits: AwaitsPeer | None = None
     ) -> contextlib.aclosing["BlobReader"]:
-        """Return an async context manager that reads a range from a peer, and counts it towards ``transfer``."""
+        """Return an async context manager that reads a range from a peer, and counts it towards ``transfer``.
+
+        After each failed connection, ``awaits`` decides whether the timeout for the peer's silence starts again.
+        """
         key = MLKEM768PrivateKey.generate() if self._is_encrypted(request) else None
         reader = BlobReader(self._connect, peer, request, meter=self.meter, transfer=transfer, key=key, awaits=awaits)
         return contextlib.aclosing(reader)
@@ -113,6 +116,7 @@ class Blobs:
             opening.cancel()
         blob = opening.result()
 
+        # The budget counts copies of the blob. A peer that has used it up is told that the blob is missing.
         budget_key = (peer, request.kind, request.id)
         budget = self._limiter.bucket(budget_key, Monotonic(loop.time()))
         if blob is None or budget.level(Monotonic(loop.time())) <= 0:
@@ -161,7 +165,7 @@ class BlobReader:
         self._meter = meter
         self._transfer = transfer
         self._key = key
-        self._awaits = awaits
+        self._keeps_waiting_for = awaits
         self._loop = asyncio.get_running_loop()
 
         self._size: int | None = None
@@ -170,7 +174,7 @@ class BlobReader:
         self._unread = memoryview(b"")
 
         self._heard_at = -math.inf
-        self._timeout_from = -math.inf
+        self._timeout_started_at = -math.inf
         self._retry_s = _MIN_RETRY_S
 
     @property
@@ -179,7 +183,7 @@ class BlobReader:
 
     async def open(self) -> int:
         """Wait until the blob is ready, and return its total size."""
-        await self._read(limit=0)
+        await self._read(limit=0)  # reads only the response's header
         assert self._size is not None  # noqa: S101 - set by the response's header
         return self._size
 
@@ -227,13 +231,13 @@ class BlobReader:
     def _restart_timeout(self) -> None:
         now = self._loop.time()
         self._heard_at = now
-        self._timeout_from = now
+        self._timeout_started_at = now
 
     @property
     def _fails_at(self) -> float:
         """The time, on the event loop's clock, at which the transfer fails if the peer stays silent."""
-        extended_at = self._heard_at + SILENCE_GRACES * self._meter.grace_s
-        return max(self._timeout_from, extended_at) + SILENCE_TIMEOUT_S
+        extended_at = self._heard_at + SILENCE_GRACE_FACTOR * self._meter.grace_s
+        return max(self._timeout_started_at, extended_at) + SILENCE_TIMEOUT_S
 
     async def _read(self, limit: int) -> memoryview:
         """Return up to ``limit`` bytes of the range, not yet decrypted. Reconnect after each failure, with backoff."""
@@ -251,18 +255,19 @@ class BlobReader:
             self._retry_s = min(2 * self._retry_s, _MAX_RETRY_S)
 
     def _check_may_retry(self, error: OSError) -> None:
-        """Raise TransferError if the error is final, or a retry would be too late. ``awaits`` may extend the time."""
+        """Raise TransferError if the error is final, or if the next retry would come after the timeout."""
         now = self._loop.time()
         retry_at = now + self._retry_s
         if isinstance(error, FileNotFoundError):
-            # A node learns of a cohort a moment before or after its peers do, so a shard may be missing briefly.
+            # The other kinds are the shards of secure aggregation. They may be missing briefly: the peer may learn a
+            # moment later than this node which sites take part in the sum.
             is_final = self._request.kind in ("model", "message")
             if is_final or retry_at >= self._fails_at:
                 raise TransferError(self.peer, "does not have the data") from None
             return
 
-        if self._awaits is not None and self._awaits(self.peer, now - self._heard_at):
-            self._timeout_from = now
+        if self._keeps_waiting_for is not None and self._keeps_waiting_for(self.peer, now - self._heard_at):
+            self._timeout_started_at = now
         if retry_at >= self._fails_at:
             silent_s = self._fails_at - self._heard_at
             raise TransferError(self.peer, f"sent nothing for {silent_s:.0f} s") from None
@@ -300,14 +305,15 @@ class BlobReader:
         assert self._response is not None  # noqa: S101 - set by _start
         while limit and not self._unread:
             since = self._loop.time()
-            timeout_s = RECONNECT_AFTER_S + RECONNECT_GRACES * self._meter.grace_s
+            timeout_s = RECONNECT_AFTER_S + RECONNECT_GRACE_FACTOR * self._meter.grace_s
             deadline = min(since + timeout_s, self._fails_at)
             async with asyncio.timeout_at(deadline):
                 piece = await anext(self._response, None)
 
             if self._transfer is not None:
                 waited_s = 0.0
-                if self.position > self._request.start:  # before its first byte, the peer may wait for others
+                # The wait for the first byte is not held against the peer, which may itself wait for other nodes.
+                if self.position > self._request.start:
                     waited_s = self._loop.time() - since
                 self._transfer.waited_s[self.peer] += waited_s
             if piece is None:

@@ -19,7 +19,7 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.payload import BytesPayload
 from aiohttp.tracing import Trace
 
-from appliance.cluster.mesh.blobs import RECONNECT_GRACES, Response
+from appliance.cluster.mesh.blobs import RECONNECT_GRACE_FACTOR, Response
 from appliance.cluster.mesh.dialer import TlsDialer, describe_connection_error
 from appliance.cluster.mesh.headers import MAX_SMALL_MESSAGE_BYTES
 from appliance.cluster.mesh.limits import BAN_DURATION_S
@@ -174,7 +174,7 @@ class _Connector(aiohttp.BaseConnector):
 
         # Megabytes of unsent data in the kernel would look like silence on a slow link.
         with contextlib.suppress(OSError, AttributeError):  # AttributeError: already closed
-            sock = protocol.transport.get_extra_info("socket")  # type: ignore[union-attr]  # None is handled above
+            sock = protocol.transport.get_extra_info("socket")  # type: ignore[union-attr]  # None once closed
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _CHUNK_BYTES // 2)
         return protocol
 
@@ -262,7 +262,7 @@ class PeerClient:
                 while piece := await response.content.readany():
                     yield piece
                     moved_at = loop.time()
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # this is how the reader's timeout for silence arrives here
             if loop.time() > moved_at + _FIRST_RESPONSE_TIMEOUT_S:
                 self.stalled += 1
             raise
@@ -307,7 +307,7 @@ class PeerClient:
     async def _deliver(self, message: OutboundMessage) -> Failure | None:
         """Send one message. Return the failure, or None on success."""
         if message.size <= MAX_SMALL_MESSAGE_BYTES:
-            first_timeout_s = _FIRST_RESPONSE_TIMEOUT_S + RECONNECT_GRACES * self._meter.grace_s
+            first_timeout_s = _FIRST_RESPONSE_TIMEOUT_S + RECONNECT_GRACE_FACTOR * self._meter.grace_s
         else:
             first_timeout_s = PUSH_SILENCE_TIMEOUT_S
 
@@ -323,6 +323,7 @@ class PeerClient:
                 return await self._post(message, self._tls, PUSH_SILENCE_TIMEOUT_S)
         except aiohttp.ClientConnectorError as error:
             if message.allow_revoked and isinstance(error.os_error, ssl.SSLCertVerificationError):
+                # A revoked peer gets the message all the same, but still counts as unreachable.
                 tls = self._dialer.get_context(self._peer, ALPN_HTTP, allow_revoked=True)
                 with contextlib.suppress(aiohttp.ClientError, OSError):
                     await self._post(message, tls, PUSH_SILENCE_TIMEOUT_S)
@@ -366,7 +367,7 @@ class PeerClient:
         if status == HTTPStatus.INSUFFICIENT_STORAGE:
             return Failure("it has no space left for a message of this size")
         if status == HTTPStatus.TOO_MANY_REQUESTS:
-            await asyncio.sleep(BAN_DURATION_S)
+            await asyncio.sleep(BAN_DURATION_S)  # the peer would reject the next messages until its ban ends
             return Failure(f"this node exceeded its rate limit, and is rejected for {BAN_DURATION_S:g} s")
         return None
 

@@ -185,14 +185,14 @@ def describe_connection_error(error: BaseException | None, peer: str, host: str)
             return Failure(text)
 
     detail = str(error) if error else ""
-    return _broken(detail or "closed by the peer")
+    return _describe_broken_connection(detail or "closed by the peer")
 
 
 def _describe_tls_error(error: ssl.SSLError) -> Failure:
     for alert, text in _TLS_ALERTS.items():
         if alert in str(error):
             return Failure(text=text, cause="rejected")
-    return _broken(str(error))
+    return _describe_broken_connection(str(error))
 
 
 def _describe_verification_error(error: ssl.SSLCertVerificationError, peer: str) -> Failure:
@@ -204,6 +204,6 @@ def _describe_verification_error(error: ssl.SSLCertVerificationError, peer: str)
     return build_failure("peer-certificate", node=peer, detail=error.verify_message or error)
 
 
-def _broken(detail: str) -> Failure:
+def _describe_broken_connection(detail: str) -> Failure:
     hint = "it may be rejecting this node's certificate: see p2pfl-node pki show"
     return Failure(text=f"the connection broke ({detail}); {hint}", cause="broken")

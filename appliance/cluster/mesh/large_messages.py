@@ -44,13 +44,13 @@ class _Outbox:
     timer: asyncio.TimerHandle | None = None
     heard_at: float | None = None
 
-    def find_keys(self, tag: str) -> list[bytes]:
+    def find_ids(self, tag: str) -> list[bytes]:
         """Return the IDs of the offers whose messages have this wire tag."""
-        keys = []
-        for key, (message, _) in self.messages.items():
+        offer_ids = []
+        for offer_id, (message, _) in self.messages.items():
             if parse_headers(message.headers).type == tag:
-                keys.append(key)
-        return keys
+                offer_ids.append(offer_id)
+        return offer_ids
 
 
 class OfferedMessages:
@@ -66,35 +66,35 @@ class OfferedMessages:
         """Offer a message. ``message.on_failure`` is called if the peer does not get it."""
         outbox = self._outboxes.setdefault(peer, _Outbox())
         tag = parse_headers(message.headers).type
-        keys_of_same_type = outbox.find_keys(tag)
+        ids_of_same_type = outbox.find_ids(tag)
 
-        if tag == wire_tag(SnapshotReply) and keys_of_same_type:
+        if tag == wire_tag(SnapshotReply) and ids_of_same_type:
             return  # the peer repeats its request while the snapshot is on its way
         if tag == wire_tag(SignedStatement):
-            for earlier_key in keys_of_same_type:
-                del outbox.messages[earlier_key]  # a proposal supersedes the previous proposal
+            for earlier_id in ids_of_same_type:
+                del outbox.messages[earlier_id]  # a proposal supersedes the previous proposal
         if len(outbox.messages) >= MAX_OFFERS:
-            oldest_key = next(iter(outbox.messages))
-            del outbox.messages[oldest_key]
+            oldest_id = next(iter(outbox.messages))
+            del outbox.messages[oldest_id]
 
         if not outbox.messages:
             outbox.heard_at = None
             self._restart_timer(peer, outbox)
 
-        key = secrets.token_bytes(_OFFER_ID_BYTES)
+        offer_id = secrets.token_bytes(_OFFER_ID_BYTES)
         offered_at = asyncio.get_running_loop().time()
-        outbox.messages[key] = (message, offered_at)
-        offer = Offer(id=key, size=message.size, headers=dict(message.headers))
-        self._send(peer, offer, lambda: self._fail(outbox, key))
+        outbox.messages[offer_id] = (message, offered_at)
+        offer = Offer(id=offer_id, size=message.size, headers=dict(message.headers))
+        self._send(peer, offer, lambda: self._fail_offer(outbox, offer_id))
 
-    def open(self, peer: NodeName, key: bytes) -> Buffer | None:
-        """Return the message that was offered to this peer with the ID ``key``; None if it is not on offer."""
+    def open(self, peer: NodeName, offer_id: bytes) -> Buffer | None:
+        """Return the message that was offered to this peer with the ID ``offer_id``; None if it is not on offer."""
         outbox = self._outboxes.get(peer)
-        if outbox is None or key not in outbox.messages:
+        if outbox is None or offer_id not in outbox.messages:
             return None
 
         self._on_heard(peer, outbox)
-        message, _ = outbox.messages[key]
+        message, _ = outbox.messages[offer_id]
         views = [memoryview(part) for part in message.parts]
         return BufferChain(*views)
 
@@ -104,9 +104,11 @@ class OfferedMessages:
             return
 
         self._on_heard(peer, outbox)
-        self._meter.on_sent(peer, count=0)  # socket buffers hide the progress of a slow link from this side
+        # Mark the transfer as active: on a slow link, socket buffers hide its progress from the sender.
+        self._meter.on_sent(peer, count=0)
+
         if status.state == "failed":
-            self._fail(outbox, status.id)
+            self._fail_offer(outbox, status.id)
         elif status.state == "received":
             now = asyncio.get_running_loop().time()
             _, offered_at = outbox.messages.pop(status.id)
@@ -120,7 +122,7 @@ class OfferedMessages:
                 outbox.timer.cancel()
 
     def keep_alive(self) -> None:
-        """Hold the messages whose transfer an outage has interrupted, and count them as in transit. Call it often."""
+        """Keep the offers to a silent peer from expiring while ``Blobs.awaits_message`` says so. Call it often."""
         now = asyncio.get_running_loop().time()
         for peer, outbox in self._outboxes.items():
             if outbox.heard_at is None or not outbox.messages:
@@ -128,7 +130,8 @@ class OfferedMessages:
             silent_s = now - outbox.heard_at
             if silent_s > STATUS_INTERVAL_S and self._blobs.awaits_message(peer, silent_s):
                 self._restart_timer(peer, outbox)
-                self._meter.on_sent(peer, count=0)  # otherwise the sender would repeat the message
+                # Mark the transfer as active, so that this node does not send the message again.
+                self._meter.on_sent(peer, count=0)
 
     def _on_heard(self, peer: NodeName, outbox: _Outbox) -> None:
         outbox.heard_at = asyncio.get_running_loop().time()
@@ -137,17 +140,17 @@ class OfferedMessages:
     def _restart_timer(self, peer: NodeName, outbox: _Outbox) -> None:
         if outbox.timer is not None:
             outbox.timer.cancel()
-        outbox.timer = asyncio.get_running_loop().call_later(SILENCE_TIMEOUT_S, self._expire, peer)
+        outbox.timer = asyncio.get_running_loop().call_later(SILENCE_TIMEOUT_S, self._fail_all_offers, peer)
 
-    def _expire(self, peer: NodeName) -> None:
+    def _fail_all_offers(self, peer: NodeName) -> None:
         outbox = self._outboxes.pop(peer)
-        for key in list(outbox.messages):
-            self._fail(outbox, key)
+        for offer_id in list(outbox.messages):
+            self._fail_offer(outbox, offer_id)
 
-    def _fail(self, outbox: _Outbox, key: bytes) -> None:
-        if key not in outbox.messages:
+    def _fail_offer(self, outbox: _Outbox, offer_id: bytes) -> None:
+        if offer_id not in outbox.messages:
             return
-        message, _ = outbox.messages.pop(key)
+        message, _ = outbox.messages.pop(offer_id)
         if message.on_failure is not None:
             message.on_failure()
 
@@ -175,7 +178,7 @@ class MessagePuller:
         self._blobs = blobs
         self._fault_log = fault_log
         self._on_message = on_message
-        self._wants = wants
+        self._filter = wants
         self._spool = spool
         self._queues: dict[NodeName, dict[bytes, tuple[Offer, MessageHeaders]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -223,6 +226,7 @@ class MessagePuller:
                 offer, headers = next(iter(queue.values()))
                 is_received = await self._receive(peer, offer, headers)
                 del queue[offer.id]
+
                 if is_received:
                     status = OfferStatus(id=offer.id, state="received")
                 else:
@@ -235,16 +239,17 @@ class MessagePuller:
     async def _report_progress(self, peer: NodeName) -> None:
         while True:
             await asyncio.sleep(STATUS_INTERVAL_S)
-            # The newest offer, because the peer may have withdrawn older ones.
+            # Report on the newest offer, because the peer may have withdrawn older ones.
             newest_id = next(reversed(self._queues[peer]))
             self._send(peer, OfferStatus(id=newest_id, state="receiving"), None)
 
     async def _receive(self, peer: NodeName, offer: Offer, headers: MessageHeaders) -> bool:
         """Pull a message and pass it on. Return False if the transfer failed; a rejected message counts as received."""
         try:
-            ignore_reason = None if self._wants is None else self._wants(peer, headers)
+            ignore_reason = None if self._filter is None else self._filter(peer, headers)
             body = BodyBuffer(offer.size, self._spool) if ignore_reason is None else None
 
+            # An ignored message is pulled too, so that the traffic does not reveal whom an envelope is meant for.
             with contextlib.suppress(TransferError):
                 await self._pull(peer, offer, headers, body)
                 if body is not None:

@@ -29,7 +29,8 @@ class Transfer:
 
     Attributes:
         moving_s: the time from the transfer's first byte to its latest byte.
-        is_anonymous: whether the data may be an envelope on its anonymous route, of which the leader must not learn.
+        is_anonymous: whether the data may be an envelope that is relayed to hide its author. The leader must not learn
+            of such a transfer.
         download: why the node needs the model, if the transfer downloads a whole model by its digest; otherwise None.
         waited_s: the time spent waiting for each peer, after the first byte from that peer.
     """
@@ -92,8 +93,9 @@ class TransferMeter:
         received_at: when bytes last arrived from each peer.
         moved_at: when bytes last moved in either direction.
         message_s: the time that the latest large message took to send or to receive.
-        grace_s: the current ``CongestionGrace``. Connections that share a saturated link starve each other for many
-            seconds, and a new connection needs a handshake on the same link, so timeouts for silence grow by the grace.
+        grace_s: the current ``CongestionGrace``, by a multiple of which the timeouts for silence are extended.
+            Connections that share a saturated link starve each other for many seconds, and reconnecting does not help,
+            because the handshake needs the same link.
     """
 
     def __init__(self, clock: Clock) -> None:

@@ -144,8 +144,8 @@ class PathProbe:
         self._host, self._port = dialer.tcp.get_address(peer, member)
         self._proxy = dialer.tcp.get_proxy(self._host, self._port)
 
-    async def run(self, measuring: asyncio.Lock | None = None) -> PathReport:
-        """Test the path. If the lock ``measuring`` is given, also measure the throughput while holding the lock."""
+    async def run(self, throughput_lock: asyncio.Lock | None = None) -> PathReport:
+        """Test the path. If ``throughput_lock`` is given, also measure the throughput while holding the lock."""
         report = PathReport()
         try:
             if self._proxy is None:
@@ -153,7 +153,7 @@ class PathProbe:
                 ips = [socket_address[0] for _, _, _, _, socket_address in addresses]
                 distinct_ips = dict.fromkeys(ips)
                 report.steps["name"] = ", ".join(distinct_ips)
-            await self._test(report, measuring)
+            await self._test(report, throughput_lock)
         except OSError as error:
             report.failure = await self._explain(error, report)
         return report
@@ -162,7 +162,7 @@ class PathProbe:
     async def _open(self, tls: ssl.SSLContext, max_segment: int = 0) -> AsyncIterator[_Channel]:
         reader = asyncio.StreamReader()
         protocol = _ReaderProtocol(reader)
-        transport = await self._dialer.connect(self._peer, self._member, tls, protocol, max_segment)
+        transport = await self._dialer.connect(self._peer, self._member, tls, protocol, max_segment=max_segment)
         try:
             yield _Channel(reader, transport)
         finally:
@@ -174,7 +174,9 @@ class PathProbe:
         else:
             report.steps["proxy"] = f"{self._proxy.address} has resolved the name, and connected"
 
-    async def _test(self, report: PathReport, measuring: asyncio.Lock | None = None, max_segment: int = 0) -> None:
+    async def _test(
+        self, report: PathReport, throughput_lock: asyncio.Lock | None = None, max_segment: int = 0
+    ) -> None:
         """Connect, exchange padding, and add each step that passes to the report. Raises OSError."""
         loop = asyncio.get_running_loop()
         steps = report.steps
@@ -201,8 +203,8 @@ class PathProbe:
                 await channel.exchange(sent=0, wanted=_LARGE_BYTES, seconds=REPLY_TIMEOUT_S)
                 steps["large packets"] = "arrive in both directions"
 
-                if measuring is not None:
-                    async with measuring:
+                if throughput_lock is not None:
+                    async with throughput_lock:
                         upload = format_rate(await channel.measure(is_upload=True))
                         download = format_rate(await channel.measure(is_upload=False))
                     steps["throughput"] = f"{upload} to it, {download} from it; round trip {round_trip_ms:.0f} ms"
@@ -212,7 +214,8 @@ class PathProbe:
         # ``_test`` notes the connection only after the TLS handshake.
         was_open = "TCP" in report.steps or "proxy" in report.steps
 
-        if isinstance(error, ssl.SSLError | ConnectionResetError):  # a TLS 1.2 server may send no alert
+        # A TLS 1.2 server may reject the handshake by closing the connection, without an alert.
+        if isinstance(error, ssl.SSLError | ConnectionResetError):
             self._note_connected(report)
             if not was_open:
                 if issuer := await self._find_foreign_issuer():
@@ -231,7 +234,8 @@ class PathProbe:
             return Failure("the transfer stalls")
 
         has_passed_tls = "TLS" in report.steps
-        # Behind a proxy, the segment size of the second hop can't be chosen.
+        # Small packets have passed, but large packets have not. A test with small segments can't confirm this behind a
+        # proxy, which chooses the segment size towards the peer.
         if has_passed_tls and self._proxy is not None:
             return build_failure("mtu")
         if await self._works_with_small_segments():
@@ -242,13 +246,13 @@ class PathProbe:
 
     async def _works_with_small_segments(self) -> bool:
         """Return whether the path works with small segments, and then times out again with full segments."""
-        small_segments_error = await self._try(max_segment=_SMALL_SEGMENT_BYTES)
+        small_segments_error = await self._find_test_error(max_segment=_SMALL_SEGMENT_BYTES)
         if small_segments_error is not None:
             return False
-        full_segments_error = await self._try(max_segment=0)
+        full_segments_error = await self._find_test_error(max_segment=0)
         return isinstance(full_segments_error, TimeoutError)
 
-    async def _try(self, max_segment: int) -> OSError | None:
+    async def _find_test_error(self, max_segment: int) -> OSError | None:
         """Test the path with this limit on the segment size (0 for no limit). Return the error, or None on success."""
         try:
             await self._test(PathReport(), max_segment=max_segment)

@@ -33,7 +33,7 @@ class ProbeListener:
         self._sockets = OpenSockets()
         self._connections: EvictingSet[Connection] = EvictingSet(per_group=_MAX_CONNECTIONS_PER_MEMBER)
         self._probing: set[Connection] = set()
-        self._downloaded: set[Connection] = set()
+        self._sent_padding_on: set[Connection] = set()
 
         self.fault_log = PeerFaultLog(system_clock)
         self._http = web.Server(self._handle_request, handler_cancellation=True)
@@ -78,7 +78,8 @@ class ProbeListener:
         except (RemoteError, ConnectionError, web.RequestPayloadError):
             pass
 
-        connection.abort()  # a running node must not take its message as delivered
+        # The request may be a running node's message, which that node would count as delivered if it got the response.
+        connection.abort()
         return web.Response(status=503)
 
     async def _answer(self, request: web.BaseRequest, connection: Connection, peer: NodeName) -> web.Response:
@@ -86,11 +87,11 @@ class ProbeListener:
         response = await answer_probe(request, is_checking=True)
 
         # A further probe on the same connection shows that the padding of the earlier reply has arrived.
-        if connection in self._downloaded:
+        if connection in self._sent_padding_on:
             self.probed_by.add(peer)
         _, reply_bytes = get_probe_sizes(request)
         if reply_bytes:
-            self._downloaded.add(connection)
+            self._sent_padding_on.add(connection)
         return response
 
     # --- ConnectionObserver ------------------------------------------------------------------------------------------
@@ -114,7 +115,7 @@ class ProbeListener:
         self._acceptor.release(connection)
         self._connections.discard(connection)
         self._probing.discard(connection)
-        self._downloaded.discard(connection)
+        self._sent_padding_on.discard(connection)
 
     def on_bad_request(self, connection: Connection, reason: str) -> None:
         self.fault_log.warn(connection.names[0], reason)

@@ -47,7 +47,8 @@ class BufferedConnection(asyncio.Protocol):
         """Store the transport (asyncio.Protocol)."""
         self.transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
         self._is_established = True
-        self.data_received(b"")  # with nested TLS, the first bytes can arrive before this call
+        # Pause reading if the buffer is full already: with nested TLS, bytes can arrive before this call.
+        self.data_received(b"")
 
     def data_received(self, data: bytes) -> None:
         """Buffer the bytes, and pause reading when the buffer is full (asyncio.Protocol)."""
@@ -253,7 +254,7 @@ class Relay:
                 inner.connection_made(inner_transport)
                 self._serve(inner, requester)  # the requester is the relay node
             else:
-                self._serve(connection, "")
+                self._serve(connection, "")  # a reverse connection has no relay node
         except BaseException:
             transport.abort()
             raise

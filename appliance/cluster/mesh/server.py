@@ -31,7 +31,7 @@ from appliance.protocol.transfer_messages import decode_blob_request
 
 _log = logging.getLogger(__name__)
 _MAX_CONNECTIONS_PER_MEMBER = 2 * (1 + MAX_PULLS)
-"""A member has one connection for messages, and one for each pull; twice that after a restart. Its oldest is closed."""
+"""A member needs one connection for messages and one for each pull. After its restart, as many old ones may remain."""
 _STOP_TIMEOUT_S = 1.0
 _LINGER_S = 1.0
 
@@ -174,7 +174,7 @@ class Server:
 
     def on_protocol_switch(self, connection: Connection, transport: asyncio.Transport, alpn: str) -> None:
         """Hand a non-HTTP connection over to the stream manager or its ``Relay``."""
-        self.on_closed(connection)
+        self.on_closed(connection)  # the connection stays open, but the HTTP server stops tracking it
         peer = self._identify_member(connection)
 
         if not self._is_trusted(connection):
@@ -350,14 +350,14 @@ class Server:
             response.headers["Retry-After"] = f"{BAN_DURATION_S:.0f}"
         else:
             with contextlib.suppress(TimeoutError, ConnectionError, web.RequestPayloadError):
-                await self._linger(request, peer)
+                await self._discard_rest(request, peer)
 
         keeps_connection = status == web.HTTPBadRequest.status_code and request.content.at_eof()
         if not keeps_connection:
             response.force_close()
         return response
 
-    async def _linger(self, request: web.BaseRequest, peer: str) -> None:
+    async def _discard_rest(self, request: web.BaseRequest, peer: str) -> None:
         """Discard the rest of a request at the peer's rate limit. Raises TimeoutError after ``_LINGER_S``."""
         async with asyncio.timeout(_LINGER_S):
             while chunk := await request.content.readany():

@@ -179,7 +179,7 @@ class ConsensusStream(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the stream on an authenticated connection (asyncio.Protocol)."""
         self._transport = transport  # type: ignore[assignment]  # TLS over TCP is a Transport
-        # Asking later would raise, if the outer TLS connection of a relayed stream has been closed.
+        # Keep the socket: ``get_extra_info`` raises once the outer TLS connection of a relayed stream is closed.
         self._socket = transport.get_extra_info("socket")
         if self._socket is not None:
             for option, value in _TCP_OPTIONS:
@@ -189,7 +189,7 @@ class ConsensusStream(asyncio.Protocol):
         self.peer = get_peer(transport)
         self._last_received_at = self._loop.time()  # dialing through a proxy may have taken seconds
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_INTERVAL_S, self._on_keepalive_timer)
-        if self.slot is not None:
+        if self.slot is not None:  # this node has opened the stream, so it speaks first
             self.send(FrameKind.HELLO, self._owner.hello_payload(self.slot))
 
     def set_grace(self, grace_s: float) -> None:

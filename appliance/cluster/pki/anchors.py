@@ -89,7 +89,7 @@ def parse_authorities(anchor: Anchor) -> tuple[x509.Certificate, ...]:
     encodings = (anchor.root, *anchor.intermediates)
     try:
         authorities = [x509.load_der_x509_certificate(der) for der in encodings]
-        for der in encodings:
+        for der in encodings:  # raises if OpenSSL can't load a certificate
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=der)
         is_tree = _is_tree(authorities)
         are_authorities = all(_is_usable_ca(ca) for ca in authorities)
@@ -132,7 +132,7 @@ def find_chain(anchor: Anchor, certificate: x509.Certificate) -> list[x509.Certi
         return []
 
     chain = [certificate]
-    for ca in reversed(parse_authorities(anchor)):
+    for ca in reversed(parse_authorities(anchor)):  # in this order, each CA comes before its issuer
         if _has_issued(ca, chain[-1]):
             chain.append(ca)
     return chain[1:]

@@ -57,7 +57,7 @@ class ConsensusSigner:
         self._by_node: dict[NodeName, dict[bytes, x509.Certificate]] = {}
         for certificate in _load_certificates(file):
             name = get_node_name(certificate) or ""
-            self._add(name, certificate.public_bytes(Encoding.DER), certificate)
+            self._cache_certificate(name, certificate.public_bytes(Encoding.DER), certificate)
 
     @property
     def generation(self) -> int:
@@ -126,7 +126,7 @@ class ConsensusSigner:
     def add_certificate(self, certificate: bytes) -> None:
         """Add a certificate received from a peer. Raises RemoteError unless the cluster's CA issued it to a node."""
         if not self._trust().authorities:
-            return  # without a shared CA, it is from a member that has yet to complete the migration
+            return  # no shared CA is left; the sender has yet to complete the migration to trust anchors
         if any(certificate in certs for certs in self._by_node.values()):
             return
 
@@ -136,11 +136,11 @@ class ConsensusSigner:
             raise RemoteError("a certificate that this cluster's CA did not issue to a node")
 
         known = self._by_node.get(name, {})
-        # ECDSA signatures are malleable, so anybody can re-encode a certificate, and so evict others.
+        # ECDSA signatures are malleable, so anybody could fill the cache with variants of one certificate.
         if any(cert.tbs_certificate_bytes == parsed.tbs_certificate_bytes for cert in known.values()):
             return
 
-        self._add(name, certificate, parsed)
+        self._cache_certificate(name, certificate, parsed)
         is_kept = certificate in self._by_node[name]
         if known and is_kept:
             self._renewals += 1
@@ -154,7 +154,7 @@ class ConsensusSigner:
             pem_blocks += [certificate_pem(cert) for cert in by_der.values()]
         write_atomically(self._file, b"".join(pem_blocks))
 
-    def _add(self, name: NodeName, certificate: bytes, parsed: x509.Certificate) -> None:
+    def _cache_certificate(self, name: NodeName, certificate: bytes, parsed: x509.Certificate) -> None:
         """Add a certificate (DER, and parsed) of a node, and keep only the node's newest certificates."""
         by_der = dict(self._by_node.get(name, {}))
         by_der[certificate] = parsed

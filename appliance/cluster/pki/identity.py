@@ -217,7 +217,8 @@ class NodeIdentity:
             if may_be_peer and parse_authorities(anchor):
                 context.load_verify_locations(cadata=anchor.root)  # each peer presents its current intermediates
 
-        # OpenSSL tells a peer why it is rejected, but demands an unexpired CRL of each CA, which anchors need not have.
+        # ``MeshContext`` rejects revoked certificates in any case, but only OpenSSL's own check tells the peer why.
+        # That check demands an unexpired CRL from each CA, which a trust anchor need not have.
         if not allow_revoked and not trust.anchors:
             context.verify_flags |= ssl.VerifyFlags.VERIFY_CRL_CHECK_LEAF
         self._load_cert_chain(context)

@@ -20,7 +20,7 @@ def sign_request(request: SiteRequest, identity: NodeIdentity, cluster: str) -> 
     """Sign a request with this node's key."""
     content = msgspec.msgpack.encode(request)
     return SignedRequest(
-        at=0.0,
+        at=0.0,  # the leader sets the time when it proposes the request
         content=content,
         certificate=identity.certificate_der,
         signature=identity.sign_raw(_signed_content(cluster, content)),

@@ -15,9 +15,10 @@ from appliance.common.quorum import max_byzantine
 
 
 def _without_torn_changes(history: VoterHistory, state: HardState) -> VoterHistory:
-    """Drop the last changes of a sole voter's record if their entries are not durable.
+    """Return the history without the last changes of a sole voter's ``MemberRecord`` whose log entries were lost.
 
-    A sole voter commits such a change within one write, which stores the history first. No other node has seen it.
+    A sole voter commits such a change within one save, which writes the history before the log. After a crash between
+    the two writes, the change can be dropped, because no other node has seen it.
     """
     durable_index = state.commit
     if state.prepared_qc is not None:
@@ -178,6 +179,7 @@ class CertifiedState:
         if changes and log.membership_at(index).key != self.voters.latest.key:
             change_point = log.point_at(changes[-1])
             if change_point is None or is_unchained(change_point):
+                # The change is compacted, or is from release 0.1, so it can't be linked to the QC.
                 self.voters.reset_to(log.membership_at(index))
             else:
                 self.voters.add(log.certify_change(changes[-1], qc))

@@ -21,6 +21,7 @@ from appliance.cluster.raft.messages import (
     NULL_ENTRY_ID,
     PRE_VOTE,
     PREPARE,
+    UNKNOWN_LEADER_TERM,
     AppendEntries,
     AppendEntriesReply,
     CertifiedConfigChange,
@@ -225,7 +226,8 @@ class Raft:
         """Handle a new connection to a peer. If it is the leader, it is still alive."""
         self._roles.on_peer_connected(peer, now)
         if peer in self._log.membership.learners and self._voters.latest.is_anchored:
-            # A learner's cluster file may predate the leader's admission, and it never campaigns to ask for changes.
+            # A learner's cluster file may not list the leader yet. A voter would get the missing voter changes in reply
+            # to its vote requests, but a learner sends none.
             for change in self._voters.history.changes[-MAX_ANCHORED_CHANGES:]:
                 self._send(peer, change)
 
@@ -396,7 +398,7 @@ class Raft:
         if self._leader_state is not None:
             if self._voters.latest_index == known_index:
                 return
-            self._roles.become_follower(now)  # it was elected without knowing that this change is committed
+            self._roles.become_follower(now)  # this node was elected without knowing that this change is committed
 
         if self._roles.is_voter and not was_voter:
             self._roles.reset_election_timer(now)
@@ -436,7 +438,8 @@ class Raft:
         if vote.kind == COMMIT:
             self._certified.commit(qc)
             if self._voters.latest.voters.keys() == {self._node}:
-                self._roles.reset_election_timer(now)  # no other node can lead
+                # No other node can lead, so this node must not wait out the pause that follows a resignation.
+                self._roles.reset_election_timer(now)
         elif self._lease.is_held_by(point.term, sender):
             self._send_vote(sender, Vote(kind=COMMIT, voters_key=vote.voters_key, point=point))
 
@@ -483,14 +486,18 @@ class Raft:
 
     def _on_unknown_leader(self, sender: NodeName, message: AppendEntries | SnapshotOffer) -> None:
         """Ask a node that acts as the leader, but that this node does not follow, for its election QC."""
-        if isinstance(message, AppendEntries) and self._voters.is_mismatch(message.voters_key):
+        if isinstance(message, AppendEntries) and self._voters.contradicts_configuration(message.voters_key):
             self.mismatched_leader = sender
         if self._lease.is_banned(message.term, sender):
             return
 
-        # The sender's election QC has yet to arrive, or arrived before this node restarted. Term 0 asks for it.
+        # The sender's election QC has yet to arrive, or arrived before this node restarted.
         reply = AppendEntriesReply(
-            term=0, accepted=False, index=0, certified_index=self._certified_index, hint=self._voters_hint
+            term=UNKNOWN_LEADER_TERM,
+            accepted=False,
+            index=0,
+            certified_index=self._certified_index,
+            hint=self._voters_hint,
         )
         self._send(sender, reply)
 
@@ -518,7 +525,8 @@ class Raft:
 
         if self._log.has_pending_snapshot or not self._certified.may_sign(message.voters_key, point):
             if self._voters.history.changes and message.voters_key != self._voters.latest.key:
-                self._send(leader, self._voters.history.changes[-1])  # the leader has missed its commit
+                # The leader may not know that the latest voter change is committed.
+                self._send(leader, self._voters.history.changes[-1])
             return
 
         # A quorum has validated the entries up to a prepared point. Those of release 0.1 can't be validated.

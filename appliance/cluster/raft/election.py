@@ -372,7 +372,8 @@ class Ballot:
 
         self.voted_for = candidate
         if self.term_qc is None:
-            self.term_qc = request.term_qc  # a term with a signed vote is never given up
+            # With a QC, the term stops counting as a term of release 0.1, so ``_may_return_to`` can't undo this vote.
+            self.term_qc = request.term_qc
         self.start_cooldown(candidate, now)
         return True
 
@@ -403,6 +404,7 @@ class Ballot:
         """
         own_point = self._certified.prepared_point
         voters = self._voters.latest
+        # Just after an upgrade from release 0.1, nodes may disagree on the voters (see ``Voters.find``).
         needs_same_voters = voters.guarded or own_point != GENESIS
         if needs_same_voters and request.voters_key != voters.key:
             return False

@@ -133,9 +133,9 @@ class AmnesiaDetector:
     def record_qc(self, qc: QuorumCertificate) -> None:
         """Record the signers of a commit QC."""
         if qc.vote.kind == COMMIT:
-            self._advance(qc.signatures, qc.vote.point.entry_id)
+            self._raise_marks(qc.signatures, qc.vote.point.entry_id)
 
-    def _advance(self, nodes: Iterable[NodeName], prepared: EntryId) -> None:
+    def _raise_marks(self, nodes: Iterable[NodeName], prepared: EntryId) -> None:
         """Raise the nodes' high-water marks to a prepared point. No mark is lowered."""
         advanced = {node: prepared for node in nodes if self.is_intact(node, prepared)}
         # Copy on write: the dictionary in a ``HardState`` that is being persisted must not change.
@@ -159,7 +159,7 @@ class AmnesiaDetector:
         """Record the prepared point that a node reports, and clear its fault if it has caught up."""
         if node in self._suspects and prepared >= self._suspects[node].previous:
             del self._suspects[node]
-        self._advance([node], prepared)
+        self._raise_marks([node], prepared)
 
     @property
     def faults(self) -> list[LostEntries]:

@@ -72,8 +72,8 @@ def _conflict_hint(log: Log, previous: EntryId) -> EntryId:
         # Same term and index but another hash: that term's leader equivocated, so fall back to the commit index.
         hint_index = log.commit
     else:
-        last_shared_index = min(index, log.last_index)
-        hint_index = log.find_conflict_by_term((term, last_shared_index))
+        search_from = min(index, log.last_index)
+        hint_index = log.find_conflict_by_term((term, search_from))
 
     hint_term = log.term_at(hint_index) or 0
     return hint_term, hint_index

@@ -12,6 +12,7 @@ from appliance.cluster.raft.messages import (
     MAX_BATCH_ENTRIES,
     PREPARE,
     TERM_START,
+    UNKNOWN_LEADER_TERM,
     AppendEntries,
     AppendEntriesReply,
     CertifiedConfigChange,
@@ -145,7 +146,7 @@ class LeaderState:
 
         # Entries of earlier terms are committed only through one of this term (Raft paper, figure 8; Raft thesis, 6.4).
         self.append(TERM_START, self._node.encode())
-        if self._log.membership_index == 0:
+        if self._log.membership_index == 0:  # the log contains no membership yet
             # From here on the log defines the membership, instead of each node's configuration.
             self.append("members", encode_membership(self._log.membership))
 
@@ -245,6 +246,7 @@ class LeaderState:
                 raise OperatorError(reason)
             self.append("data", data)
             position = self._log.last_index, self._term
+
         self._cast_own_prepare()
         return position
 
@@ -435,7 +437,7 @@ class LeaderState:
 
     def on_reply(self, name: NodeName, reply: AppendEntriesReply, now: Monotonic) -> None:
         """Handle a follower's reply, unless it is for another term. Raises RemoteError if it is impossible."""
-        lacks_election_qc = reply.term == 0
+        lacks_election_qc = reply.term == UNKNOWN_LEADER_TERM
         if reply.term != self._term and not lacks_election_qc:
             return
 
@@ -489,6 +491,7 @@ class LeaderState:
             if reply.index > follower.match:
                 follower.match = reply.index
                 follower.window = min(follower.window + 1, MAX_INFLIGHT_ENTRIES)
+
             # An index below the probe's is a reply to a keep-alive, or a stale one; the probe is still outstanding.
             if not follower.probing or reply.index >= probe_index:
                 follower.next = max(follower.next, follower.match + 1)
@@ -600,14 +603,15 @@ class LeaderState:
 
         target = self._followers[transfer.target]
         if transfer.announced and target.certified_index < self._log.commit:
-            return  # the others would reject its vote request
+            return  # the voters would reject the target, whose prepared point may be older than theirs
 
+        # The first ``TimeoutNow`` skips the target, so that the other followers release the lease before it campaigns.
         for name in self._followers:
             if transfer.announced or name != transfer.target:
                 self._send(name, TimeoutNow(term=self._term, transferee=transfer.target))
         if not transfer.announced:
             transfer.announced = True
-            self._send_append(transfer.target, target)  # its reply triggers the next step
+            self._send_append(transfer.target, target)  # the target's reply calls this method again
 
     def _choose_transferee(self, now: Monotonic) -> NodeName | None:
         """Return the live voter with all committed entries that has led least often. Ties are broken by name."""

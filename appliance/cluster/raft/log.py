@@ -97,7 +97,7 @@ class Log:
         return None if point is None else point.term
 
     @property
-    def has_unchained(self) -> bool:
+    def has_legacy_entries(self) -> bool:
         """Whether the log has entries of release 0.1, which signatures don't cover; see ``hash_chain``."""
         return len(self._points) > 1 and is_unchained(self._points[1])
 
@@ -293,7 +293,7 @@ class Log:
             membership=self.membership_at(index),
             turns=turns.counts,
             last_leader=turns.last_leader,
-            done={},
+            done={},  # unused, but part of the stored format
             state=state,
             chain=point.chain,
         )

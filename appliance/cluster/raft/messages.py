@@ -234,11 +234,15 @@ class AppendEntries(_RaftMessage, frozen=True, tag="append"):
     target_index: Index = 0
 
 
+UNKNOWN_LEADER_TERM: Final = 0
+"""The ``AppendEntriesReply.term`` with which a node asks for the QC of the leader's election. No leader has term 0."""
+
+
 class AppendEntriesReply(_RaftMessage, frozen=True, tag="appended"):
     """The reply to an ``AppendEntries`` (Raft paper, figure 2, and the fast back-off at the end of 5.3).
 
     Attributes:
-        term: the leader's term; 0 from a node that has not yet accepted the quorum certificate of its election.
+        term: the leader's term; ``UNKNOWN_LEADER_TERM`` (0) from a node that does not follow this leader yet.
         index: if accepted, the match index; if rejected, the index of the mismatching ``AppendEntries.previous``.
         certified_index: the index up to which the follower's log is both prepared and committed.
         hint: if rejected, the follower's last entry that may still match. If accepted or in term 0, only the hint's
@@ -282,7 +286,7 @@ class Ping(_RaftMessage, frozen=True, tag="alive"):
     """A liveness message between any two peers.
 
     Attributes:
-        incarnation: the sender's incarnation, a random id that changes with each restart.
+        incarnation: a random id that changes with each restart of the sender.
         prepared_id: the term and index of the sender's latest prepared point. A decrease reveals lost log entries.
     """
 

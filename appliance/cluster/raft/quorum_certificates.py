@@ -124,6 +124,7 @@ class Voters:
         """Return the voter set with this key if its signatures count; otherwise None.
 
         The last two committed sets count, because a node may sign before it knows that the newer one is committed.
+        Until the first voter change after release 0.1, an unknown key yields the latest set.
         """
         for membership in reversed(self._last_two):
             if membership.key == key:
@@ -133,7 +134,7 @@ class Voters:
         is_legacy = not self.latest.guarded and not self.history.changes
         return self.latest if is_legacy else None
 
-    def is_mismatch(self, key: Hash) -> bool:
+    def contradicts_configuration(self, key: Hash) -> bool:
         """Return whether this node is new, and no voter set that its configuration allows has this key."""
         if not self._alternatives:
             return False
@@ -250,7 +251,7 @@ class VoteCollector:
             return None
 
         voters = self._voters.find(vote.voters_key)
-        if voters is None or vote.voters_key != voters.key:
+        if voters is None or vote.voters_key != voters.key:  # ``find`` may fall back to a set with another key
             return None
         if name not in voters.voters:
             return None

@@ -53,7 +53,7 @@ def main() -> None:
             _generate_key(kind, bits[kind])
         except BrokenPipeError:
             return
-        delay_s = 0.0
+        delay_s = 0.0  # the other pending keys follow at once
 
 
 def _generate_key(kind: bytes, bits: int) -> None:

@@ -124,7 +124,7 @@ class PayloadReader:
         self._start = header.size
         self._size = size
         self._cipher = ChunkCipher(content_key, header, payload_length(size - header.size))
-        self._cached_index = -1
+        self._cached_index = -1  # no chunk has this index
         self._cached_chunk = b""
 
     def read(self, start: int, stop: int) -> bytes:
