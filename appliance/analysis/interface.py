@@ -1,4 +1,4 @@
-"""The interface of an analysis (docs/tutorials/statistics.md). Built-in analyses and plug-ins use the same one."""
+"""The interface of an analysis (docs/tutorials/statistics.md), for both built-in analyses and plug-ins."""
 
 from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
@@ -29,12 +29,12 @@ class Rows(Protocol):
 
 
 class SiteRows(Rows, Protocol):
-    """What the built-in analysis needs besides. Like the rows, it may affect the result only through sums."""
+    """The rows, plus what the built-in analysis needs. These additions too may affect the result only through sums."""
 
     site: str
 
     def holds_dates(self, column: str) -> bool:
-        """Return whether a column that ``numbers`` has returned is one of dates."""
+        """Return whether a column that ``numbers`` has returned holds dates."""
 
     def warn(self, text: str) -> None:
         """Tell this site's operator, and nobody else."""
@@ -73,17 +73,25 @@ def with_error(part: Sums[T]) -> Sums[T | str]:
 
 
 def together(parts: Mapping[K, Sums[T]]) -> Sums[dict[K, T]]:
-    """Run several generators in the same sums, and return their results by key. The longest sets the number of sums."""
+    """Run several generators in the same sums, and return their results by key.
+
+    The generator that needs the most sums sets the number of sums.
+    """
     results: dict[K, T] = {}
-    answers: dict[K, Any] = dict.fromkeys(parts)
+    answers: dict[K, Any] = dict.fromkeys(parts)  # sending None starts a generator
     while True:
-        asked: dict[K, Sequence[ArrayLike]] = {}
+        questions: dict[K, Sequence[ArrayLike]] = {}
         for key, answer in answers.items():
             try:
-                asked[key] = parts[key].send(answer)
+                questions[key] = parts[key].send(answer)
             except StopIteration as end:
                 results[key] = end.value
-        if not asked:
+        if not questions:
             return {key: results[key] for key in parts}
-        totals = iter((yield [array for arrays in asked.values() for array in arrays]))
-        answers = {key: [next(totals) for _ in arrays] for key, arrays in asked.items()}
+
+        totals = yield [array for arrays in questions.values() for array in arrays]
+
+        remaining_totals = iter(totals)
+        answers = {}
+        for key, arrays in questions.items():
+            answers[key] = [next(remaining_totals) for _ in arrays]

@@ -4,7 +4,6 @@ import json
 import math
 import re
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -31,9 +30,9 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
     """How to show a table.
 
     Attributes:
-        title: that of its plot; empty for none, and None for the table's.
-        labels: the names of columns, and of values by ``column=value``.
-        times: those at which to show a curve.
+        title: the title of the table's plot. With "", the plot has no title; with None, it has the table's title.
+        labels: the display names of columns, and of values, whose keys are ``column=value``.
+        times: the times at which to show the values of a survival curve.
         dates: the columns whose numbers are days since 1970.
     """
 
@@ -49,13 +48,13 @@ class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     Attributes:
         columns: lists of equal length, by name. NaN becomes None.
         title: one line that says what the table shows.
-        rows, rows_left_out: the numbers of rows that were used and were not. A suppressed count is a string.
-        method: the built-in method that produced it, which selects its derived columns and its plot.
+        rows, rows_left_out: the numbers of used and of unused rows. A suppressed count is a string.
+        method: the built-in method that produced the table. The method selects the derived columns and the plot.
         details: further values, such as the number of events.
         error: the reason why this table could not be computed. The other tables are valid.
-        sites: the number of sites that have rows in it, if known.
-        warnings: what a reader must know before relying on it.
-        covariance: that of a regression's estimates, in their order.
+        sites: the number of sites that have rows in the table; None if unknown.
+        warnings: what a reader must know before relying on the table.
+        covariance: the covariance matrix of a regression's estimates, in the order of the estimates.
     """
 
     columns: dict[str, list[Cell]] = {}
@@ -72,20 +71,30 @@ class ResultTable(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     layout: Layout | None = None
 
     def __post_init__(self) -> None:
-        if len({len(column) for column in self.columns.values()}) > 1:
+        lengths = {len(column) for column in self.columns.values()}
+        if len(lengths) > 1:
             raise ValueError("the columns of a table differ in length")
 
 
 def encode_tables(tables: object) -> bytes:
     """Encode what an analysis has returned: by name, a ``ResultTable`` or only its columns. Raises ValueError."""
-    if not isinstance(tables, Mapping) or not all(isinstance(each, Mapping | ResultTable) for each in tables.values()):
-        raise ValueError('it must return tables by name, such as {"age": {"mean": [61.5]}}; not a DataFrame')
-    plain = {
-        name: _to_builtins(msgspec.structs.asdict(table) if isinstance(table, ResultTable) else {"columns": table})
-        for name, table in tables.items()
-    }
+    problem = 'it must return tables by name, such as {"age": {"mean": [61.5]}}; not a DataFrame'
+    if not isinstance(tables, Mapping):
+        raise ValueError(problem)
+    if not all(isinstance(table, Mapping | ResultTable) for table in tables.values()):
+        raise ValueError(problem)
+
+    plain = {}
+    for name, table in tables.items():
+        if isinstance(table, ResultTable):
+            fields = msgspec.structs.asdict(table)
+        else:
+            fields = {"columns": table}
+        plain[name] = _to_builtins(fields)
+
+    validated = msgspec.to_builtins(_validate(plain))
     # The standard library formats a float in the same way in every version.
-    return json.dumps(msgspec.to_builtins(_validate(plain)), separators=(",", ":")).encode()
+    return json.dumps(validated, separators=(",", ":")).encode()
 
 
 def decode_tables(content: bytes) -> dict[str, ResultTable]:
@@ -103,20 +112,30 @@ def _validate(plain: object) -> dict[str, ResultTable]:
         raise ValueError(
             f"{error}; a column is a list or a NumPy array of numbers or strings, and rows is an integer"
         ) from None
-    if not all(map(_TABLE_NAME.fullmatch, tables)) or len({name.lower() for name in tables}) < len(tables):
+
+    has_valid_names = all(_TABLE_NAME.fullmatch(name) for name in tables)
+    distinct_names = {name.lower() for name in tables}
+    if not has_valid_names or len(distinct_names) < len(tables):
         raise ValueError("the names of tables must differ, and consist of up to 64 letters, digits, - and _")
     return tables
 
 
-def _to_builtins(value: Any) -> object:
+def _to_builtins(value: object) -> object:
+    """Convert NumPy values and structs to the types of JSON. NaN becomes None, and infinity raises ValueError."""
     if isinstance(value, np.ndarray | np.generic):
-        return _to_builtins(value.tolist()) if value.dtype != np.longdouble else _to_builtins(value.astype(float))
+        if value.dtype == np.longdouble:  # tolist would keep this type
+            return _to_builtins(value.astype(float))
+        return _to_builtins(value.tolist())
+
     if isinstance(value, TermTest | Layout):
         return _to_builtins(msgspec.structs.asdict(value))
     if isinstance(value, Mapping):
         return {key: _to_builtins(item) for key, item in value.items()}
     if isinstance(value, list | tuple | range):
         return [_to_builtins(item) for item in value]
+
     if isinstance(value, float) and math.isinf(value):
         raise ValueError("it contains an infinite number")
-    return None if isinstance(value, float) and math.isnan(value) else value
+    if isinstance(value, float) and math.isnan(value):
+        return None
+    return value

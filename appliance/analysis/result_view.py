@@ -11,11 +11,11 @@ class ResultView(Struct, frozen=True):
     """The result of an analysis.
 
     Attributes:
-        sites: the sites whose rows it covers.
-        sums: the number of sums that it took.
+        sites: the sites whose rows the result covers.
+        sums: the number of sums that the analysis took.
         digest: the SHA-256 of the committed result, which has no intervals or p-values.
         error: what has failed; empty if all tables are valid.
-        tables: by name, with intervals and p-values.
+        tables: the tables by name, with intervals and p-values.
     """
 
     study: StudyName
@@ -39,9 +39,14 @@ class ResultView(Struct, frozen=True):
                 "error": table.error,
             }
             if table.sites is not None:
-                record |= {"sites_with_rows": table.sites, "warnings": " ".join(table.warnings)}
-            own = {f"details.{key}" if key in record else key: value for key, value in table.details.items()}
-            records[name] = record | own
+                record["sites_with_rows"] = table.sites
+                record["warnings"] = " ".join(table.warnings)
+
+            details = {}
+            for key, value in table.details.items():
+                flat_key = f"details.{key}" if key in record else key
+                details[flat_key] = value
+            records[name] = record | details
         return records
 
 

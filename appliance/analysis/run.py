@@ -34,6 +34,8 @@ _NO_STUDY = compute_digest(b"")
 
 @dataclass(frozen=True, slots=True)
 class _End:
+    """How an analysis has ended: its encoded tables, and its error, which is "" if nothing failed."""
+
     result: bytes = _NO_TABLES
     error: str = ""
 
@@ -46,7 +48,8 @@ class _Stepper:
 
     def __init__(self, analysis: Analysis, rows: Rows, options: Mapping[str, Any]) -> None:
         # A copy with sorted keys, because the study's digest does not cover their order.
-        self._start = functools.partial(analysis, rows, json.loads(json.dumps(dict(options), sort_keys=True)))
+        sorted_json = json.dumps(dict(options), sort_keys=True)
+        self._start = functools.partial(analysis, rows, json.loads(sorted_json))
         self._generator: Generator[Any, Any, Any] | None = None
         self.step: _Step = []
 
@@ -57,8 +60,12 @@ class _Stepper:
                 self._generator = self._start()
                 if not isinstance(self._generator, Generator):
                     raise AnalysisError("it is not a generator: yield a list of arrays, and return the tables")
-            answer: Any = None if totals is None or isinstance(self.step, _End) else _split(totals, self.step)
-            self.step = _to_arrays(self._generator.send(answer))
+
+            answer: Any = None  # sending None starts the generator
+            if totals is not None and not isinstance(self.step, _End):
+                answer = _split(totals, self.step)
+            yielded = self._generator.send(answer)
+            self.step = _to_arrays(yielded)
         except StopIteration as end:
             self.step = _to_end(end.value)
         except AnalysisError as error:
@@ -77,7 +84,9 @@ class Run:
 
     def __init__(self, analysis: Analysis, rows: Rows, options: Mapping[str, Any]) -> None:
         self.shares_errors = True
-        self._own = None if isinstance(rows, EmptyRows) else _Stepper(analysis, rows, options)
+        self._own: _Stepper | None = None
+        if not isinstance(rows, EmptyRows):
+            self._own = _Stepper(analysis, rows, options)
         self._empty = _Stepper(analysis, EmptyRows(), options)
         self._received: list[Totals] | None = None
         self._step: _Step = []
@@ -93,24 +102,27 @@ class Run:
         """
         if self._received is None:
             self._received = []
-            self._advance(None)
-        if transcript.sums[: len(self._received)] != tuple(self._received):
+            self._advance(totals=None)
+
+        seen = len(self._received)
+        if transcript.sums[:seen] != tuple(self._received):
             raise OperatorError("the committed totals differ from those that this site has used")
-        for totals in transcript.sums[len(self._received) :]:
-            if isinstance(self._step, _End) or not _answers(
-                totals, _question_digest(self._step, self._sum), self._step
-            ):
+        for totals in transcript.sums[seen:]:
+            if not _answers(totals, self._step, self._sum):
                 raise OperatorError(f"sum {self._sum} answers another question than this version of the analysis asks")
             self._received.append(totals)
             self._advance(totals)
+
         if isinstance(self._step, _End):
             return _encode_end(self._step)
+
         integers, floats = _flatten(self._step)
         if problem := transcript.find_limit_error(len(integers), len(floats)):
             return _encode_end(_End(error=problem))
         _require_range(self._step, self._sum)
-        question = Question(_question_digest(self._step, self._sum), len(integers), len(floats))
-        return Contribution(question, exact_sums.encode_numbers(integers, floats))
+
+        question = Question(digest=_question_digest(self._step, self._sum), integers=len(integers), floats=len(floats))
+        return Contribution(question=question, numbers=exact_sums.encode_numbers(integers, floats))
 
     @property
     def _sum(self) -> int:
@@ -118,8 +130,10 @@ class Run:
         return len(self._received or ()) + 1
 
     def _advance(self, totals: Totals | None) -> None:
+        """Advance both generators. End the analysis with an error if their next steps differ in more than numbers."""
         if self._own is not None:
             self._own.advance(totals)
+
         try:
             with warnings.catch_warnings(action="ignore"):
                 self._empty.advance(totals)
@@ -131,11 +145,16 @@ class Run:
                 raise OperatorError(text) from error
             self._step = _End(error=text)
             return
+
         expected = self._empty.step
-        self._step = step = expected if self._own is None else self._own.step
+        step = expected if self._own is None else self._own.step
+        self._step = step
+
+        both_have_ended = isinstance(step, _End) and isinstance(expected, _End)
+        if both_have_ended and step == expected:
+            return
         if isinstance(step, _End) or isinstance(expected, _End):
-            if not (isinstance(step, _End) and isinstance(expected, _End) and step == expected):
-                self._step = _End(error="its end or its result depends on a site's own rows; use only the totals")
+            self._step = _End(error="its end or its result depends on a site's own rows; use only the totals")
         elif _question_digest(step, self._sum) != _question_digest(expected, self._sum):
             self._step = _End(error=f"the shapes or types in sum {self._sum} differ on a table without rows")
 
@@ -143,7 +162,8 @@ class Run:
 def recompute(analysis: Analysis, options: Mapping[str, Any], transcript: Transcript) -> bytes:
     """Return the result that follows from the totals, without any data. Raises OperatorError."""
     contribution = Run(analysis, EmptyRows(), options).contribute(transcript)
-    result = exact_sums.extend_transcript(transcript, contribution.question, contribution.numbers, 1).result
+    extended = exact_sums.extend_transcript(transcript, contribution.question, contribution.numbers, sites=1)
+    result = extended.result
     if result is None or not contribution.question.is_final:
         raise OperatorError("the totals end before the analysis does")
     return result
@@ -151,38 +171,57 @@ def recompute(analysis: Analysis, options: Mapping[str, Any], transcript: Transc
 
 def begins_with(analysis: Analysis, options: Mapping[str, Any], transcript: Transcript) -> bool:
     """Return whether a transcript's first totals answer this analysis's first question."""
-    question = Run(analysis, EmptyRows(), options).contribute(Transcript(transcript.study)).question
-    return any(totals.question == question.digest for totals in transcript.sums[:1])
+    run = Run(analysis, EmptyRows(), options)
+    question = run.contribute(Transcript(study=transcript.study)).question
+    if not transcript.sums:
+        return False
+    return transcript.sums[0].question == question.digest
 
 
 def run_locally(
     analysis: Analysis, options: Mapping[str, Any], sites: Mapping[str, Rows], study: Digest = _NO_STUDY
 ) -> tuple[Transcript, str]:
-    """Run an analysis in this process, with the arithmetic of a cluster. Return its transcript, and its error if any.
+    """Run an analysis in this process, with the arithmetic of a cluster. Return its transcript, and its error or "".
 
-    Raises like ``Run.contribute``.
+    Raises the same exceptions as ``Run.contribute``.
     """
-    runs, transcript = [Run(analysis, rows, options) for rows in sites.values()], Transcript(study)
+    runs = [Run(analysis, rows, options) for rows in sites.values()]
+
+    transcript = Transcript(study=study)
     while True:
         contributions = [run.contribute(transcript) for run in runs]
-        question = contributions[0].question
-        if differing := [site for site, each in zip(sites, contributions, strict=True) if each.question != question]:
-            errors = "".join(sorted({f": {each.question.error}" for each in contributions if each.question.error}))
-            raise OperatorError(f"{next(iter(sites))} and {differing[0]} computed different sums or results{errors}")
+        question = _common_question(list(sites), contributions)
+
         total = b""
         if question.size:
             ring = WideRing(exact_sums.word_widths(question))
-            total = ring.add(to_words(each.numbers) for each in contributions).tobytes()
-        transcript = exact_sums.extend_transcript(transcript, question, total, len(runs))
+            words = (to_words(contribution.numbers) for contribution in contributions)
+            total = ring.add(words).tobytes()
+
+        transcript = exact_sums.extend_transcript(transcript, question, total, sites=len(runs))
         if question.is_final:
             return transcript, question.error
+
+
+def _common_question(sites: Sequence[str], contributions: Sequence[Contribution]) -> Question:
+    """Return the question that all sites ask. Raises OperatorError if their questions differ."""
+    questions = [contribution.question for contribution in contributions]
+    differing = [site for site, question in zip(sites, questions, strict=True) if question != questions[0]]
+    if not differing:
+        return questions[0]
+
+    errors = {question.error for question in questions if question.error}
+    details = "".join(f": {error}" for error in sorted(errors))
+    raise OperatorError(f"{sites[0]} and {differing[0]} computed different sums or results{details}")
 
 
 def _to_arrays(yielded: object) -> list[NDArray[Any]]:
     if not isinstance(yielded, list | tuple):
         raise AnalysisError("it must yield a list of arrays, even of one: (total,) = yield [array]")
-    arrays = [np.array(each) for each in yielded]
-    if any(array.dtype.kind not in "biuf" for array in arrays):
+
+    arrays = [np.array(values) for values in yielded]
+    numeric_kinds = "biuf"  # boolean, signed integer, unsigned integer, float
+    if any(array.dtype.kind not in numeric_kinds for array in arrays):
         raise AnalysisError("it must yield arrays of integers or floats")
     return arrays
 
@@ -194,8 +233,10 @@ def _to_end(tables: object) -> _End:
         return _End(error=f"its result is invalid: {error}")
     if len(result) > MAX_RESULT_BYTES:
         return _End(error=f"its result has {len(result):,} bytes, and the limit is {MAX_RESULT_BYTES:,}")
-    failed = (f"{name}: {table.error}" for name, table in decode_tables(result).items() if table.error)
-    return _End(result, "; ".join(failed))
+
+    decoded = decode_tables(result)
+    errors = [f"{name}: {table.error}" for name, table in decoded.items() if table.error]
+    return _End(result=result, error="; ".join(errors))
 
 
 def _encode_end(end: _End) -> Contribution:
@@ -210,34 +251,59 @@ def _is_float(array: NDArray[Any]) -> bool:
 
 
 def _question_digest(arrays: Sequence[NDArray[Any]], number: int) -> Digest:
-    return compute_digest(json.dumps([number, *([_is_float(array), *array.shape] for array in arrays)]).encode())
+    """Return a digest of a sum's number, and of the type and shape of each array. The values do not affect it."""
+    layouts = [[_is_float(array), *array.shape] for array in arrays]
+    description = json.dumps([number, *layouts])
+    return compute_digest(description.encode())
 
 
 def _flatten(arrays: Sequence[NDArray[Any]]) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
-    integers = [array.astype(np.int64).ravel() for array in arrays if not _is_float(array)]
-    floats = [array.astype(np.float64).ravel() for array in arrays if _is_float(array)]
-    return np.concatenate([np.empty(0, np.int64), *integers]), np.concatenate([np.empty(0), *floats])
+    """Return all integers of the arrays as one vector, and all their floats as another vector."""
+    # np.concatenate needs at least one array.
+    integers = [np.empty(0, np.int64)]
+    floats = [np.empty(0, np.float64)]
+    for array in arrays:
+        if _is_float(array):
+            floats.append(array.astype(np.float64).ravel())
+        else:
+            integers.append(array.astype(np.int64).ravel())
+    return np.concatenate(integers), np.concatenate(floats)
 
 
-def _answers(totals: Totals, question: Digest, arrays: Sequence[NDArray[Any]]) -> bool:
-    integers, floats = _flatten(arrays)
-    return (totals.question, len(totals.integers), len(totals.floats)) == (question, integers.nbytes, floats.nbytes)
+def _answers(totals: Totals, step: _Step, number: int) -> bool:
+    """Return whether the totals fit the arrays that an analysis has yielded for sum ``number``."""
+    if isinstance(step, _End):
+        return False
+
+    integers, floats = _flatten(step)
+    has_same_sizes = len(totals.integers) == integers.nbytes and len(totals.floats) == floats.nbytes
+    return has_same_sizes and totals.question == _question_digest(step, number)
 
 
 def _split(totals: Totals, arrays: Sequence[NDArray[Any]]) -> list[NDArray[Any]]:
     """Return the totals as new arrays of the same shapes as ``arrays``."""
-    rest = {False: np.frombuffer(totals.integers, "<i8"), True: np.frombuffer(totals.floats, "<f8")}
+    remaining_integers: NDArray[Any] = np.frombuffer(totals.integers, "<i8")
+    remaining_floats: NDArray[Any] = np.frombuffer(totals.floats, "<f8")
+
     answer = []
     for array in arrays:
-        taken, rest[_is_float(array)] = np.split(rest[_is_float(array)], [array.size])
+        if _is_float(array):
+            taken, remaining_floats = np.split(remaining_floats, [array.size])
+        else:
+            taken, remaining_integers = np.split(remaining_integers, [array.size])
         answer.append(taken.reshape(array.shape).copy())
     return answer
 
 
 def _require_range(arrays: Sequence[NDArray[Any]], number: int) -> None:
-    for index, array in enumerate(arrays, 1):
-        limit = float(exact_sums.MAX_FLOAT if _is_float(array) else exact_sums.MAX_INTEGER)
-        if not (np.abs(array.astype(np.float64)) < limit).all():
+    for index, array in enumerate(arrays, start=1):
+        if _is_float(array):
+            limit = float(exact_sums.MAX_FLOAT)
+        else:
+            limit = float(exact_sums.MAX_INTEGER)
+
+        is_in_range = np.abs(array.astype(np.float64)) < limit  # false for NaN
+        if not is_in_range.all():
             raise OperatorError(
                 f"array {index} of sum {number} has a number that is NaN, infinite, or beyond {limit:.0e}; leave out "
                 "missing values, and check this site's table for very large ones"

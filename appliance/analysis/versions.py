@@ -7,7 +7,7 @@ from appliance.protocol.settings import TaskSettings
 from appliance.protocol.versioning import ANALYSIS_2_VERSION
 
 VERSION = 2
-"""Raise it with every change of a sum, a result or a rule, and keep the earlier ones: evidence is recomputed."""
+"""Increase this with every change of a sum, a result or a rule. Keep the earlier versions: evidence is recomputed."""
 VERSIONS = (2, 1)
 
 
@@ -20,10 +20,18 @@ def analysis_fingerprint(task: TaskSettings, version: int = VERSION) -> str:
     """Return what must match at all sites besides the study."""
     if task.name == "statistics":
         return f"{task.name} {version}"
-    code = (task.code_digest or "").removeprefix("sha256:")[:12]
-    return f"{task.name} ({code})" + f" {version}" * (version > 1)
+
+    code_digest = task.code_digest or ""
+    short_digest = code_digest.removeprefix("sha256:")[:12]
+    fingerprint = f"{task.name} ({short_digest})"
+    if version > 1:
+        fingerprint += f" {version}"
+    return fingerprint
 
 
 def find_version(task: TaskSettings, fingerprint: str) -> int | None:
-    """Return the version that a fingerprint records; None if this release has none with it."""
-    return next((version for version in VERSIONS if analysis_fingerprint(task, version) == fingerprint), None)
+    """Return the version that a fingerprint records; None if no version of this release has that fingerprint."""
+    for version in VERSIONS:
+        if analysis_fingerprint(task, version) == fingerprint:
+            return version
+    return None

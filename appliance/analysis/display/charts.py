@@ -11,12 +11,16 @@ from appliance.analysis.display.numbers import format_cell, format_estimate, for
 from appliance.analysis.result import Cell
 from appliance.analysis.statistics.survival import tick_steps
 
-MAX_CURVES, MAX_TERMS = 32, 200
-"""With more, there is no plot."""
+# With more curves or terms, there is no plot.
+MAX_CURVES = 32
+MAX_TERMS = 200
 _MAX_LOG_RATIO = math.log(1000)
 _MAX_COORDINATE = 1e100
+_MAX_TIME_INTERVALS = 6
+_ROUNDING_TOLERANCE = 1e-9
 
 Tick = tuple[float, str]
+"""A position on an axis, and its label."""
 Point = tuple[float, float, float, float]
 """A time, the survival from then on, and the bounds of its interval."""
 
@@ -30,12 +34,24 @@ class Curve(Struct, frozen=True):
 
     def at(self, time: float) -> Point | None:
         """Return the point that holds at a time; None outside the curve."""
-        index = bisect.bisect_right(self.points, time, key=lambda point: point[0])
-        return self.points[index - 1] if index and time <= self.points[-1][0] else None
+        points_until = bisect.bisect_right(self.points, time, key=lambda point: point[0])
+        if points_until > 0 and time <= self.last_time:
+            return self.points[points_until - 1]
+        return None
+
+    @property
+    def last_time(self) -> float:
+        """The time of the last point. The curve must have a point."""
+        time, *_ = self.points[-1]
+        return time
 
     def median(self, column: int) -> str:
-        """Return the first time at which the survival (column 1) or a bound (2, 3) is at most a half, or ""."""
-        return next((format_cell(point[0], digits=6) for point in self.points if point[column] <= 0.5), "")
+        """Return the first time at which the survival (column 1) or a bound (2, 3) is at most a half; "" if never."""
+        for point in self.points:
+            if point[column] <= 0.5:
+                time, *_ = point
+                return format_cell(time, digits=6)
+        return ""
 
 
 class Survival(Struct, frozen=True):
@@ -77,84 +93,177 @@ class Forest(Struct, frozen=True):
 
 
 def build_survival(rows: list[dict[str, Any]], time: str, step: Cell, chosen: Sequence[float] = ()) -> Survival:
-    """Raises LookupError, TypeError or ValueError if the rows are not those of survival curves."""
-    groups: dict[str, list[dict[str, Any]]] = {}
+    """Return the chart of a survival table. Raises LookupError, TypeError or ValueError for any other table's rows.
+
+    Args:
+        time: the title of the time axis.
+        step: the length of the table's time steps.
+        chosen: the times at which the study wants ticks. If empty, the ticks are evenly spaced.
+    """
+    rows_by_group: dict[str, list[dict[str, Any]]] = {}
     for row in sorted(rows, key=lambda row: _coordinate(row["time"], low=0)):
-        groups.setdefault(format_cell(row["group"]), []).append(row)
+        group = format_cell(row["group"])
+        rows_by_group.setdefault(group, []).append(row)
+
     end = float(max(row["time"] for row in rows))
-    unit = step if isinstance(step, int | float) and 0 < step <= end else 0
-    # Ticks at multiples of the step are times of the table, so the numbers at risk are those of exactly that time.
-    spacing = unit * tick_steps(math.ceil(end / unit - 1e-9)) if unit else _round_step((end or 1) / 6)
-    times = [float(f"{index * spacing:.10g}") for index in range(int(end / spacing + 1e-9) + 1)]
-    times = sorted({0.0, *(each for each in chosen if each <= end)}) if chosen else times
-    curves = []
-    for group in dict.fromkeys(format_cell(row["group"]) for row in rows):
-        own = [row for row in groups[group] if row["survival"] is not None]
-        points = [(float(row["time"]), *_survival_values(row)) for row in own]
-        last = len(points) - 1
-        changes = [
-            point for index, point in enumerate(points) if index in {0, last} or point[1:] != points[index - 1][1:]
-        ]
-        curves.append(Curve(group, changes, [_at_risk(groups[group], each) for each in times]))
-    is_bound = any(text.startswith("≤") for curve in curves for text in curve.at_risk)
-    notes = [f"Times are rounded up to multiples of {format_cell(unit, digits=6)}."] * bool(unit)
-    note = " ".join(notes + ["≤ marks a hidden number at risk."] * is_bound)
-    return Survival(time, end, [(each, format_cell(each, digits=6)) for each in times], curves, note)
+    step_length = None
+    if isinstance(step, int | float) and 0 < step <= end:
+        step_length = step
+
+    tick_times = _evenly_spaced_times(end, step_length)
+    if chosen:
+        chosen_in_range = [tick for tick in chosen if tick <= end]
+        tick_times = sorted({0.0, *chosen_in_range})
+
+    groups_in_table_order = dict.fromkeys(format_cell(row["group"]) for row in rows)
+    curves = [_build_curve(group, rows_by_group[group], tick_times) for group in groups_in_table_order]
+
+    notes = []
+    if step_length is not None:
+        notes.append(f"Times are rounded up to multiples of {format_cell(step_length, digits=6)}.")
+    if any(text.startswith("≤") for curve in curves for text in curve.at_risk):
+        notes.append("≤ marks a hidden number at risk.")
+
+    ticks = [(tick, format_cell(tick, digits=6)) for tick in tick_times]
+    return Survival(time=time, end=end, ticks=ticks, curves=curves, note=" ".join(notes))
+
+
+def _evenly_spaced_times(end: float, step_length: float | None) -> list[float]:
+    if step_length is None:
+        span = end or 1
+        spacing = _round_step(span / _MAX_TIME_INTERVALS)
+    else:
+        # Ticks at multiples of the step are times of the table, so the numbers at risk hold at exactly these times.
+        steps = math.ceil(end / step_length - _ROUNDING_TOLERANCE)
+        spacing = step_length * tick_steps(steps)
+
+    intervals = int(end / spacing + _ROUNDING_TOLERANCE)
+    times = [index * spacing for index in range(intervals + 1)]
+    return [float(f"{time:.10g}") for time in times]
+
+
+def _build_curve(group: str, rows: list[dict[str, Any]], tick_times: list[float]) -> Curve:
+    """Return a group's curve, with its first and last point and the points at which it changes."""
+    rows_with_survival = [row for row in rows if row["survival"] is not None]
+
+    points: list[Point] = []
+    previous_values = None
+    for index, row in enumerate(rows_with_survival):
+        values = _survival_values(row)
+        is_last = index == len(rows_with_survival) - 1
+        if values != previous_values or is_last:
+            points.append((float(row["time"]), *values))
+        previous_values = values
+
+    at_risk = [_at_risk(rows, time) for time in tick_times]
+    return Curve(group=group, points=points, at_risk=at_risk)
 
 
 def _survival_values(row: dict[str, Any]) -> tuple[float, float, float]:
-    survival, lower, upper = (_coordinate(row[key], low=0, high=1) for key in ("survival", "lower", "upper"))
+    survival = _coordinate(row["survival"], low=0, high=1)
+    lower = _coordinate(row["lower"], low=0, high=1)
+    upper = _coordinate(row["upper"], low=0, high=1)
     return survival, lower, upper
 
 
 def _at_risk(rows: list[dict[str, Any]], time: float) -> str:
+    """Return the number at risk at a time; "" after the curve. The last shown number bounds a hidden number."""
     index = bisect.bisect_left(rows, time, key=lambda row: row["time"])
     if index == len(rows):
         return ""
-    if (count := rows[index]["at_risk"]) != "hidden":
+
+    count = rows[index]["at_risk"]
+    if count != "hidden":
         return format_cell(count)
-    return next((f"≤{row['at_risk']}" for row in reversed(rows[:index]) if isinstance(row["at_risk"], int)), count)
+
+    for row in reversed(rows[:index]):
+        if isinstance(row["at_risk"], int):
+            return f"≤{row['at_risk']}"
+    return "hidden"
 
 
 def build_forest(rows: list[dict[str, Any]], measure: str, *, is_ratio: bool) -> Forest | None:
-    """Return the plot of a regression's terms, without the intercept. Raises like ``build_survival``."""
-    terms = []
-    for row in rows[rows[0]["term"] == "intercept" :]:
-        estimate, lower, upper = (_coordinate(row[key]) for key in ("estimate", "lower", "upper"))
-        if not lower <= estimate <= upper:
-            raise ValueError("the estimate is outside its interval")
-        text = "{} ({})".format(*format_estimate(estimate, lower, upper, is_ratio=is_ratio))
-        terms.append(Term(format_cell(row["term"]), estimate, lower, upper, text, format_p(row["p"])))
+    """Return the plot of a regression's terms, without the intercept; None if there is no term, or too many.
+
+    Raises LookupError, TypeError or ValueError if the rows are not from a regression table.
+    """
+    if rows[0]["term"] == "intercept":
+        rows = rows[1:]
+    terms = [_build_term(row, is_ratio=is_ratio) for row in rows]
     if not 0 < len(terms) <= MAX_TERMS:
         return None
-    low, high = min(0, *(term.lower for term in terms)), max(0, *(term.upper for term in terms))
+
+    low = min(0, *(term.lower for term in terms))
+    high = max(0, *(term.upper for term in terms))
     if is_ratio:  # one very wide interval must not flatten the others
-        low, high = max(low, -_MAX_LOG_RATIO), min(high, _MAX_LOG_RATIO)
-    margin = 0.06 * (high - low) or 1
-    low, high = low - margin, high + margin
-    return Forest(measure, is_ratio, low, high, _ratio_ticks(low, high) if is_ratio else _ticks(low, high, 5), terms)
+        low = max(low, -_MAX_LOG_RATIO)
+        high = min(high, _MAX_LOG_RATIO)
+
+    margin = 0.06 * (high - low)
+    if margin == 0:
+        margin = 1
+    low -= margin
+    high += margin
+
+    ticks = _ratio_ticks(low, high) if is_ratio else _ticks(low, high, max_intervals=5)
+    return Forest(measure=measure, is_log=is_ratio, low=low, high=high, ticks=ticks, terms=terms)
+
+
+def _build_term(row: dict[str, Any], *, is_ratio: bool) -> Term:
+    estimate = _coordinate(row["estimate"])
+    lower = _coordinate(row["lower"])
+    upper = _coordinate(row["upper"])
+    if not lower <= estimate <= upper:
+        raise ValueError("the estimate is outside its interval")
+
+    estimate_text, interval_text = format_estimate(estimate, lower, upper, is_ratio=is_ratio)
+    return Term(
+        name=format_cell(row["term"]),
+        estimate=estimate,
+        lower=lower,
+        upper=upper,
+        text=f"{estimate_text} ({interval_text})",
+        p=format_p(row["p"]),
+    )
 
 
 def _ratio_ticks(low: float, high: float) -> list[Tick]:
-    if high - low < math.log(4):
-        return [(math.log(value), label) for value, label in _ticks(math.exp(low), math.exp(high), 6.5)]
-    factors = (1, 2, 5) if high - low < math.log(80) else (1,)
-    ratios = [factor * 10.0**power for power in range(-4, 5, 1 + (high - low > math.log(1e4))) for factor in factors]
-    return [(math.log(ratio), f"{ratio:g}") for ratio in ratios if low <= math.log(ratio) <= high]
+    """Return ticks at round ratios. The bounds and the ticks' positions are logarithms."""
+    span = high - low
+    if span < math.log(4):
+        linear_ticks = _ticks(math.exp(low), math.exp(high), max_intervals=6.5)
+        return [(math.log(ratio), label) for ratio, label in linear_ticks]
+
+    factors = (1, 2, 5) if span < math.log(80) else (1,)
+    power_step = 2 if span > math.log(1e4) else 1
+    ticks = []
+    for power in range(-4, 5, power_step):
+        for factor in factors:
+            ratio = factor * 10.0**power
+            position = math.log(ratio)
+            if low <= position <= high:
+                ticks.append((position, f"{ratio:g}"))
+    return ticks
 
 
-def _ticks(low: float, high: float, parts: float) -> list[Tick]:
-    step = _round_step((high - low) / parts)
-    return [(index * step, f"{index * step:.10g}") for index in range(math.ceil(low / step), int(high // step) + 1)]
+def _ticks(low: float, high: float, max_intervals: float) -> list[Tick]:
+    step = _round_step((high - low) / max_intervals)
+    first = math.ceil(low / step)
+    last = int(high // step)
+    positions = [index * step for index in range(first, last + 1)]
+    return [(position, f"{position:.10g}") for position in positions]
 
 
-def _round_step(least: float) -> float:
-    """Return the smallest of 1, 2 and 5 times a power of ten that is at least this."""
-    power = 10.0 ** math.floor(math.log10(least))
-    return next(factor * power for factor in (1, 2, 5, 10) if factor * power >= least * (1 - 1e-9))
+def _round_step(minimum: float) -> float:
+    """Round ``minimum`` up to 1, 2 or 5 times a power of ten."""
+    power = 10.0 ** math.floor(math.log10(minimum))
+    candidates = [factor * power for factor in (1, 2, 5, 10)]
+    threshold = minimum * (1 - _ROUNDING_TOLERANCE)
+    return next(step for step in candidates if step >= threshold)
 
 
 def _coordinate(cell: Any, low: float = -_MAX_COORDINATE, high: float = _MAX_COORDINATE) -> float:
+    """Return a cell as a float. Raises TypeError if the cell is no number, and ValueError if it is out of range."""
     if not low <= cell <= high:
         raise ValueError("the value can't be plotted")
     return float(cell)

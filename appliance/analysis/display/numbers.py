@@ -12,42 +12,68 @@ _MAX_LOG_RATIO = 700
 
 def format_cell(cell: Cell, digits: int = 4) -> str:
     """Format any value. A float keeps its integer part, and otherwise ``digits`` significant digits."""
+    if cell is None:
+        return ABSENT
     if not isinstance(cell, float):
-        return ABSENT if cell is None else str(cell)
+        return str(cell)
+    if cell == 0:  # also a negative zero
+        return "0"
+
     if 10 ** (digits - 1) <= abs(cell) < _MAX_FIXED:
         return f"{cell:.0f}"
-    return f"{cell or 0:.{digits}g}"
+    return f"{cell:.{digits}g}"
 
 
 def format_percent(ratio: float) -> str:
-    """Format a proportion as a percentage without its sign. Only 0 and 1 become 0.0 and 100.0."""
-    return "<0.1" if 0 < ratio < 0.0005 else ">99.9" if 0.9995 <= ratio < 1 else f"{100 * ratio:.1f}"
+    """Format a proportion as a percentage without the percent sign. Only 0 and 1 become 0.0 and 100.0."""
+    if 0 < ratio < 0.0005:
+        return "<0.1"
+    if 0.9995 <= ratio < 1:
+        return ">99.9"
+
+    percent = 100 * ratio
+    return f"{percent:.1f}"
 
 
 def format_p(p: float | None) -> str:
     if p is None:
         return ABSENT
-    return "<0.001" if p < 0.001 else ">0.99" if p > 0.99 else f"{p:.{3 if p < 0.1 else 2}f}"
+    if p < 0.001:
+        return "<0.001"
+    if p > 0.99:
+        return ">0.99"
+    if p < 0.1:
+        return f"{p:.3f}"
+    return f"{p:.2f}"
 
 
 def format_spread(mean: float, sd: float, overall_sd: float) -> list[str]:
-    """Format a mean and its standard deviation with the decimals that give ``overall_sd`` three digits."""
-    return _format_alike([mean, sd], max(2 - _exponent(overall_sd), 1 - _exponent(sd)))
+    """Format a mean and its standard deviation, with decimals for three digits of ``overall_sd`` and two of ``sd``."""
+    decimals = max(_decimals_for(overall_sd, digits=3), _decimals_for(sd, digits=2))
+    return _format_alike([mean, sd], decimals)
 
 
 def format_estimate(estimate: float, lower: float, upper: float, *, is_ratio: bool) -> tuple[str, str]:
-    """Format an estimate and its interval, with enough digits to tell the bounds apart.
+    """Return the texts of an estimate and of its interval, with enough digits to tell the bounds apart.
 
-    ``is_ratio``: the values are logarithms, and the ratios are shown.
+    With ``is_ratio``, the arguments are logarithms, and the texts show the ratios.
     """
-    values = [estimate, lower, upper]
-    if is_ratio and not -math.log(100) < lower <= upper < math.log(1000):
-        texts = [_format_ratio(value) for value in values]
-    else:
-        values = [math.exp(value) for value in values] if is_ratio else values
-        size = max(*map(abs, values), is_ratio)
-        texts = _format_alike(values, max(3 - _exponent(size), -_exponent(values[2] - values[1])))
-    return texts[0], f"{texts[1]} to {texts[2]}"
+    if is_ratio:
+        is_moderate = -math.log(100) < lower <= upper < math.log(1000)
+        if not is_moderate:
+            return _format_ratio(estimate), f"{_format_ratio(lower)} to {_format_ratio(upper)}"
+
+        estimate = math.exp(estimate)
+        lower = math.exp(lower)
+        upper = math.exp(upper)
+
+    magnitude = max(abs(estimate), abs(lower), abs(upper))
+    if is_ratio:
+        magnitude = max(magnitude, 1)
+    decimals = max(_decimals_for(magnitude, digits=4), _decimals_for(upper - lower, digits=1))
+
+    estimate_text, lower_text, upper_text = _format_alike([estimate, lower, upper], decimals)
+    return estimate_text, f"{lower_text} to {upper_text}"
 
 
 def _format_ratio(logarithm: float) -> str:
@@ -58,11 +84,27 @@ def _format_ratio(logarithm: float) -> str:
 
 
 def _format_alike(values: list[float], decimals: int) -> list[str]:
-    size = max(map(abs, values))
-    if size < _MAX_FIXED and (decimals <= _MAX_DECIMALS or size >= 0.1):
-        return [f"{value:.{min(max(decimals, 0), 12)}f}" for value in values]
-    return [f"{value:.{min(max(decimals + _exponent(size), 2), 9)}e}" for value in values]
+    """Format all values with the same precision: in fixed notation, unless they are very large or very small."""
+    magnitude = max(abs(value) for value in values)
+    has_few_leading_zeros = decimals <= _MAX_DECIMALS or magnitude >= 0.1
+    if magnitude < _MAX_FIXED and has_few_leading_zeros:
+        precision = min(max(decimals, 0), 12)
+        return [f"{value:.{precision}f}" for value in values]
+
+    mantissa_decimals = decimals + _exponent(magnitude)
+    precision = min(max(mantissa_decimals, 2), 9)
+    return [f"{value:.{precision}e}" for value in values]
+
+
+def _decimals_for(value: float, digits: int) -> int:
+    """Return the number of decimals that show ``digits`` significant digits of a value; negative for a large value."""
+    return digits - 1 - _exponent(value)
 
 
 def _exponent(value: float) -> int:
-    return math.floor(math.log10(abs(value))) if value else 0
+    """Return the exponent of a value in scientific notation; 0 for the value 0."""
+    if not value:
+        return 0
+
+    logarithm = math.log10(abs(value))
+    return math.floor(logarithm)

@@ -12,9 +12,9 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from appliance.analysis.display.charts import Forest, Survival, build_forest, build_survival
+from appliance.analysis.display.charts import Curve, Forest, Survival, build_forest, build_survival
 from appliance.analysis.display.numbers import format_cell, format_estimate, format_p, format_percent, format_spread
-from appliance.analysis.result import Layout, ResultTable, TermTest
+from appliance.analysis.result import Cell, Layout, ResultTable, TermTest
 from appliance.analysis.result_view import ResultView
 from appliance.analysis.statistics.subgroups import HETEROGENEITY
 
@@ -36,10 +36,10 @@ class DisplayTable(Struct, frozen=True):
     """A table as text.
 
     Attributes:
-        facts: its numbers of sites, rows and events.
-        rows: a first cell that begins with spaces belongs to the row above.
+        facts: the table's numbers of sites, rows and events.
+        rows: the cells of each row. A row whose first cell begins with spaces belongs to the unindented row above it.
         notes: lines below the table.
-        caption: the one among them that a plot needs too.
+        caption: the note that the plot shows too.
         plot_title: the study's title for the plot, which replaces the title, the facts and the caption.
     """
 
@@ -64,177 +64,360 @@ def encode_display(result: ResultView) -> bytes:
 def display_table(name: str, table: ResultTable, sites: Sequence[str]) -> DisplayTable:
     """Format a table that has its intervals and p-values."""
     shown = DisplayTable(
-        name,
-        _title(name, table),
-        _facts(table, sites),
+        name=name,
+        title=_title(name, table),
+        facts=_facts(table, sites),
         error=table.error,
         caption=format_cell(table.details.get("note") or ""),
-        plot_title=(table.layout or Layout()).title,
+        plot_title=_layout(table).title,
     )
     if table.error:
         return shown
-    rows = [dict(zip(table.columns, cells, strict=True)) for cells in zip(*table.columns.values(), strict=True)]
-    with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
-        if table.method in _ESTIMATE_NAMES and rows and table.columns.keys() <= _REGRESSION_COLUMNS | _GROUP_COLUMNS:
-            return _regression(shown, table, rows)
-        if table.method == "survival" and rows and table.columns.keys() <= _SURVIVAL_COLUMNS:
-            return _survival(shown, table, rows)
-        if table.method == "summary" and rows and table.columns.keys() == _SUMMARY_COLUMNS:
-            return _summary(shown, table, rows)
-    cells = [[format_cell(cell, digits=6) for cell in row.values()] for row in rows[:MAX_ROWS]]
-    if table.method == "count":
-        cells = [[_label(table, cell) for cell in row] for row in cells]
-    cut = [f"The first {MAX_ROWS} of {len(rows):,} rows; study result --out writes all."] * (len(rows) > MAX_ROWS)
-    notes = [*cut, *_notes(table, _SETTINGS if table.method == "count" else set())]
+
+    cells_by_row = zip(*table.columns.values(), strict=True)
+    rows = [dict(zip(table.columns, cells, strict=True)) for cells in cells_by_row]
+    columns = set(table.columns)
+    if rows:
+        with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
+            if table.method in _ESTIMATE_NAMES and columns.issubset(_REGRESSION_COLUMNS | _GROUP_COLUMNS):
+                return _regression(shown, table, rows)
+            if table.method == "survival" and columns.issubset(_SURVIVAL_COLUMNS):
+                return _survival(shown, table, rows)
+            if table.method == "summary" and columns == _SUMMARY_COLUMNS:
+                return _summary(shown, table, rows)
+
+    return _plain(shown, table, rows)
+
+
+def _plain(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
+    """Return a table with its columns as they are, and at most ``MAX_ROWS`` rows."""
+    is_count = table.method == "count"
+    cells = []
+    for row in rows[:MAX_ROWS]:
+        texts = [format_cell(cell, digits=6) for cell in row.values()]
+        if is_count:
+            texts = [_label(table, text) for text in texts]
+        cells.append(texts)
+
+    notes = []
+    if len(rows) > MAX_ROWS:
+        notes.append(f"The first {MAX_ROWS} of {len(rows):,} rows; study result --out writes all.")
+    omitted = _SETTINGS if is_count else set()
+    notes += _notes(table, omitted)
     return replace(shown, headings=list(table.columns), rows=cells, notes=notes)
 
 
+def _layout(table: ResultTable) -> Layout:
+    return table.layout or Layout()
+
+
 def _title(name: str, table: ResultTable) -> str:
-    """Return a title that begins with the table's name. That of a built-in table begins with its method."""
+    """Return a title that begins with the table's name. A built-in table's own title has the form "method: subject"."""
     method, _, subject = table.title.partition(": ")
-    if not method or method not in {name, table.method}:
-        return ": ".join(filter(None, (name, table.title)))
-    label = name if name.partition("-")[0] == method or name == method else f"{name} ({method})"
-    return ": ".join(filter(None, (label, subject)))
+    begins_with_method = method != "" and method in {name, table.method}
+    name_stem, _, _ = name.partition("-")
+
+    if not begins_with_method:
+        parts = [name, table.title]
+    elif method in {name, name_stem}:
+        parts = [name, subject]
+    else:
+        parts = [f"{name} ({method})", subject]
+    return ": ".join(part for part in parts if part)
 
 
 def _facts(table: ResultTable, sites: Sequence[str]) -> str:
+    """Return the table's numbers of sites, rows and events as one line."""
+    facts = []
+    site_count = len(sites) if sites else table.sites
+    if site_count:
+        noun = "site" if site_count == 1 else "sites"
+        if table.sites is None or table.sites == site_count:
+            facts.append(f"{site_count} {noun}")
+        else:
+            facts.append(f"{table.sites} of {site_count} {noun}")
+
     counts = {"rows": table.rows, "left out": table.rows_left_out, "events": table.details.get("events")}
-    facts = [f"{format_cell(count)} {noun}" for noun, count in counts.items() if count is not None]
-    facts += ["rows not stated"] * (table.rows is None and not table.error)
-    size = len(sites) or table.sites or 0
-    part = f"{table.sites} of " * (table.sites not in {None, size})
-    return ", ".join([f"{part}{size} site{'s' * (size != 1)}"] * bool(size) + facts)
+    facts += [f"{format_cell(count)} {noun}" for noun, count in counts.items() if count is not None]
+    if table.rows is None and not table.error:
+        facts.append("rows not stated")
+    return ", ".join(facts)
 
 
-def _notes(table: ResultTable, shown: set[str]) -> list[str]:
-    """Return the details that are not ``shown`` elsewhere."""
-    details = {
-        key: value for key, value in table.details.items() if key not in {*shown, "events"} and value is not None
-    }
-    note = format_cell(details.pop("note", ""))
-    values = ", ".join(f"{key} = {format_cell(value, digits=6)}" for key, value in details.items())
-    return [line for line in (values, note, *(f"Warning: {text}" for text in table.warnings)) if line]
+def _notes(table: ResultTable, omitted: set[str]) -> list[str]:
+    """Return lines with the table's details, note and warnings. The details in ``omitted`` are shown elsewhere."""
+    omitted = omitted | {"events"}  # the facts have the events
+    details = {key: value for key, value in table.details.items() if key not in omitted and value is not None}
+    note = details.pop("note", "")
+    values = [f"{key} = {format_cell(value, digits=6)}" for key, value in details.items()]
+
+    lines = [", ".join(values), format_cell(note)]
+    lines += [f"Warning: {text}" for text in table.warnings]
+    return [line for line in lines if line]
 
 
-def _label(table: ResultTable, cell: Any) -> str:
-    return (table.layout or Layout()).labels.get(format_cell(cell), format_cell(cell))
+def _label(table: ResultTable, cell: Cell) -> str:
+    """Return the study's label for a column or a value; without a label, the cell as text."""
+    text = format_cell(cell)
+    return _layout(table).labels.get(text, text)
 
 
 def _p_text(p: float | None) -> str:
+    """Return a p-value in the form "p = 0.25" or "p < 0.001"."""
     text = format_p(p)
-    return f"p {text[0]} {text[1:]}" if text[0] in "<>" else f"p = {text}"
+    if text.startswith(("<", ">")):
+        return f"p {text[0]} {text[1:]}"
+    return f"p = {text}"
 
 
 def _describe_test(table: ResultTable, test: TermTest) -> str:
     text = f"chi-squared {format_cell(test.statistic)}, {test.df} df, {_p_text(test.p)}"
     if test.kind == HETEROGENEITY:
-        text += f", I\N{SUPERSCRIPT TWO} = {100 * (1 - test.df / max(test.statistic, test.df)):.0f} %"
-    return f"{test.kind[:1].upper()}{test.kind[1:]} test, {_label(table, test.term)}: {text}"
+        fraction_by_chance = test.df / max(test.statistic, test.df)
+        i_squared = 100 * (1 - fraction_by_chance)
+        text += f", I\N{SUPERSCRIPT TWO} = {i_squared:.0f} %"
+
+    capitalized_kind = test.kind[:1].upper() + test.kind[1:]
+    return f"{capitalized_kind} test, {_label(table, test.term)}: {text}"
 
 
 def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
-    name, is_ratio = _ESTIMATE_NAMES[table.method], table.method != "linear"
+    """Return a regression's estimates, with their forest plot."""
+    measure = _ESTIMATE_NAMES[table.method]
     if table.method == "poisson" and not table.details.get("exposure"):
-        name = "ratio of means"
-    is_grouped, tests, cells, keys, heading = "group" in table.columns, table.tests, [], ["term"], "term"
-    if is_grouped:  # the first term is the one of interest, and the others adjust it
-        terms = [*dict.fromkeys(table.columns["term"])][: int(format_cell(table.details["shown_terms"]))]
-        rows, tests = [row for row in rows if row["term"] in terms], [test for test in tests if test.term in terms]
-        keys, heading = (["term", "group"], heading) if terms[1:] else (["group"], _label(table, terms[0]))
-    names = [", ".join(_label(table, row[key]) for key in keys) for row in rows]
-    for term, row in zip(names, rows, strict=True):
-        estimate, interval = format_estimate(row["estimate"], row["lower"], row["upper"], is_ratio=is_ratio)
-        size, error = [format_cell(row.get("rows"))] * is_grouped, [format_cell(row["std_error"])] * (not is_ratio)
-        cells.append([term, *size, estimate, *error, interval, format_p(row["p"])])
-    headings = [heading, *["rows"] * is_grouped, name, *["std. error"] * (not is_ratio), "95 % interval", "p"]
-    forest = build_forest(
-        [row | {"term": term} for term, row in zip(names, rows, strict=True)], name, is_ratio=is_ratio
-    )
+        measure = "ratio of means"
+    is_ratio = table.method != "linear"
+    is_grouped = "group" in table.columns
+
+    tests = table.tests
+    label_columns = ["term"]
+    headings = ["term"]
+    if is_grouped:  # the first term is the term of interest, and the other terms adjust it
+        all_terms = list(dict.fromkeys(table.columns["term"]))
+        shown_count = int(format_cell(table.details["shown_terms"]))
+        terms = all_terms[:shown_count]
+        rows = [row for row in rows if row["term"] in terms]
+        tests = [test for test in tests if test.term in terms]
+        if len(terms) > 1:
+            label_columns = ["term", "group"]
+        else:
+            label_columns = ["group"]
+            headings = [_label(table, terms[0])]
+        headings.append("rows")
+
+    headings.append(measure)
+    if not is_ratio:
+        headings.append("std. error")
+    headings += ["95 % interval", "p"]
+
+    labelled_rows = []
+    for row in rows:
+        labels = [_label(table, row[column]) for column in label_columns]
+        labelled_rows.append(row | {"term": ", ".join(labels)})
+    cells = [_regression_cells(row, is_grouped=is_grouped, is_ratio=is_ratio) for row in labelled_rows]
+    forest = build_forest(labelled_rows, measure, is_ratio=is_ratio)
+
     notes = [_describe_test(table, test) for test in tests]
-    forest = forest and replace(forest, note="\n".join(notes) * is_grouped)
-    notes += ["The files of study result --out have the other terms too."] * (len(rows) < len(table.columns["term"]))
-    return replace(shown, headings=headings, rows=cells, notes=notes + _notes(table, _SETTINGS), forest=forest)
+    if forest is not None and is_grouped:
+        forest = replace(forest, note="\n".join(notes))
+    if len(rows) < len(table.columns["term"]):
+        notes.append("The files of study result --out have the other terms too.")
+    notes += _notes(table, omitted=_SETTINGS)
+    return replace(shown, headings=headings, rows=cells, notes=notes, forest=forest)
+
+
+def _regression_cells(row: _Row, *, is_grouped: bool, is_ratio: bool) -> list[str]:
+    estimate, interval = format_estimate(row["estimate"], row["lower"], row["upper"], is_ratio=is_ratio)
+    std_error = format_cell(row["std_error"])
+
+    cells = [row["term"]]
+    if is_grouped:
+        cells.append(format_cell(row.get("rows")))
+    cells.append(estimate)
+    if not is_ratio:
+        cells.append(std_error)
+    return [*cells, interval, format_p(row["p"])]
 
 
 def _survival(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
-    details, times = table.details, (table.layout or Layout()).times
-    chart = build_survival(rows, _label(table, details.get("time") or "time"), details.get("step"), times)
-    chart = replace(chart, curves=[replace(curve, group=_label(table, curve.group)) for curve in chart.curves])
-    cells, notes = [], []
-    for curve in chart.curves:
-        cells.append([curve.group, "", "", ""])
-        for (time, label), at_risk in zip(chart.ticks, curve.at_risk, strict=True):
-            if point := curve.at(time):
-                estimate, lower, upper = map(format_percent, point[1:])
-                cells.append([_INDENT + label, at_risk, estimate, f"{lower} to {upper}" if point[1] < 1 else ""])
-        median, lower, upper = (curve.median(index) for index in (1, 2, 3))
-        upper = upper or (f"over {format_cell(curve.points[-1][0], digits=6)}" if lower else "")
-        interval = f" (95 % interval {lower} to {upper})" if lower else ""
-        if curve.points and not median:
-            median = f"not reached by {format_cell(curve.points[-1][0], digits=6)}"
-        notes.append(
-            f"Median survival, {curve.group}: {median}{interval}" if curve.points else f"No curve: {curve.group}"
-        )
-    test = ""
-    if isinstance(p := details.get("log_rank_p"), float):
-        test = _p_text(p)
-        statistic, df = format_cell(details["log_rank"]), format_cell(details["log_rank_df"])
-        notes.append(f"Log-rank test: chi-squared {statistic}, {df} df, {test}")
-    notes += [chart.note] * bool(chart.note)
-    notes += _notes(table, _SETTINGS | ({"log_rank", "log_rank_df", "log_rank_p"} if test else set()))
+    """Return each group's survival at the ticks of the time axis, with the chart of the curves."""
+    details = table.details
+    time_column = details.get("time") or "time"
+    chart = build_survival(rows, time=_label(table, time_column), step=details.get("step"), chosen=_layout(table).times)
+    labelled_curves = [replace(curve, group=_label(table, curve.group)) for curve in chart.curves]
+    chart = replace(chart, curves=labelled_curves)
+
     headings = [chart.time, "at risk", "survival, %", "95 % interval"]
-    chart = replace(chart, test=test and f"log-rank {test}")
-    return replace(shown, headings=headings, rows=cells, notes=notes, survival=chart if chart.is_drawable else None)
+    cells = []
+    for curve in chart.curves:
+        cells += _curve_cells(chart, curve)
+
+    notes = [_describe_median(curve) for curve in chart.curves]
+    omitted = set(_SETTINGS)
+    p = details.get("log_rank_p")
+    if isinstance(p, float):
+        p_text = _p_text(p)
+        statistic = format_cell(details["log_rank"])
+        df = format_cell(details["log_rank_df"])
+        notes.append(f"Log-rank test: chi-squared {statistic}, {df} df, {p_text}")
+        omitted |= {"log_rank", "log_rank_df", "log_rank_p"}
+        chart = replace(chart, test=f"log-rank {p_text}")
+
+    if chart.note:
+        notes.append(chart.note)
+    notes += _notes(table, omitted)
+
+    drawable_chart = chart if chart.is_drawable else None
+    return replace(shown, headings=headings, rows=cells, notes=notes, survival=drawable_chart)
+
+
+def _curve_cells(chart: Survival, curve: Curve) -> list[list[str]]:
+    """Return a row with the curve's group, and then a row for each tick that the curve reaches."""
+    cells = [[curve.group, "", "", ""]]
+    for (time, label), at_risk in zip(chart.ticks, curve.at_risk, strict=True):
+        point = curve.at(time)
+        if point is None:
+            continue
+
+        _, survival, lower, upper = point
+        interval = ""
+        if survival < 1:
+            interval = f"{format_percent(lower)} to {format_percent(upper)}"
+        cells.append([_INDENT + label, at_risk, format_percent(survival), interval])
+    return cells
+
+
+def _describe_median(curve: Curve) -> str:
+    if not curve.points:
+        return f"No curve: {curve.group}"
+
+    last_time = format_cell(curve.last_time, digits=6)
+    median = curve.median(column=1) or f"not reached by {last_time}"
+    lower = curve.median(column=2)
+    upper = curve.median(column=3) or f"over {last_time}"
+
+    text = f"Median survival, {curve.group}: {median}"
+    if lower:
+        text += f" (95 % interval {lower} to {upper})"
+    return text
 
 
 def _summary(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
     """Return a "Table 1": one column for each group."""
     groups = list(dict.fromkeys(row["group"] for row in rows))
-    keys = {(row["variable"], row["level"], row["missing"] is None, row["group"]) for row in rows}
-    if not len(rows) == len(keys) >= len(groups) * len({key[:2] for key in keys}):
-        raise ValueError("the rows do not fill each cell once")
-    variables: dict[str, dict[tuple[str, bool], dict[object, str]]] = {}
-    sizes, first_sds = {}, {row["variable"]: row["sd"] for row in reversed(rows) if row["sd"]}
+    _require_full_grid(rows, group_count=len(groups))
+
+    # A variable's first standard deviation is the overall value, which sets the decimals of all its groups.
+    overall_sds: dict[Cell, float] = {}
     for row in rows:
-        if row["variable"] == "rows" and row["level"] is None and row["group"] not in sizes:
+        if row["sd"]:
+            overall_sds.setdefault(row["variable"], row["sd"])
+
+    sizes = {}
+    rows_by_variable: dict[str, list[_Row]] = {}
+    for row in rows:
+        is_group_size = row["variable"] == "rows" and row["level"] is None
+        if is_group_size and row["group"] not in sizes:
             sizes[row["group"]] = format_cell(row["count"])
-            continue
-        lines = variables.setdefault(format_cell(row["variable"]), {})
-        for label, text in _summary_cells(table, row, first_sds.get(row["variable"], 0)).items():
-            lines.setdefault((label, False), {})[row["group"]] = text
-        lines.setdefault(("(missing)", True), {})[row["group"]] = format_cell(row["missing"])
-    cells = [["rows", *(sizes.get(group, "") for group in groups)]] * bool(sizes)
-    for variable, lines in variables.items():
-        is_number = ("mean (SD)", False) in lines
-        cells.append([_label(table, variable) + ", n (%)" * (not is_number), *[""] * len(groups)])
-        for (label, is_missing), texts in sorted(lines.items(), key=lambda line: line[0][1]):
-            if not is_missing or set(texts.values()) != {"0"}:
-                cells.append([_INDENT + label, *(texts.get(group, "") for group in groups)])
-    return replace(
-        shown,
-        headings=["variable", *(_label(table, each) for each in groups)],
-        rows=cells,
-        notes=_notes(table, _SETTINGS),
-    )
+        else:
+            variable = format_cell(row["variable"])
+            rows_by_variable.setdefault(variable, []).append(row)
+
+    cells = []
+    if sizes:
+        cells.append(_summary_line("rows", sizes, groups))
+    for variable, variable_rows in rows_by_variable.items():
+        cells += _variable_lines(table, variable, rows=variable_rows, groups=groups, overall_sds=overall_sds)
+
+    headings = ["variable"] + [_label(table, group) for group in groups]
+    return replace(shown, headings=headings, rows=cells, notes=_notes(table, omitted=_SETTINGS))
 
 
-def _summary_cells(table: ResultTable, row: _Row, overall_sd: float) -> dict[str, str]:
-    if row["level"] is not None:
-        percent = "" if row["percent"] is None else f" ({format_percent(row['percent'] / 100)})"
-        level, variable = format_cell(row["level"]), _label(table, row["variable"])
-        label = _label(table, name := f"{row['variable']}={level}")
-        return {level if label == name else label.removeprefix(f"{variable}: "): format_cell(row["count"]) + percent}
-    mean, sd, q1, median, q3 = (format_cell(row[key]) for key in ("mean", "sd", "q1", "median", "q3"))
-    if row["mean"] is not None and row["sd"]:
+def _require_full_grid(rows: list[_Row], group_count: int) -> None:
+    """Raise ValueError if a summary's rows repeat a cell, or are too few for a cell in each line and group."""
+    lines = {(row["variable"], row["level"]) for row in rows}
+    # Only the groups' sizes lack a missing count, which tells them from a variable that is named "rows".
+    cells = {(row["variable"], row["level"], row["missing"] is None, row["group"]) for row in rows}
+
+    has_duplicates = len(cells) < len(rows)
+    has_gaps = len(cells) < group_count * len(lines)
+    if has_duplicates or has_gaps:
+        raise ValueError("the rows do not fill each cell once")
+
+
+def _variable_lines(
+    table: ResultTable, variable: str, rows: list[_Row], groups: list[Cell], overall_sds: dict[Cell, float]
+) -> list[list[str]]:
+    """Return a variable's heading, a line for each level or statistic, and a line for any missing values."""
+    texts_by_label: dict[str, dict[Cell, str]] = {}
+    missing = {}
+    for row in rows:
+        if row["level"] is None:
+            overall_sd = overall_sds.get(row["variable"], 0)
+            cells = _number_cells(table, row, overall_sd)
+        else:
+            cells = _level_cells(table, row)
+        for label, text in cells.items():
+            texts = texts_by_label.setdefault(label, {})
+            texts[row["group"]] = text
+        missing[row["group"]] = format_cell(row["missing"])
+
+    heading = _label(table, variable)
+    is_category = "mean (SD)" not in texts_by_label
+    if is_category:
+        heading += ", n (%)"
+
+    lines = [_summary_line(heading, texts={}, groups=groups)]
+    for label, texts in texts_by_label.items():
+        lines.append(_summary_line(_INDENT + label, texts, groups))
+    if any(count != "0" for count in missing.values()):
+        lines.append(_summary_line(_INDENT + "(missing)", missing, groups))
+    return lines
+
+
+def _summary_line(label: str, texts: dict[Cell, str], groups: list[Cell]) -> list[str]:
+    return [label] + [texts.get(group, "") for group in groups]
+
+
+def _level_cells(table: ResultTable, row: _Row) -> dict[str, str]:
+    """Return the count and percentage of a category's level in one group, by the label of its line."""
+    text = format_cell(row["count"])
+    if row["percent"] is not None:
+        percent = format_percent(row["percent"] / 100)
+        text += f" ({percent})"
+
+    level = format_cell(row["level"])
+    name = f"{row['variable']}={level}"
+    label = _label(table, name)
+    if label == name:  # the study has no label for the level
+        return {level: text}
+
+    variable = _label(table, row["variable"])
+    return {label.removeprefix(f"{variable}: "): text}
+
+
+def _number_cells(table: ResultTable, row: _Row, overall_sd: float) -> dict[str, str]:
+    """Return the mean and the median of a number in one group, by the labels of their lines."""
+    has_mean = row["mean"] is not None
+    has_median = row["median"] is not None
+    is_date = has_median and row["variable"] in _layout(table).dates
+
+    mean = format_cell(row["mean"])
+    sd = format_cell(row["sd"])
+    if has_mean and row["sd"]:
         mean, sd = format_spread(row["mean"], row["sd"], overall_sd)
-    if row["median"] is not None and row["variable"] in (table.layout or Layout()).dates:
-        q1, median, q3 = (_format_day(row[key]) for key in ("q1", "median", "q3"))
-        if row["mean"] is not None:
-            mean, sd = _format_day(row["mean"]), f"{row['sd']:.0f} days"
+    if has_mean and is_date:
+        mean = _format_day(row["mean"])
+        sd = f"{row['sd']:.0f} days"
+
+    format_quartile = _format_day if is_date else format_cell
+    q1 = format_quartile(row["q1"])
+    median = format_quartile(row["median"])
+    q3 = format_quartile(row["q3"])
+
     return {
-        "mean (SD)": mean if row["mean"] is None else f"{mean} ({sd})",
-        "median [Q1, Q3]": median if row["median"] is None else f"{median} [{q1}, {q3}]",
+        "mean (SD)": f"{mean} ({sd})" if has_mean else mean,
+        "median [Q1, Q3]": f"{median} [{q1}, {q3}]" if has_median else median,
     }
 
 

@@ -1,8 +1,10 @@
 """The built-in analysis ``statistics``. Each method gives the result that the pooled rows would give.
 
-- ``options`` with ``methods``, ``conditions`` and ``derived``: the schema of ``task.options``; ``option_parsing``.
-- ``analysis``: the generator, which runs all methods in the same sums; ``version_1``: that of stored studies.
-- ``columns``: a site's rows. ``cohorts`` and ``differencing`` choose each table's, before any value is summed.
+- ``options`` with ``methods``, ``conditions`` and ``derived``: the schema of ``task.options``.
+- ``option_parsing``: validates the options.
+- ``analysis``: the generator, which runs all methods in the same sums.
+- ``version_1``: the generator of studies that started with version 1.
+- ``columns``: a site's rows. ``cohorts`` and ``differencing`` choose each table's rows, before any value is summed.
 - ``summary`` with ``quartiles``, ``survival``, and ``regression`` with ``model_counts``, ``model_tests`` and
   ``subgroups``: the methods, which ``plans`` selects.
 - ``site_differences``: the warnings about sites that differ.

@@ -1,6 +1,7 @@
 """The generator of the built-in analysis."""
 
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, cast
 
 import numpy as np
@@ -13,7 +14,7 @@ from appliance.analysis.statistics.cohorts import Cohorts, choose_cohorts
 from appliance.analysis.statistics.columns import Columns, read_columns
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import Plan
-from appliance.analysis.statistics.methods import Count, Cox, Logistic, Method, table_names
+from appliance.analysis.statistics.methods import Count, Cox, Logistic, Method, Survival, outcome_column, table_names
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.plans import finish_table
@@ -22,18 +23,47 @@ from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
 from appliance.analysis.versions import VERSION
 
 
+@dataclass(frozen=True, slots=True)
+class _Sizes:
+    """The sizes of one analysis, as totals over all sites.
+
+    Attributes:
+        selected: the number of rows that meet the analysis's conditions.
+        rows: the number of selected rows that the analysis uses.
+        sites: the number of sites that have used rows.
+        outcome_counts: the count of each value, for each used column that is a binary outcome in the study.
+    """
+
+    selected: int
+    rows: int
+    sites: int
+    outcome_counts: dict[str, list[int]]
+
+    @property
+    def left_out(self) -> int:
+        return self.selected - self.rows
+
+
 def statistics(rows: Rows, options: dict[str, Any], version: int = VERSION) -> Sums[dict[str, ResultTable]]:
     """Compute the tables of each entry of ``analyses``. Raises OperatorError for an invalid value in ``rows``."""
     parsed = parse_options(options, version)
     columns = read_columns(rows, parsed)
     if version == 1:
         return (yield from version_1.statistics(columns))
+
+    analyses_by_table = {}
+    for analysis in parsed.analyses:
+        for name in table_names(analysis):
+            analyses_by_table[name] = analysis
+
     try:
         tables = yield from _compute_tables(cast(SiteRows, rows), columns, parsed)
     except AnalysisError as error:
-        names = [name for each in parsed.analyses for name in table_names(each)]
-        tables = dict.fromkeys(names, _not_computed(names[0])) | {names[0]: ResultTable(error=str(error))}
-    return {name: finish_table(tables[name], each) for each in parsed.analyses for name in table_names(each)}
+        first_table = next(iter(analyses_by_table))
+        tables = dict.fromkeys(analyses_by_table, _not_computed(first_table))
+        tables[first_table] = ResultTable(error=str(error))
+
+    return {name: finish_table(tables[name], analysis) for name, analysis in analyses_by_table.items()}
 
 
 def _not_computed(failed: str) -> ResultTable:
@@ -41,71 +71,125 @@ def _not_computed(failed: str) -> ResultTable:
 
 
 def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[dict[str, ResultTable]]:
-    parts: dict[str, Sums[Any]] = {
+    planning: dict[str, Sums[Any]] = {
         "coverage": count_sites(rows, columns, options),
         "cohorts": choose_cohorts(columns, rows.site),
     }
-    coverage, cohorts = (yield from together(parts)).values()
-    # A study that is corrected and repeated may have other rows, so a failure must leave no sum of values behind.
-    errors = {name: ResultTable(error=plan) for name, plan in cohorts.plans.items() if isinstance(plan, str)}
-    counts = [each.name for each in options.analyses if isinstance(each, Count)]
-    plans = {name: plan for name, plan in cohorts.plans.items() if isinstance(plan, Plan)}
-    plans = {name: plan for name, plan in plans.items() if name in counts or not errors}
-    parts = {
-        "tables": together({name: with_error(plan.compute()) for name, plan in plans.items()}),
+    planned = yield from together(planning)
+    coverage: Coverage = planned["coverage"]
+    cohorts: Cohorts = planned["cohorts"]
+
+    computing: dict[str, Sums[Any]] = {
+        "tables": _run_plans(cohorts.plans, options),
         "differing": compare_sites(rows, cohorts.compared),
         "sizes": _count_rows(columns, cohorts),
     }
-    results = yield from together(parts)
-    tables = {name: _not_computed(next(iter(errors))) for name in cohorts.plans if errors} | errors
-    tables |= {name: ResultTable(error=x) if isinstance(x, str) else x for name, x in results["tables"].items()}
+    computed = yield from together(computing)
+    tables: dict[str, ResultTable] = computed["tables"]
+
     for analysis in options.analyses:
-        warnings = [*_warnings(analysis, options, coverage, results["differing"])]
-        skipped = [name for name, each in cohorts.compared.items() if each.is_withheld and each.scope == analysis.name]
-        warnings += [f"{name} was not compared between the sites, to protect a few rows." for name in skipped]
-        for name in (name for name in table_names(analysis) if not tables[name].error):
+        warnings = list(_warnings(analysis, options, coverage, computed["differing"]))
+        for column, row_set in cohorts.compared.items():
+            if row_set.is_withheld and row_set.scope == analysis.name:
+                warnings.append(f"{column} was not compared between the sites, to protect a few rows.")
+
+        for name in table_names(analysis):
+            if tables[name].error:
+                continue
             table = _annotate(tables[name], analysis, options, cohorts, coverage)
-            tables[name] = _with_sizes(replace(table, warnings=warnings + table.warnings), analysis, results["sizes"])
+            table = replace(table, warnings=warnings + table.warnings)
+            tables[name] = _with_sizes(table, analysis, computed["sizes"])
     return tables
 
 
-def _outcome(analysis: Method) -> str:
-    return analysis.event if isinstance(analysis, Cox) else analysis.outcome if isinstance(analysis, Logistic) else ""
+def _run_plans(plans: Mapping[str, Plan | str], options: Options) -> Sums[dict[str, ResultTable]]:
+    """Compute the planned tables. If any table has an error instead of a plan, compute only the tables of counts."""
+    rejected = [name for name, plan in plans.items() if isinstance(plan, str)]
+    count_tables = [analysis.name for analysis in options.analyses if isinstance(analysis, Count)]
+
+    tables = {}
+    computations = {}
+    for name, plan in plans.items():
+        if isinstance(plan, str):
+            tables[name] = ResultTable(error=plan)
+        elif rejected and name not in count_tables:
+            # A study that is corrected and repeated may have other rows, so a failure must leave no sum of values.
+            tables[name] = _not_computed(rejected[0])
+        else:
+            computations[name] = with_error(plan.compute())
+
+    results = yield from together(computations)
+    for name, result in results.items():
+        if isinstance(result, str):
+            tables[name] = ResultTable(error=result)
+        else:
+            tables[name] = result
+    return tables
 
 
-def _count_rows(columns: Columns, cohorts: Cohorts) -> Sums[dict[str, dict[str, list[int]]]]:
-    """Return for each analysis: under "", its selected rows, its rows and its sites; else the counts of an outcome."""
-    options, arrays = columns.options, {}
-    for each in options.analyses:
-        own = cohorts.rows[each.name]
-        arrays[each.name, ""] = np.array([columns.matches(each.where).sum(), len(own), len(own) > 0])
-        for outcome in sorted({*map(_outcome, options.analyses)}.intersection(options.used_columns(each))):
-            arrays[each.name, outcome] = own.count(outcome)[:-1]
-    sizes: dict[str, dict[str, list[int]]] = {}
-    for (name, key), total in zip(arrays, (yield [*arrays.values()]), strict=True):
-        sizes.setdefault(name, {})[key] = total.tolist()
-    return sizes
+def _count_rows(columns: Columns, cohorts: Cohorts) -> Sums[dict[str, _Sizes]]:
+    """Return the sizes of each analysis, by its name. All of them take one sum together."""
+    parts = {}
+    for analysis in columns.options.analyses:
+        parts[analysis.name] = _count_sizes(analysis, columns, used_rows=cohorts.rows[analysis.name])
+    return together(parts)
 
 
-def _with_sizes(table: ResultTable, analysis: Method, sizes: Mapping[str, Mapping[str, list[int]]]) -> ResultTable:
-    """Add the numbers of sites and rows, and hide those that would give a small count with another table's."""
-    (selected, rows, sites), details = sizes[analysis.name][""], dict(table.details)
-    if "events" in details:
-        own, outcome = sizes[analysis.name][_outcome(analysis)], _outcome(analysis)
-        if any(is_few(abs(a - b)) for each in sizes.values() for a, b in zip(own, each.get(outcome, ()), strict=False)):
-            details["events"] = HIDDEN
-    if isinstance(table.rows, int):  # that of the subgroups or sites with an estimate
-        return replace(table, sites=table.sites or sites)
-    left_out = show_count(selected - rows) if selected > rows else 0
-    if selected - rows >= MIN_ROWS and any(is_few(each[""][0] - each[""][1]) for each in sizes.values()):
+def _count_sizes(analysis: Method, columns: Columns, used_rows: Columns) -> Sums[_Sizes]:
+    options = columns.options
+    binary_outcomes = {outcome_column(model) for model in options.analyses if isinstance(model, Cox | Logistic)}
+    used_columns = set(options.used_columns(analysis))
+    outcomes = sorted(binary_outcomes & used_columns)
+
+    local_selected = columns.matches(analysis.where).sum()
+    has_rows = len(used_rows) > 0
+    local_sizes = np.array([local_selected, len(used_rows), has_rows])
+    local_counts = [used_rows.count(outcome)[:-1] for outcome in outcomes]  # without the missing values
+    total_sizes, *total_counts = yield [local_sizes, *local_counts]
+
+    selected, rows, sites = total_sizes.tolist()
+    outcome_counts = {outcome: counts.tolist() for outcome, counts in zip(outcomes, total_counts, strict=True)}
+    return _Sizes(selected=selected, rows=rows, sites=sites, outcome_counts=outcome_counts)
+
+
+def _with_sizes(table: ResultTable, analysis: Method, sizes: Mapping[str, _Sizes]) -> ResultTable:
+    """Add the numbers of sites and rows. Hide a number if its difference from another table's would reveal few rows."""
+    own = sizes[analysis.name]
+    if isinstance(table.rows, int):  # a table of subgroups or sites counts only the rows behind its estimates
+        return replace(table, sites=table.sites or own.sites)
+
+    details = dict(table.details)
+    if "events" in details and _outcome_differs_by_few(analysis, sizes):
+        details["events"] = HIDDEN
+
+    left_out = show_count(own.left_out) if own.left_out > 0 else 0
+    any_leaves_out_few = any(is_few(other.left_out) for other in sizes.values())
+    if own.left_out >= MIN_ROWS and any_leaves_out_few:
         left_out = HIDDEN
-    return replace(table, rows=show_count(rows), rows_left_out=left_out, sites=sites, details=details)
+    return replace(table, rows=show_count(own.rows), rows_left_out=left_out, sites=own.sites, details=details)
+
+
+def _outcome_differs_by_few(analysis: Method, sizes: Mapping[str, _Sizes]) -> bool:
+    """Return whether a model's count of an outcome value differs by a few rows from another analysis's count."""
+    outcome = outcome_column(analysis)
+    own_counts = sizes[analysis.name].outcome_counts[outcome]
+    for other in sizes.values():
+        other_counts = other.outcome_counts.get(outcome, ())
+        for own_count, other_count in zip(own_counts, other_counts, strict=False):
+            if is_few(abs(own_count - other_count)):
+                return True
+    return False
 
 
 def _warnings(analysis: Method, options: Options, coverage: Coverage, differing: Mapping[str, int]) -> Iterator[str]:
-    used = [*options.used_columns(analysis), *options.where, *analysis.where]
-    for column in dict.fromkeys(each for name in used for each in (*options.sources(name), name)):
-        yield from () if column in options.derived else coverage.warnings(column)
+    """Yield how the sites differ in the columns that an analysis uses or filters by, and in their sources."""
+    columns = []
+    for name in [*options.used_columns(analysis), *options.where, *analysis.where]:
+        columns += [*options.sources(name), name]
+
+    for column in dict.fromkeys(columns):
+        if column not in options.derived:
+            yield from coverage.warnings(column)
         if count := differing.get(column):
             yield (
                 f"{column} stands apart at {count} of {coverage.sites} sites, perhaps by its unit or a code for "
@@ -117,18 +201,27 @@ def _annotate(
     table: ResultTable, analysis: Method, options: Options, cohorts: Cohorts, coverage: Coverage
 ) -> ResultTable:
     """Say which rows and derived columns the table has, and how to show it."""
-    used, notes = [*options.used_columns(analysis), *options.where, *analysis.where], []
-    if conditions := ", and ".join(filter(None, map(describe_conditions, (options.where, analysis.where)))):
-        notes.append(f"Rows: {conditions}.")
+    notes = [str(table.details.get("note", ""))]
+    conditions = [describe_conditions(where) for where in (options.where, analysis.where) if where]
+    if conditions:
+        notes.append(f"Rows: {', and '.join(conditions)}.")
     if analysis.require:
         notes.append(f"Rows that lack any of {', '.join(analysis.require)} are left out.")
-    if added := cohorts.required[analysis.name] - options.required_columns(analysis):
+
+    added_columns = sorted(cohorts.required[analysis.name] - options.required_columns(analysis))
+    if added_columns:
         notes.append(
-            f"Rows that lack any of {', '.join(sorted(added))} are left out, so that no two totals differ by fewer "
+            f"Rows that lack any of {', '.join(added_columns)} are left out, so that no two totals differ by fewer "
             f"than {MIN_ROWS} rows."
         )
-    notes += [f"{name} is {each.describe()}." for name, each in options.derived.items() if name in used]
-    note = " ".join([str(table.details.get("note", "")), *notes]).strip()
+
+    used = [*options.used_columns(analysis), *options.where, *analysis.where]
+    notes += [f"{name} is {derived.describe()}." for name, derived in options.derived.items() if name in used]
+    details = dict(table.details)
+    if note := " ".join(notes).strip():
+        details["note"] = note
+
+    times = analysis.times if isinstance(analysis, Survival) else []
     dates = [name for name in options.used_columns(analysis) if coverage.with_dates.get(name)]
-    layout = Layout(analysis.title, options.captions_of(analysis), sorted(getattr(analysis, "times", ())), dates)
-    return replace(table, details=table.details | ({"note": note} if note else {}), layout=layout)
+    layout = Layout(title=analysis.title, labels=options.captions_of(analysis), times=sorted(times), dates=dates)
+    return replace(table, details=details, layout=layout)

@@ -1,11 +1,12 @@
 """Chooses each table's rows from counts alone, so that no sums of values differ by only a few rows.
 
-A table has its own complete rows. If two sums would differ by a few rows, a summary withholds that mean. If whole
-tables or two models would, both leave out the rows that either lacks. If that does not help, the study is refused.
+A table has its own complete rows. If two sums would differ by a few rows, a summary withholds that mean. If two whole
+tables or two models would differ by a few rows, each leaves out the rows that the other lacks. If that does not help,
+the study is rejected.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -24,11 +25,13 @@ _MAX_NAMED = 4
 
 @dataclass(frozen=True, slots=True)
 class Cohorts:
-    """
+    """The rows that a study's tables use.
+
     Attributes:
-        rows, required: by analysis, its rows, and the columns in which all of them have a value.
-        plans: by table, its plan, or why its counts refuse it.
-        compared: by column, the rows in which the sites compare it.
+        rows: this site's rows of each analysis.
+        required: for each analysis, the columns in which all of its rows have a value.
+        plans: the plan of each table, or the error for which its counts reject the table.
+        compared: for each column, the rows in which the sites compare the column.
     """
 
     rows: dict[str, Columns]
@@ -37,102 +40,160 @@ class Cohorts:
     compared: dict[str, RowSet]
 
 
-def choose_cohorts(columns: Columns, own: str) -> Sums[Cohorts]:
-    """``own`` is this site's name. Raises AnalysisError."""
+def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
+    """Choose the rows of each analysis, and plan its tables. Raises AnalysisError if sums would disclose a few rows."""
     options = columns.options
-    has_site_estimates = any(isinstance(each, Regression) and each.site_estimates for each in options.analyses)
-    sites = (yield from list_sites(own)) if has_site_estimates else []
-    required = {each.name: options.required_columns(each) for each in options.analyses}
+    sites: list[str] = []
+    if any(isinstance(analysis, Regression) and analysis.site_estimates for analysis in options.analyses):
+        sites = yield from list_sites(own_site)
+
+    required = {analysis.name: options.required_columns(analysis) for analysis in options.analyses}
     while True:  # each repetition adds a required column
-        rows = {each.name: _select(columns, each, required[each.name]) for each in options.analyses}
-        sets = {each.name: [*_table_sets(each, rows[each.name])] for each in options.analyses}
-        # On their own first, because the further counts would describe the few rows that are left out.
-        if (yield from _widen(required, sets)):
+        rows = {analysis.name: _select(columns, analysis, required[analysis.name]) for analysis in options.analyses}
+
+        # Whole tables come first, because the further counts would describe the few rows that are left out.
+        table_sets = {analysis.name: _table_sets(analysis, rows[analysis.name]) for analysis in options.analyses}
+        has_widened = yield from _widen(required, table_sets)
+        if has_widened:
             continue
-        parts = {
-            each.name: together({name: with_error(plan) for name, plan in _plans(each, rows[each.name], sites, own)})
-            for each in options.analyses
-        }
-        planned = yield from together(parts)
-        cohorts = Cohorts(rows, required, {name: plan for each in planned.values() for name, plan in each.items()}, {})
-        for conflict in (yield from find_conflicts([*_definition_sets(columns, rows)])):
-            raise _refusal(conflict)
-        if any(isinstance(plan, str) for plan in cohorts.plans.values()):
-            return cohorts
-        sets = {
-            name: [each for plan in plans.values() if isinstance(plan, Plan) for each in plan.sets]
-            for name, plans in planned.items()
-        }
+
+        planning = {}
+        for analysis in options.analyses:
+            planning[analysis.name] = _plan_tables(analysis, rows[analysis.name], sites, own_site)
+        plans_by_analysis = yield from together(planning)
+        plans: dict[str, Plan | str] = {}
+        for analysis_plans in plans_by_analysis.values():
+            plans.update(analysis_plans)
+
+        definition_sets = list(_definition_sets(columns, rows))
+        conflicts = yield from find_conflicts(definition_sets)
+        if conflicts:
+            raise _refusal(conflicts[0])
+        if any(isinstance(plan, str) for plan in plans.values()):
+            return Cohorts(rows=rows, required=required, plans=plans, compared={})
+
+        summed_sets = {name: _planned_sets(analysis_plans) for name, analysis_plans in plans_by_analysis.items()}
         compared = comparison_sets(options, rows)
-        for each in compared.values():
-            sets[each.scope].append(each)
-        if not (yield from _widen(required, sets)):
-            return replace(cohorts, compared=compared)
+        for row_set in compared.values():
+            summed_sets[row_set.scope].append(row_set)
+
+        has_widened = yield from _widen(required, summed_sets)
+        if not has_widened:
+            return Cohorts(rows=rows, required=required, plans=plans, compared=compared)
 
 
 def _select(columns: Columns, analysis: Method, required: frozenset[str]) -> Columns:
+    """Return the rows that have all required values and meet an analysis's conditions, with only its columns."""
     options = columns.options
-    needed = {
-        source
-        for name in (*options.used_columns(analysis), *analysis.require)
-        for source in (name, *options.sources(name))
-    }
-    columns = columns.only(needed | required)
-    return columns.subset(columns.has_values(required)).select(analysis.where)
+    needed = set(required)
+    for name in (*options.used_columns(analysis), *analysis.require):
+        needed.add(name)
+        needed.update(options.sources(name))
+
+    columns = columns.only(needed)
+    complete = columns.subset(columns.has_values(required))
+    return complete.select(analysis.where)
 
 
-def _plans(analysis: Method, rows: Columns, sites: list[str], own: str) -> Iterator[tuple[str, Sums[Plan]]]:
-    yield analysis.name, plan_table(analysis, rows)
-    if isinstance(analysis, Regression) and analysis.by:
-        yield analysis.subgroup_table, plan_subgroups(analysis, rows)
-    if isinstance(analysis, Regression) and analysis.site_estimates:
-        yield analysis.site_table, plan_sites(analysis, rows, sites, own)
+def _plan_tables(analysis: Method, rows: Columns, sites: list[str], own_site: str) -> Sums[dict[str, Plan | str]]:
+    """Return the plan or the error of each of an analysis's tables."""
+    parts = {analysis.name: plan_table(analysis, rows)}
+    if isinstance(analysis, Regression):
+        if analysis.by:
+            parts[analysis.subgroup_table] = plan_subgroups(analysis, rows)
+        if analysis.site_estimates:
+            parts[analysis.site_table] = plan_sites(analysis, rows, sites, own_site)
+
+    return together({name: with_error(part) for name, part in parts.items()})
 
 
-def _table_sets(analysis: Method, rows: Columns) -> Iterator[RowSet]:
-    yield RowSet(rows, ("table",), analysis.name)
+def _planned_sets(plans: Mapping[str, Plan | str]) -> list[RowSet]:
+    sets = []
+    for plan in plans.values():
+        if isinstance(plan, Plan):
+            sets += plan.sets
+    return sets
+
+
+def _table_sets(analysis: Method, rows: Columns) -> list[RowSet]:
+    """Return the set of all rows of an analysis and, if it sums by groups, the set of the rows that have a group."""
+    sets = [RowSet(columns=rows, families=("table",), scope=analysis.name)]
     if isinstance(analysis, Summary | Regression) and analysis.by:
-        yield RowSet(rows, ("table",), analysis.name, present=(analysis.by,))
+        sets.append(RowSet(columns=rows, families=("table",), scope=analysis.name, present=(analysis.by,)))
+    return sets
 
 
 def _definition_sets(columns: Columns, rows: Mapping[str, Columns]) -> Iterator[RowSet]:
-    """Yield the groups that the study defines by one column, in the rows of any table: even their counts are shown."""
+    """Yield the groups that categories and conditions define on the source columns of any derived category.
+
+    The groups cover the rows of all tables. They must not differ by a few rows, because even their counts are shown.
+    """
     options = columns.options
-    columns = columns.subset(np.isin(columns.index, np.concatenate([each.index for each in rows.values()])))
-    used = {name for each in options.analyses for name in options.used_columns(each)} & options.categories.keys()
-    sources = {options.sources(name) for name in used if name in options.derived}
-    for name in sorted(name for name in used if options.sources(name) in sources):
-        for code in range(len(options.levels(name))):
-            yield RowSet(columns, (options.sources(name),), "", ((name, code),))
+    used_positions = np.concatenate([analysis_rows.index for analysis_rows in rows.values()])
+    used_rows = columns.subset(np.isin(columns.index, used_positions))
+
+    categories: set[str] = set()
+    for analysis in options.analyses:
+        categories.update(name for name in options.used_columns(analysis) if name in options.categories)
+    regrouped_sources = {options.sources(name) for name in categories if name in options.derived}
+
+    for name in sorted(categories):
+        sources = options.sources(name)
+        if sources in regrouped_sources:
+            for code in options.codes(name):
+                yield RowSet(columns=used_rows, families=(sources,), scope="", levels=((name, code),))
+
     for analysis in options.analyses:
         for name, condition in analysis.where.items():
-            if options.sources(name) in sources:
+            sources = options.sources(name)
+            if sources in regrouped_sources:
                 where = {name: condition}
-                yield RowSet(
-                    columns.subset(columns.matches(where)), (options.sources(name),), describe_conditions(where)
-                )
+                matching_rows = used_rows.subset(used_rows.matches(where))
+                yield RowSet(columns=matching_rows, families=(sources,), scope=describe_conditions(where))
 
 
 def _widen(required: dict[str, frozenset[str]], sets: Mapping[str, list[RowSet]]) -> Sums[bool]:
-    """Give conflicting tables the same required columns, and return whether any changed. Raises AnalysisError."""
-    owners = {each: name for name, own in sets.items() for each in own}
-    conflicts = yield from find_conflicts([*owners], ignores_small=True)
+    """Give conflicting analyses the same columns in ``required``, and return whether ``required`` has changed.
+
+    Raises AnalysisError if there are conflicts, but no column to add.
+    """
+    analysis_of = {}
+    for name, row_sets in sets.items():
+        for row_set in row_sets:
+            analysis_of[row_set] = name
+
+    conflicts = yield from find_conflicts(list(analysis_of), ignores_small=True)
+    if not conflicts:
+        return False
+
     before = dict(required)
     for conflict in conflicts:
-        union = frozenset[str]().union(*(before[owners[each]].union(each.present) for each in conflict))
-        for each in conflict:
-            required[owners[each]] |= union
-    if conflicts and required == before:
+        shared_columns: set[str] = set()
+        for row_set in conflict:
+            shared_columns.update(before[analysis_of[row_set]])
+            shared_columns.update(row_set.present)
+        for row_set in conflict:
+            required[analysis_of[row_set]] |= shared_columns
+
+    if required == before:
         raise _refusal(conflicts[0])
-    return bool(conflicts)
+    return True
 
 
 def _refusal(conflict: Sequence[RowSet]) -> AnalysisError:
-    labels = [*dict.fromkeys(each.label for each in conflict)]
-    names = "; ".join(labels[:_MAX_NAMED]) + f"; and {len(labels) - _MAX_NAMED} more" * (len(labels) > _MAX_NAMED)
-    finding = ("has", "differ in", "add up to a rest, such as a site without an estimate, of")[
-        min(len(conflict), 3) - 1
-    ]
+    labels = list(dict.fromkeys(row_set.label for row_set in conflict))
+    names = "; ".join(labels[:_MAX_NAMED])
+    unnamed = len(labels) - _MAX_NAMED
+    if unnamed > 0:
+        names += f"; and {unnamed} more"
+
+    if len(conflict) == 1:
+        finding = "has"
+    elif len(conflict) == 2:
+        finding = "differ in"
+    else:
+        finding = "add up to a rest, such as a site without an estimate, of"
+
     return AnalysisError(
         f"{names} {finding} fewer than {MIN_ROWS} rows, which sums would disclose. No value was summed; use wider or "
         "equal groups, or remove a by, where, ph_test or site_estimates"

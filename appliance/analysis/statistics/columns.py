@@ -15,8 +15,9 @@ from appliance.analysis.statistics.options import Options
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 
-MIN_MAGNITUDE, MAX_MAGNITUDE = 1e-20, 1e20
-"""Within these limits, weighted squares keep all their digits in a sum."""
+# Within these limits, weighted squares keep all their digits in a sum.
+MIN_MAGNITUDE = 1e-20
+MAX_MAGNITUDE = 1e20
 _MAX_COUNT = 2**53
 
 Mask = NDArray[np.bool_]
@@ -43,55 +44,79 @@ class Columns:
     def subset(self, mask: Mask) -> "Columns":
         if mask.all():
             return self
-        return Columns(self.options, {name: each[mask] for name, each in self.arrays.items()}, self.index[mask])
+
+        arrays = {name: values[mask] for name, values in self.arrays.items()}
+        return Columns(options=self.options, arrays=arrays, index=self.index[mask])
 
     def only(self, columns: Iterable[str]) -> "Columns":
-        return Columns(self.options, {name: self[name] for name in columns}, self.index)
+        return Columns(options=self.options, arrays={name: self[name] for name in columns}, index=self.index)
 
     def has_values(self, columns: Iterable[str]) -> Mask:
+        """Return a mask of the rows that have a value in each of the columns."""
         mask = np.ones(len(self), bool)
         for column in columns:
-            is_number = column not in self.options.categories
-            mask &= ~np.isnan(self[column]) if is_number else self[column] < len(self.options.levels(column))
+            if column in self.options.categories:
+                missing_code = len(self.options.levels(column))
+                has_value = self[column] < missing_code
+            else:
+                has_value = ~np.isnan(self[column])
+            mask &= has_value
         return mask
 
     def telling_rows(self, number: str) -> list[Mask]:
-        """Return the rows with a value, and among them those other than 0, and than 1, also in each source.
+        """Return masks of the rows whose values the sum of a numeric column would disclose, if they were few.
 
-        If one of these has few rows, the number's sum tells their values.
+        The first mask has the rows with a value. For the column and for each of its sources, two subsets follow: the
+        rows whose value is not 0, and the rows whose value is not 1.
         """
-        present, names = self.has_values([number]), dict.fromkeys((number, *self.options.sources(number)))
-        return [present, *(present & (self[name] != value) for name in names for value in (0, 1))]
+        present = self.has_values([number])
+        masks = [present]
+        for name in dict.fromkeys((number, *self.options.sources(number))):
+            masks.append(present & (self[name] != 0))
+            masks.append(present & (self[name] != 1))
+        return masks
 
     def matches(self, where: Mapping[str, Condition]) -> Mask:
-        """Return the rows that meet all conditions. A missing value meets none."""
+        """Return a mask of the rows that meet all conditions. A missing value meets no condition."""
         mask = np.ones(len(self), bool)
         for column, condition in where.items():
+            values = self[column]
             if isinstance(condition, Range):
-                mask &= (condition.limits[0] <= self[column]) & (self[column] <= condition.limits[1])
+                low, high = condition.limits
+                mask &= (low <= values) & (values <= high)
             elif column in self.options.numbers:
-                mask &= np.isin(self[column], [*map(to_number, condition)])
+                admitted = [to_number(value) for value in condition]
+                mask &= np.isin(values, admitted)
             else:
-                mask &= np.array([*(value in condition for value in self.options.levels(column)), False])[self[column]]
+                is_admitted = [level in condition for level in self.options.levels(column)]
+                is_admitted.append(False)  # for the code of a missing value
+                mask &= np.array(is_admitted)[values]
         return mask
 
     def select(self, where: dict[str, Condition]) -> "Columns":
-        """Return the rows that meet all conditions, with only the levels that those admit."""
-        selected, options = self.subset(self.matches(where)), self.options.restricted(where)
+        """Return the rows that meet all conditions. Categories keep only the admitted levels, with new codes."""
+        selected = self.subset(self.matches(where))
+        options = self.options.restricted(where)
+
         arrays = dict(selected.arrays)
         for column in where.keys() & options.categories.keys():
             is_admitted = [value in options.levels(column) for value in self.options.levels(column)]
-            arrays[column] = (np.cumsum(is_admitted) - 1)[arrays[column]]
-        return Columns(options, arrays, selected.index)
+            new_codes = np.cumsum(is_admitted) - 1
+            arrays[column] = new_codes[arrays[column]]
+        return Columns(options=options, arrays=arrays, index=selected.index)
 
     def groups(self, by: str | None) -> tuple[NDArray[np.int64], int]:
-        """Return each row's group, and the number of groups. With ``by``, the last group is that of missing values."""
-        return (np.zeros(len(self), np.int64), 1) if by is None else (self[by], len(self.options.levels(by)) + 1)
+        """Return each row's group, and the number of groups. With ``by``, the last group holds the missing values."""
+        if by is None:
+            return np.zeros(len(self), np.int64), 1
+        return self[by], len(self.options.levels(by)) + 1
 
     def count(self, by: str | None, mask: Mask | None = None) -> NDArray[np.int64]:
-        """Count the rows in each group."""
-        groups, size = self.groups(by)
-        return np.bincount(groups if mask is None else groups[mask], minlength=size)
+        """Count the rows in each group. With a mask, count only the mask's rows."""
+        groups, group_count = self.groups(by)
+        if mask is not None:
+            groups = groups[mask]
+        return np.bincount(groups, minlength=group_count)
 
 
 def read_columns(rows: Rows, options: Options) -> Columns:
@@ -103,54 +128,85 @@ def read_columns(rows: Rows, options: Options) -> Columns:
     for column, values in options.declared_categories.items():
         codes = rows.categories(column, values)
         arrays[column] = np.where(codes == MISSING, len(values), codes)
-    arrays |= {name: each.compute(arrays, options.categories) for name, each in options.derived.items()}
-    columns = Columns(replace(options, where={}), arrays, np.arange(len(next(iter(arrays.values())))))
-    # Before the conditions on derived columns, which would drop an undefined value unnoticed.
-    columns = columns.select({column: each for column, each in options.where.items() if column not in options.derived})
+    for name, derived in options.derived.items():
+        arrays[name] = derived.compute(arrays, options.categories)
+
+    row_count = max(len(array) for array in arrays.values())
+    columns = Columns(options=replace(options, where={}), arrays=arrays, index=np.arange(row_count))
+
+    # Validate before the conditions on derived columns, which would drop an undefined value unnoticed.
+    on_declared, on_derived = _split_conditions(options.where, options)
+    columns = columns.select(on_declared)
     _validate_derived(columns, options.where)
-    columns = columns.select({column: each for column, each in options.where.items() if column in options.derived})
+    columns = columns.select(on_derived)
+
     for analysis in options.analyses:
-        own = columns.subset(
-            columns.matches({x: each for x, each in analysis.where.items() if x not in options.derived})
-        )
-        _validate_derived(own, [*options.used_columns(analysis), *analysis.where, *analysis.require])
-        _validate_values(own.subset(own.matches(analysis.where)), analysis)
+        _validate_analysis(columns, analysis)
     return columns
+
+
+def _split_conditions(
+    where: Mapping[str, Condition], options: Options
+) -> tuple[dict[str, Condition], dict[str, Condition]]:
+    """Return the conditions on declared columns, and the conditions on derived columns."""
+    on_declared = {column: condition for column, condition in where.items() if column not in options.derived}
+    on_derived = {column: condition for column, condition in where.items() if column in options.derived}
+    return on_declared, on_derived
+
+
+def _validate_analysis(columns: Columns, analysis: Method) -> None:
+    options = columns.options
+    on_declared, _ = _split_conditions(analysis.where, options)
+    candidates = columns.subset(columns.matches(on_declared))
+    _validate_derived(candidates, [*options.used_columns(analysis), *analysis.where, *analysis.require])
+
+    selected = candidates.subset(candidates.matches(analysis.where))
+    _validate_values(selected, analysis)
 
 
 def _validate_derived(columns: Columns, names: Iterable[str]) -> None:
     for name in names:
-        if (derived := columns.options.derived.get(name)) and derived.transform:
-            is_undefined = columns.has_values(derived.sources) & ~np.isfinite(derived.number(columns.arrays))
-            _require(columns, derived.of, is_undefined, f"{name} is {derived.describe()}, which is undefined there")
+        derived = columns.options.derived.get(name)
+        if derived is None or not derived.transform:
+            continue
+
+        is_finite = np.isfinite(derived.number(columns.arrays))
+        is_undefined = columns.has_values(derived.sources) & ~is_finite
+        _reject_rows(columns, derived.of, is_undefined, f"{name} is {derived.describe()}, which is undefined there")
 
 
-def _require(columns: Columns, column: str, is_invalid: Mask, problem: str) -> None:
-    if is_invalid.any():
-        raise OperatorError(
-            escape_unprintable(
-                f"{column} is {columns[column][is_invalid][0]:g} in a row ({is_invalid.sum():,} in all), but "
-                f"{problem}. Correct this site's table, or exclude such rows with task.options.where"
-            )
-        )
+def _reject_rows(columns: Columns, column: str, is_invalid: Mask, problem: str) -> None:
+    """Raise OperatorError if any row is invalid. The message has the column's value in the first invalid row."""
+    if not is_invalid.any():
+        return
+
+    invalid_values = columns[column][is_invalid]
+    message = (
+        f"{column} is {invalid_values[0]:g} in a row ({len(invalid_values):,} in all), but "
+        f"{problem}. Correct this site's table, or exclude such rows with task.options.where"
+    )
+    raise OperatorError(escape_unprintable(message))
 
 
 def _validate_values(columns: Columns, analysis: Method) -> None:
     options = columns.options
-    for column in (each for each in options.used_columns(analysis) if each in options.numbers):
-        sizes = np.abs(np.nan_to_num(columns[column]))
-        _require(columns, column, sizes > MAX_MAGNITUDE, f"the limit is {MAX_MAGNITUDE:g}")
-        if sizes.max(initial=0) < MIN_MAGNITUDE:
-            _require(columns, column, sizes > 0, f"its unit is too large: no value reaches {MIN_MAGNITUDE:g}")
+    numbers = [column for column in options.used_columns(analysis) if column in options.numbers]
+    for column in numbers:
+        magnitudes = np.abs(np.nan_to_num(columns[column]))
+        _reject_rows(columns, column, magnitudes > MAX_MAGNITUDE, f"the limit is {MAX_MAGNITUDE:g}")
+        if magnitudes.max(initial=0) < MIN_MAGNITUDE:
+            _reject_rows(columns, column, magnitudes > 0, f"its unit is too large: no value reaches {MIN_MAGNITUDE:g}")
+
     if isinstance(analysis, Survival | Cox):
-        _require(columns, analysis.time, columns[analysis.time] < 0, "a time can't be negative")
+        _reject_rows(columns, analysis.time, columns[analysis.time] < 0, "a time can't be negative")
     if isinstance(analysis, Regression) and analysis.weights:
-        _require(columns, analysis.weights, columns[analysis.weights] <= 0, "a weight must be above 0")
+        _reject_rows(columns, analysis.weights, columns[analysis.weights] <= 0, "a weight must be above 0")
+
     if isinstance(analysis, Poisson):
         counts = np.nan_to_num(columns[analysis.outcome])
-        is_invalid = (counts < 0) | (counts > _MAX_COUNT) | (counts != np.floor(counts))
-        _require(
-            columns, analysis.outcome, is_invalid, f"a Poisson outcome is a whole number from 0 to {_MAX_COUNT:.0e}"
-        )
+        is_out_of_range = (counts < 0) | (counts > _MAX_COUNT)
+        is_fractional = counts != np.floor(counts)
+        problem = f"a Poisson outcome is a whole number from 0 to {_MAX_COUNT:.0e}"
+        _reject_rows(columns, analysis.outcome, is_out_of_range | is_fractional, problem)
         if analysis.exposure:
-            _require(columns, analysis.exposure, columns[analysis.exposure] <= 0, "an exposure must be above 0")
+            _reject_rows(columns, analysis.exposure, columns[analysis.exposure] <= 0, "an exposure must be above 0")

@@ -1,4 +1,4 @@
-"""Columns that a study derives from a site's. They are declared, and no expression is evaluated."""
+"""Columns that a study derives from a site's columns. They are declared, and no expression is evaluated."""
 
 import itertools
 from collections.abc import Collection, Iterator, Mapping
@@ -15,7 +15,10 @@ _TRANSFORMS = {"log": np.log, "log2": np.log2, "log10": np.log10, "sqrt": np.sqr
 
 
 class Derived(Section, frozen=True):
-    """Either the number ``transform((of - minus) / per)``, which ``cuts`` makes a category, or merged values of ``of``.
+    """The definition of a derived column.
+
+    With ``merge``, the column is a category that groups the values of ``of``. Otherwise the column is the number
+    ``transform((of - minus) / per)``, or with ``cuts`` a category of that number's ranges.
 
     Attributes:
         cuts: the lower bounds of all groups but the first.
@@ -37,70 +40,122 @@ class Derived(Section, frozen=True):
 
     @property
     def is_computed(self) -> bool:
-        return not (self.minus is None and self.per is None and self.transform is UNSET)
+        """Whether any arithmetic is applied to the column ``of``."""
+        return self.minus is not None or self.per is not None or self.transform is not UNSET
 
     @property
     def values(self) -> list[Value]:
         """The values of a category; empty for a number."""
+        default_names = self._default_names()
+        if default_names and self.names:
+            return list(self.names)
+        return default_names
+
+    def _default_names(self) -> list[Value]:
+        """Return a name for each group of ``merge`` or ``cuts``; empty for a number."""
         if self.merge:
-            return [*(self.names or (each[0] if len(each) == 1 else _either(each) for each in self.merge))]
+            return [_group_name(group) for group in self.merge]
         if not self.cuts:
             return []
-        between = (f"{low} to <{high}" for low, high in itertools.pairwise(self.cuts))
-        return [*(self.names or (f"below {self.cuts[0]}", *between, f"from {self.cuts[-1]}"))]
+
+        between = [f"{low} to <{high}" for low, high in itertools.pairwise(self.cuts)]
+        return [f"below {self.cuts[0]}", *between, f"from {self.cuts[-1]}"]
 
     def describe(self) -> str:
-        text = self.of if self.minus is None else f"{self.of} - {self.minus}"
+        text = self.of
+        if self.minus is not None:
+            text = f"{text} - {self.minus}"
         if self.per is not None:
-            text = f"{text if self.minus is None else f'({text})'} / {self.per:.10g}"
-        text = f"{self.transform}({text})" if self.transform else text
+            numerator = text if self.minus is None else f"({text})"
+            text = f"{numerator} / {self.per:.10g}"
+        if self.transform:
+            text = f"{self.transform}({text})"
+
         if self.merge:
-            return f"{text} in the groups {'; '.join(map(_either, self.merge))}"
-        return f"{text} cut at {', '.join(map(str, self.cuts))}" if self.cuts else text
+            groups = "; ".join(_either(group) for group in self.merge)
+            return f"{text} in the groups {groups}"
+        if self.cuts:
+            cuts = ", ".join(str(cut) for cut in self.cuts)
+            return f"{text} cut at {cuts}"
+        return text
 
     def errors(self, numbers: Collection[str], categories: Mapping[str, list[Value]]) -> Iterator[str]:
-        """Yield the errors, given the declared columns and the values that the study selects."""
+        """Yield the errors, given the declared columns and the values that the study selects. Take only the first."""
         if self.merge:
-            listed = [value for group in self.merge for value in group]
-            if self.is_computed or self.cuts:
-                yield "merge: can't be combined with minus, per, transform or cuts"
-            if self.of not in categories:
-                yield f"of: {self.of} must be in categories, to merge its values"
-            if not all(map(is_value_list, self.merge)) or any(listed.count(each) != 1 for each in categories[self.of]):
-                yield f"merge: must list each value of {self.of} once, in groups such as [[0], [1], [2, 3]]"
-        elif not (self.is_computed or self.cuts):
+            yield from self._merge_errors(self.merge, categories)
+        elif not self.is_computed and not self.cuts:
             yield "of: needs minus, per, transform, cuts or merge"
-        elif missing := [column for column in self.sources if column not in numbers]:
-            yield f"{'of' if missing[0] == self.of else 'minus'}: {missing[0]} must be in numbers"
+        elif self.of not in numbers:
+            yield f"of: {self.of} must be in numbers"
+        elif self.minus is not None and self.minus not in numbers:
+            yield f"minus: {self.minus} must be in numbers"
         if self.minus == self.of:
             yield "minus: must be another column than of"
-        cuts = [-np.inf, *map(to_number, self.cuts or ())]
-        if not all(low < high for low, high in itertools.pairwise(cuts)):
-            yield "cuts: must be numbers, or dates in quotes, in ascending order"
-        if self.is_computed and any(isinstance(each, str) for each in self.cuts or ()):
-            yield "cuts: must be numbers, because minus, per and transform give a number"
-        if self.names is not None and len(self.names) != (
-            groups := len(self.merge or ()) or (len(cuts) > 1) * len(cuts)
-        ):
-            yield f"names: must have one name for each of the {groups} groups of cuts or merge"
+
+        if self.cuts:
+            bounds = [-np.inf] + [to_number(cut) for cut in self.cuts]  # an invalid cut is NaN, which is in no order
+            if not all(low < high for low, high in itertools.pairwise(bounds)):
+                yield "cuts: must be numbers, or dates in quotes, in ascending order"
+            if self.is_computed and any(isinstance(cut, str) for cut in self.cuts):
+                yield "cuts: must be numbers, because minus, per and transform give a number"
+
+        group_count = len(self._default_names())
+        if self.names is not None and len(self.names) != group_count:
+            yield f"names: must have one name for each of the {group_count} groups of cuts or merge"
+
+    def _merge_errors(self, groups: list[list[Any]], categories: Mapping[str, list[Value]]) -> Iterator[str]:
+        if self.is_computed or self.cuts:
+            yield "merge: can't be combined with minus, per, transform or cuts"
+        if self.of not in categories:
+            yield f"of: {self.of} must be in categories, to merge its values"
+
+        listed = [value for group in groups for value in group]
+        are_value_lists = all(is_value_list(group) for group in groups)
+        is_partition = are_value_lists and all(listed.count(value) == 1 for value in categories[self.of])
+        if not is_partition:
+            yield f"merge: must list each value of {self.of} once, in groups such as [[0], [1], [2, 3]]"
 
     def number(self, arrays: Mapping[str, NDArray[Any]]) -> NDArray[np.float64]:
         """Return the number before any cuts. It is NaN or infinite where it is undefined."""
-        values = arrays[self.of] if self.minus is None else arrays[self.of] - arrays[self.minus]
+        values = arrays[self.of]
+        if self.minus is not None:
+            values = values - arrays[self.minus]
+
+        divisor = self.per or 1
         with np.errstate(all="ignore"):
-            values = values / (self.per or 1)
-            return np.asarray(_TRANSFORMS[self.transform](values) if self.transform else values, np.float64)
+            values = values / divisor
+            if self.transform:
+                values = _TRANSFORMS[self.transform](values)
+            return np.asarray(values, np.float64)
 
     def compute(self, arrays: Mapping[str, NDArray[Any]], categories: Mapping[str, list[Value]]) -> NDArray[Any]:
         """Return the column. A category holds indices into its values, and a missing value has the next index."""
-        if merge := self.merge:
-            groups = [next((i for i, group in enumerate(merge) if x in group), len(merge)) for x in categories[self.of]]
-            return np.asarray(np.array([*groups, len(merge)])[arrays[self.of]])
+        if self.merge:
+            group_codes = [_group_code(value, self.merge) for value in categories[self.of]]
+            missing_code = len(self.merge)
+            new_codes = np.array([*group_codes, missing_code])
+            return np.asarray(new_codes[arrays[self.of]])
+
         values = self.number(arrays)
         if not self.cuts:
             return values
-        codes = np.searchsorted([*map(to_number, self.cuts)], values, "right")
-        return np.where(np.isnan(values), len(self.cuts) + 1, codes)
+
+        bounds = [to_number(cut) for cut in self.cuts]
+        codes = np.searchsorted(bounds, values, side="right")
+        missing_code = len(self.cuts) + 1
+        return np.where(np.isnan(values), missing_code, codes)
+
+
+def _group_code(value: Value, groups: list[list[Value]]) -> int:
+    """Return the index of a value's group; the code of a missing value if no group has the value."""
+    for code, group in enumerate(groups):
+        if value in group:
+            return code
+    return len(groups)
+
+
+def _group_name(group: list[Value]) -> Value:
+    return group[0] if len(group) == 1 else _either(group)
 
 
 def _either(values: list[Value]) -> str:

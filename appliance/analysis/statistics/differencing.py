@@ -27,10 +27,13 @@ class RowSet:
     """The rows of ``columns`` that have the given level in each of ``levels``, and a value in each of ``present``.
 
     Attributes:
-        families: the kinds of sums over these rows. Only sums of one kind can be subtracted, such as those of a column.
+        families: the kinds of sums over these rows, such as the sums of one column. Only sums of the same family can
+            be subtracted from each other.
         scope: the table, and any subgroup or site, for messages.
-        dispensability: above 0 if its table can do without its sums. In a conflict, the highest is withheld.
-        is_withheld: set by ``find_conflicts``.
+        levels: pairs of a column and the code that the rows have in that column.
+        dispensability: above 0 if the table can do without this set's sums. In a conflict, the sets with the highest
+            dispensability are withheld.
+        is_withheld: whether ``find_conflicts`` has decided that this set's values must not be summed.
     """
 
     columns: Columns
@@ -43,19 +46,28 @@ class RowSet:
 
     @property
     def label(self) -> str:
+        level_labels = [self._level_label(column, code) for column, code in self.levels]
+        parts = [" with ".join(level_labels), self.scope]
+        return " in ".join(part for part in parts if part)
+
+    def _level_label(self, column: str, code: int) -> str:
         options = self.columns.options
-        names = [
-            [*options.labels(column), f"{column} missing"][code] if column in options.categories else f"{column}={code}"
-            for column, code in self.levels
-        ]
-        return " in ".join(filter(None, (" with ".join(names), self.scope)))
+        if column not in options.categories:
+            return f"{column}={code}"
+
+        labels = [*options.labels(column), f"{column} missing"]
+        return labels[code]
 
     def bits(self, size: int) -> NDArray[np.uint8]:
-        mask, result = self.columns.has_values(self.present), np.zeros(size, bool)
+        """Return one packed bit for each of the first ``size`` rows of the site's table: 1 for a row of this set."""
+        mask = self.columns.has_values(self.present)
         for column, code in self.levels:
-            mask &= self.columns[column] == code
-        result[self.columns.index[mask]] = True
-        return np.packbits(result)
+            has_level = self.columns[column] == code
+            mask &= has_level
+
+        is_member = np.zeros(size, bool)
+        is_member[self.columns.index[mask]] = True
+        return np.packbits(is_member)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,66 +79,116 @@ class Plan:
 
 
 def column_families(columns: Columns, names: Iterable[str]) -> tuple[Hashable, ...]:
-    """Return the families of plain sums of these columns. A derived number is in those of its sources."""
+    """Return the families of plain sums of these columns. A derived number is in the families of its sources."""
     options = columns.options
-    return tuple(("column", source) for name in names if name in options.numbers for source in options.sources(name))
+    families = []
+    for name in names:
+        if name in options.numbers:
+            families += [("column", source) for source in options.sources(name)]
+    return tuple(families)
 
 
 def find_conflicts(sets: Sequence[RowSet], *, ignores_small: bool = False) -> Sums[list[list[RowSet]]]:
-    """Return, for each family that has some, sets whose sums would together disclose a few rows. It takes one sum.
+    """Return at most one conflict for each family: sets whose sums would together disclose a few rows.
 
-    A dispensable set is withheld instead. ``ignores_small`` leaves out the sets that have few rows themselves.
+    If a conflict has dispensable sets, they are withheld instead. ``ignores_small`` leaves out the sets that have few
+    rows themselves. The search takes one sum.
     """
-    members: dict[Hashable, dict[RowSet, None]] = {}
-    for each in sets:
-        for family in each.families:
-            members.setdefault(family, {})[each] = None
-    families = [*dict.fromkeys(map(tuple, members.values()))]
+    sets_by_family: dict[Hashable, list[RowSet]] = {}
+    for row_set in dict.fromkeys(sets):
+        for key in dict.fromkeys(row_set.families):
+            sets_by_family.setdefault(key, []).append(row_set)
+
+    # Families with the same sets need only one search.
+    all_families = [tuple(members) for members in sets_by_family.values()]
+    families = list(dict.fromkeys(all_families))
     if not families:
         return []
-    size = 1 + max(int(each.columns.index.max(initial=0)) for each in sets)
+
+    last_position = max(row_set.columns.index.max(initial=0) for row_set in sets)
+    size = int(last_position) + 1
     totals = yield [_overlaps(family, size) for family in families]
+
+    min_rows = MIN_ROWS if ignores_small else 1
     conflicts = []
     for family, triangle in zip(families, totals, strict=True):
-        gram, upper = np.empty((len(family), len(family)), np.int64), np.triu_indices(len(family))
-        gram[upper] = gram[upper[::-1]] = triangle
-        is_counted = gram.diagonal() >= (MIN_ROWS if ignores_small else 1)
-        while conflict := _search(family, gram, is_counted):
-            if not (most := max(each.dispensability for each in conflict)):
-                conflicts.append(conflict)
-                break
-            # All groups of a column go together: a single one would follow from the others and their total.
-            chosen = {(each.scope, each.present) for each in conflict if each.dispensability == most}
-            for each in family:
-                each.is_withheld |= each.dispensability == most and (each.scope, each.present) in chosen
+        gram = np.empty((len(family), len(family)), np.int64)
+        rows, columns = np.triu_indices(len(family))
+        gram[rows, columns] = triangle
+        gram[columns, rows] = triangle
+
+        conflict = _withhold_dispensable(family, gram, is_counted=gram.diagonal() >= min_rows)
+        if conflict:
+            conflicts.append(conflict)
     return conflicts
 
 
+def _withhold_dispensable(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:
+    """Resolve conflicts by withholding sets. Return the first conflict without a dispensable set; empty if none."""
+    while conflict := _search(family, gram, is_counted):
+        highest = max(row_set.dispensability for row_set in conflict)
+        if highest == 0:
+            return conflict
+
+        # All groups of a column go together: a single group would follow from the other groups and their total.
+        chosen = {(row_set.scope, row_set.present) for row_set in conflict if row_set.dispensability == highest}
+        for row_set in family:
+            is_chosen = (row_set.scope, row_set.present) in chosen
+            if is_chosen and row_set.dispensability == highest:
+                row_set.is_withheld = True
+    return []
+
+
 def _search(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:
-    kept = np.flatnonzero(is_counted & [not each.is_withheld for each in family])
-    return [family[kept[index]] for index in find_short_combination(gram[np.ix_(kept, kept)])]
+    """Return a conflict among the counted sets that are not withheld; empty if none is found."""
+    is_summed = [not row_set.is_withheld for row_set in family]
+    candidates = np.flatnonzero(is_counted & is_summed)
+    candidate_gram = gram[np.ix_(candidates, candidates)]
+    combination = find_short_combination(candidate_gram)
+    return [family[candidates[index]] for index in combination]
 
 
 def _overlaps(sets: Sequence[RowSet], size: int) -> Integers:
-    bits, gram = np.array([each.bits(size) for each in sets]), np.zeros((len(sets), len(sets)), np.int64)
+    """Return the number of this site's rows in each pair of sets, as the upper triangle of the Gram matrix."""
+    bits = np.array([row_set.bits(size) for row_set in sets])
+    gram = np.zeros((len(sets), len(sets)), np.int64)
     for start in range(0, bits.shape[1], _CHUNK_BYTES):
-        chunk = np.unpackbits(bits[:, start : start + _CHUNK_BYTES], axis=1).astype(np.float32)
+        packed = bits[:, start : start + _CHUNK_BYTES]
+        chunk = np.unpackbits(packed, axis=1).astype(np.float32)
         gram += (chunk @ chunk.T).astype(np.int64)
     return gram[np.triu_indices(len(sets))]
 
 
 def find_short_combination(gram: Integers) -> list[int]:
     """Return the indices of sets that combine to a squared length of 1 to 9; empty if none are found."""
-    gram, basis = gram.copy(), np.eye(len(gram), dtype=np.int64)
+    gram = gram.copy()
+    basis = np.eye(len(gram), dtype=np.int64)
     for _ in range(_MAX_SWEEPS):
-        lengths = gram.diagonal()
-        for index in np.flatnonzero(_is_short(lengths))[:1]:
-            return [*map(int, np.flatnonzero(basis[index]))]
-        for a, b in np.argwhere(_is_short(lengths[:, None] + lengths - 2 * abs(gram)))[:1]:
-            return [*map(int, np.flatnonzero(basis[a] - np.sign(gram[a, b]) * basis[b]))]
-        if not _reduce(gram, basis):
+        coefficients = _find_short_vector(gram, basis)
+        if coefficients is not None:
+            return [int(index) for index in np.flatnonzero(coefficients)]
+
+        has_changed = _reduce(gram, basis)
+        if not has_changed:
             return []
-    return [*range(len(gram))]  # a search that has not ended has cleared no set
+
+    return list(range(len(gram)))  # a search that has not ended has cleared no set
+
+
+def _find_short_vector(gram: Integers, basis: Integers) -> Integers | None:
+    """Return a short basis vector, or else a short sum or difference of two basis vectors; None if there is neither."""
+    lengths = gram.diagonal()
+    short_vectors = np.flatnonzero(_is_short(lengths))
+    if len(short_vectors) > 0:
+        return np.asarray(basis[short_vectors[0]])
+
+    pair_lengths = lengths[:, None] + lengths - 2 * abs(gram)
+    short_pairs = np.argwhere(_is_short(pair_lengths))
+    if len(short_pairs) > 0:
+        first, second = short_pairs[0]
+        sign = np.sign(gram[first, second])
+        return np.asarray(basis[first] - sign * basis[second])
+    return None
 
 
 def _is_short(lengths: Integers) -> NDArray[np.bool_]:
@@ -134,16 +196,26 @@ def _is_short(lengths: Integers) -> NDArray[np.bool_]:
 
 
 def _reduce(gram: Integers, basis: Integers) -> bool:
-    """Subtract each vector, the shortest first, from those that it shortens. Return whether any has changed."""
+    """Subtract each vector, the shortest first, from the vectors that it shortens. Return whether any has changed.
+
+    Both arguments are modified in place.
+    """
     has_changed = False
     for index in np.argsort(gram.diagonal(), kind="stable"):
-        length, overlaps = gram[index, index], gram[index].copy()
-        if length >= MIN_ROWS:
-            factors = np.where(2 * abs(overlaps) > length, (2 * overlaps + length) // (2 * length), 0)
-            factors[index] = 0
-            rows = np.flatnonzero(factors)
-            basis[rows] -= factors[rows, None] * basis[index]
-            gram[rows] -= factors[rows, None] * overlaps
-            gram[:, rows] -= gram[:, [index]] * factors[rows]
-            has_changed |= bool(len(rows))
+        length = gram[index, index]
+        if length < MIN_ROWS:
+            continue
+
+        overlaps = gram[index].copy()
+        is_shortened = 2 * abs(overlaps) > length
+        nearest_multiples = (2 * overlaps + length) // (2 * length)  # overlaps / length, rounded
+        factors = np.where(is_shortened, nearest_multiples, 0)
+        factors[index] = 0
+
+        rows = np.flatnonzero(factors)
+        basis[rows] -= factors[rows, None] * basis[index]
+        gram[rows] -= factors[rows, None] * overlaps
+        gram[:, rows] -= gram[:, [index]] * factors[rows]
+        if len(rows) > 0:
+            has_changed = True
     return has_changed

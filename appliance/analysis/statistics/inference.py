@@ -14,22 +14,31 @@ from appliance.analysis.result import Cell, ResultTable
 _Z = 1.959963984540054
 """The 97.5 % quantile of the normal distribution."""
 _MAX_EXPONENT = 709
+"""``math.exp`` overflows just above this argument."""
+_MAX_NUMBER = 1e300
+_REGRESSIONS = {"linear", "logistic", "poisson", "cox"}
 _MAX_CHI_SQUARED_DF = 1000
 
 
 def with_inference(table: ResultTable) -> ResultTable:
     """Add 95 % intervals, p-values and ratios to a table of a built-in method. Return any other table unchanged."""
-    table = replace(table, tests=[replace(each, p=_chi_squared_p(each.statistic, each.df)) for each in table.tests])
-    if table.method in {"linear", "logistic", "poisson", "cox"} and {"estimate", "std_error"} <= set(table.columns):
+    tests = [replace(test, p=_chi_squared_p(test.statistic, test.df)) for test in table.tests]
+    table = replace(table, tests=tests)
+
+    if "std_error" not in table.columns:
+        return table
+    if table.method in _REGRESSIONS and "estimate" in table.columns:
         return _with_wald_tests(table)
-    if table.method == "survival" and {"survival", "std_error"} <= set(table.columns):
+    if table.method == "survival" and "survival" in table.columns:
         return _with_survival_intervals(table)
     return table
 
 
 def _number(cell: Cell) -> float:
     """Return NaN for anything but a number: a plug-in may name a built-in method, and put anything in its table."""
-    return float(cell) if isinstance(cell, int | float) and abs(cell) < 1e300 else math.nan
+    if isinstance(cell, int | float) and abs(cell) < _MAX_NUMBER:
+        return float(cell)
+    return math.nan
 
 
 def _cells(values: list[float]) -> list[Cell]:
@@ -41,43 +50,83 @@ def _exp(value: float) -> float:
 
 
 def _with_wald_tests(table: ResultTable) -> ResultTable:
-    estimates, errors = ([_number(cell) for cell in table.columns[key]] for key in ("estimate", "std_error"))
+    """Add intervals and p-values: from Student's distribution for a linear model, else from the normal distribution."""
+    estimates = [_number(cell) for cell in table.columns["estimate"]]
+    errors = [_number(cell) for cell in table.columns["std_error"]]
+
     tails: list[Callable[[float], float]] = [_normal_tails] * len(estimates)
     quantiles = [_Z] * len(estimates)
     if table.method == "linear":
-        dfs = [*map(_number, table.columns.get("residual_df", [table.details.get("residual_df")] * len(estimates)))]
+        dfs = _residual_dfs(table)
         if not all(df >= 1 for df in dfs):
             return table
-        tails, quantiles = [functools.partial(_student_tails, df=df) for df in dfs], [*map(_student_quantile, dfs)]
-    rows = list(zip(estimates, errors, quantiles, tails, strict=True))
-    added = {
-        "lower": [estimate - quantile * error for estimate, error, quantile, _ in rows],
-        "upper": [estimate + quantile * error for estimate, error, quantile, _ in rows],
-        "p": [tail(abs(estimate / error)) if error > 0 else math.nan for estimate, error, _, tail in rows],
-    }
+        tails = [functools.partial(_student_tails, df=df) for df in dfs]
+        quantiles = [_student_quantile(df) for df in dfs]
+
+    lower = []
+    upper = []
+    p_values = []
+    for estimate, error, quantile, tail in zip(estimates, errors, quantiles, tails, strict=True):
+        lower.append(estimate - quantile * error)
+        upper.append(estimate + quantile * error)
+        if error > 0:
+            statistic = abs(estimate / error)
+            p_values.append(tail(statistic))
+        else:
+            p_values.append(math.nan)
+
+    added = {"lower": _cells(lower), "upper": _cells(upper), "p": _cells(p_values)}
     if table.method != "linear":
-        logs = {"ratio": estimates, "ratio_lower": added["lower"], "ratio_upper": added["upper"]}
-        added |= {key: [_exp(value) for value in values] for key, values in logs.items()}
-    return replace(table, columns=table.columns | {key: _cells(values) for key, values in added.items()})
+        added["ratio"] = _cells([_exp(estimate) for estimate in estimates])
+        added["ratio_lower"] = _cells([_exp(bound) for bound in lower])
+        added["ratio_upper"] = _cells([_exp(bound) for bound in upper])
+    return replace(table, columns=table.columns | added)
+
+
+def _residual_dfs(table: ResultTable) -> list[float]:
+    """Return the residual degrees of freedom of each estimate. Only a table of several fits has them as a column."""
+    if "residual_df" in table.columns:
+        return [_number(cell) for cell in table.columns["residual_df"]]
+
+    df = _number(table.details.get("residual_df"))
+    return [df] * len(table.columns["estimate"])
 
 
 def _with_survival_intervals(table: ResultTable) -> ResultTable:
-    """Use the log-log transformation, like lifelines, SAS and Stata. It keeps the interval between 0 and 1."""
-    pairs = [
-        (_number(s), _number(e)) for s, e in zip(table.columns["survival"], table.columns["std_error"], strict=True)
-    ]
-    added = {
-        key: _cells([s ** _exp(sign * _Z * e / s / -math.log(s)) if 0 < s < 1 else s for s, e in pairs])
-        for key, sign in (("lower", 1), ("upper", -1))
-    }
+    lower_bounds = []
+    upper_bounds = []
+    for survival, error in zip(table.columns["survival"], table.columns["std_error"], strict=True):
+        lower, upper = _survival_interval(_number(survival), _number(error))
+        lower_bounds.append(lower)
+        upper_bounds.append(upper)
+    added = {"lower": _cells(lower_bounds), "upper": _cells(upper_bounds)}
+
     details = dict(table.details)
     if "log_rank" in details:
-        details["log_rank_p"] = _chi_squared_p(_number(details["log_rank"]), _number(details.get("log_rank_df")))
+        statistic = _number(details["log_rank"])
+        df = _number(details.get("log_rank_df"))
+        details["log_rank_p"] = _chi_squared_p(statistic, df)
     return replace(table, columns=table.columns | added, details=details)
 
 
+def _survival_interval(survival: float, error: float) -> tuple[float, float]:
+    """Return the lower and upper bound of a survival probability's 95 % interval.
+
+    The log-log transformation, which lifelines, SAS and Stata use too, keeps the interval between 0 and 1.
+    """
+    if not 0 < survival < 1:
+        return survival, survival
+
+    cumulative_hazard = -math.log(survival)
+    half_width = _Z * error / survival / cumulative_hazard
+    return survival ** _exp(half_width), survival ** _exp(-half_width)
+
+
 def _chi_squared_p(statistic: float, df: float) -> float | None:
-    return _chi_squared_tail(statistic, int(df)) if statistic >= 0 and 1 <= df <= _MAX_CHI_SQUARED_DF else None
+    """Return the p-value of a chi-squared test; None if an argument is NaN or out of range."""
+    if statistic >= 0 and 1 <= df <= _MAX_CHI_SQUARED_DF:
+        return _chi_squared_tail(statistic, int(df))
+    return None
 
 
 def _normal_tails(z: float) -> float:
@@ -85,38 +134,61 @@ def _normal_tails(z: float) -> float:
 
 
 def _chi_squared_tail(statistic: float, df: int) -> float:
-    """Abramowitz and Stegun, 26.4.4 and 26.4.5."""
-    if (half := statistic / 2) == 0:
+    """Return the upper tail of the chi-squared distribution (Abramowitz and Stegun, 26.4.4 and 26.4.5)."""
+    half = statistic / 2
+    if half == 0:
         return 1.0
-    powers = [df / 2 - k for k in range(1, df // 2 + 1)]
-    series = math.fsum(math.exp(power * math.log(half) - half - math.lgamma(power + 1)) for power in powers)
-    return min(1.0, series + df % 2 * math.erfc(math.sqrt(half)))
+
+    terms = []
+    for k in range(1, df // 2 + 1):
+        power = df / 2 - k
+        log_term = power * math.log(half) - half - math.lgamma(power + 1)
+        terms.append(math.exp(log_term))
+
+    tail = math.fsum(terms)
+    if df % 2 == 1:
+        tail += math.erfc(math.sqrt(half))
+    return min(1.0, tail)
 
 
 def _student_tails(t: float, df: float) -> float:
     """Return the probability of both tails of Student's distribution."""
-    if df > 1e8 or not 1e-100 < t < 1e100:
+    is_nearly_normal = df > 1e8
+    can_be_squared = 1e-100 < t < 1e100
+    if is_nearly_normal or not can_be_squared:
         return _normal_tails(t)
-    x, rest = df / (df + t * t), t * t / (df + t * t)
-    return _incomplete_beta(x, rest, df / 2, 0.5) if t > 2 else 1 - _incomplete_beta(rest, x, 0.5, df / 2)
+
+    x = df / (df + t * t)
+    rest = t * t / (df + t * t)
+    if t > 2:
+        return _incomplete_beta(x, rest, a=df / 2, b=0.5)
+    return 1 - _incomplete_beta(rest, x, a=0.5, b=df / 2)  # the same value, by the function's symmetry
 
 
 def _incomplete_beta(x: float, rest: float, a: float, b: float) -> float:
     """Return the regularized incomplete beta function, where ``rest`` is 1 - x (Abramowitz and Stegun, 26.5.8)."""
+    # The continued fraction is evaluated from its innermost term outwards.
     fraction = 1.0
     for m in range(300, -1, -1):
         even = (m + 1) * (b - m - 1) * x / ((a + 2 * m + 1) * (a + 2 * m + 2))
         odd = -(a + m) * (a + b + m) * x / ((a + 2 * m) * (a + 2 * m + 1))
         fraction = 1 + odd / (1 + even / fraction)
+
     log_beta = math.lgamma(a) + math.lgamma(b) - math.lgamma(a + b)
-    return math.exp(a * math.log(x) + b * math.log(rest) - log_beta) / (a * fraction)
+    log_prefactor = a * math.log(x) + b * math.log(rest) - log_beta
+    return math.exp(log_prefactor) / (a * fraction)
 
 
 @functools.lru_cache(maxsize=256)
 def _student_quantile(df: float) -> float:
     """Return the 97.5 % quantile, by bisection."""
-    low, high = 1.9, 13.0
+    # The quantile falls from 12.7 for one degree of freedom towards 1.96.
+    low = 1.9
+    high = 13.0
     for _ in range(50):
         middle = (low + high) / 2
-        low, high = (middle, high) if _student_tails(middle, df) > 0.05 else (low, middle)
+        if _student_tails(middle, df) > 0.05:
+            low = middle
+        else:
+            high = middle
     return high

@@ -16,43 +16,56 @@ _SCALE_STEP = 200.0
 
 def center(values: Floats, weights: Floats | None = None) -> Floats:
     """Subtract this site's means. A constant column becomes exactly 0."""
-    if not len(values):
+    if len(values) == 0:
         return values
+    if weights is not None and not weights.any():
+        weights = None  # np.average can't use weights that are all 0
+
     shifted = values - values[0]
-    centered: Floats = shifted - np.average(
-        shifted, axis=0, weights=weights if weights is None or weights.any() else None
-    )
+    centered: Floats = shifted - np.average(shifted, axis=0, weights=weights)
     return centered
 
 
-def _evaluate(likelihood: float, design: Floats, residuals: Floats, weights: Floats, by_site: bool) -> Evaluation:
-    """With ``by_site``, the site's own intercept is profiled out."""
-    design = center(design, weights) if by_site else design
+def _evaluate(likelihood: float, design: Floats, *, residuals: Floats, weights: Floats, by_site: bool) -> Evaluation:
+    """Add a generalized linear model's score and information. ``by_site`` profiles out the site's own intercept."""
+    if by_site:
+        design = center(design, weights)
     return Evaluation(
-        likelihood, design.T @ residuals, (design.T * weights) @ design, lambda: design * residuals[:, None]
+        likelihood=likelihood,
+        score=design.T @ residuals,
+        information=(design.T * weights) @ design,
+        score_residuals=lambda: design * residuals[:, None],
     )
 
 
 def linear(design: Floats, outcome: Floats, weights: Floats) -> Likelihood:
     def evaluate(coefficients: Floats) -> Evaluation:
         residuals = outcome - design @ coefficients
-        return _evaluate(-float(weights * residuals @ residuals) / 2, design, weights * residuals, weights, False)
+        weighted_residuals = weights * residuals
+        sum_of_squares = float(weighted_residuals @ residuals)
+        return _evaluate(-sum_of_squares / 2, design, residuals=weighted_residuals, weights=weights, by_site=False)
 
     return evaluate
 
 
 def logistic(design: Floats, outcome: Floats, weights: Floats, by_site: bool) -> Likelihood:
-    if by_site and outcome.sum() in {0, len(outcome)}:  # the site's intercept is infinite, and fits every row
-        design, outcome, weights = design[:0], outcome[:0], weights[:0]
+    is_constant = outcome.sum() in {0, len(outcome)}
+    if by_site and is_constant:  # the site's intercept is infinite and fits every row, so no row contributes
+        design = design[:0]
+        outcome = outcome[:0]
+        weights = weights[:0]
     signs = 2 * outcome - 1
 
     def evaluate(coefficients: Floats) -> Evaluation:
         predictor = design @ coefficients
         if by_site and len(outcome):
             predictor += _logistic_intercept(predictor, outcome, weights)
+
         losses = np.logaddexp(0, -signs * predictor)
-        misfit = -np.expm1(-losses) * weights
-        return _evaluate(-float(weights @ losses), design, signs * misfit, misfit * np.exp(-losses), by_site)
+        likelihood = -float(weights @ losses)
+        misfit = -np.expm1(-losses) * weights  # the weighted probability of the outcome that was not observed
+        variances = misfit * np.exp(-losses)
+        return _evaluate(likelihood, design, residuals=signs * misfit, weights=variances, by_site=by_site)
 
     return evaluate
 
@@ -60,41 +73,67 @@ def logistic(design: Floats, outcome: Floats, weights: Floats, by_site: bool) ->
 def _logistic_intercept(predictor: Floats, outcome: Floats, weights: Floats) -> float:
     """Return the intercept that predicts the site's number of events: Newton's method, safeguarded by bisection."""
     events = float(weights @ outcome)
-    intercept = math.log(events / float(weights @ (1 - outcome)))
-    low, high = intercept - float(predictor.max()), intercept - float(predictor.min())
+    non_events = float(weights @ (1 - outcome))
+    intercept = math.log(events / non_events)
+    low = intercept - float(predictor.max())
+    high = intercept - float(predictor.min())
+
     for _ in range(200):
-        fitted = np.exp(-np.logaddexp(0, -predictor - intercept))
-        step = (events - float(weights @ fitted)) / max(float(weights * fitted @ (1 - fitted)), 1e-200)
+        fitted = np.exp(-np.logaddexp(0, -predictor - intercept))  # the logistic function, without overflow
+        score = events - float(weights @ fitted)
+        information = float((weights * fitted) @ (1 - fitted))
+        step = score / max(information, 1e-200)
         if abs(step) < 1e-10:
             return intercept + step
-        low, high = (intercept, high) if step > 0 else (low, intercept)
-        intercept = intercept + step if low < intercept + step < high else (low + high) / 2
+
+        if step > 0:
+            low = intercept
+        else:
+            high = intercept
+
+        intercept += step
+        if not low < intercept < high:
+            intercept = (low + high) / 2
     return intercept
 
 
 def poisson(design: Floats, outcome: Floats, weights: Floats, offset: Floats, by_site: bool) -> Likelihood:
-    if by_site and not outcome.any():  # as in ``logistic``
-        design, outcome, weights, offset = design[:0], outcome[:0], weights[:0], offset[:0]
-    values, indices = np.unique(outcome, return_inverse=True)
-    repeats = np.bincount(indices, weights)
-    saturated = math.fsum(_saturated_poisson(y) * n for y, n in zip(values.tolist(), repeats.tolist(), strict=True))
+    if by_site and not outcome.any():  # the site's intercept is infinite and fits every row, so no row contributes
+        design = design[:0]
+        outcome = outcome[:0]
+        weights = weights[:0]
+        offset = offset[:0]
+
+    distinct_counts, indices = np.unique(outcome, return_inverse=True)
+    total_weights = np.bincount(indices, weights)
+    weighted_counts = zip(distinct_counts.tolist(), total_weights.tolist(), strict=True)
+    saturated = math.fsum(_saturated_poisson(count) * weight for count, weight in weighted_counts)
     log_outcome = np.log(np.maximum(outcome, 1))
 
     def evaluate(coefficients: Floats) -> Evaluation:
         predictor = design @ coefficients + offset
         if by_site and len(outcome):
             predictor -= predictor.max()
-            predictor += math.log((weights @ outcome) / (weights @ np.exp(predictor)))
+            observed = weights @ outcome
+            expected = weights @ np.exp(predictor)
+            predictor += math.log(observed / expected)  # the site's intercept
         predictor = np.minimum(predictor, _MAX_LOG_RATE)
+
         # Relative to the saturated model, because the usual terms cancel if the counts are large.
-        rates, excess = np.exp(predictor), predictor - log_outcome
-        loss = (weights * np.where(outcome > 0, outcome * (np.expm1(excess) - excess), rates)).sum()
-        return _evaluate(saturated - float(loss), design, weights * (outcome - rates), weights * rates, by_site)
+        rates = np.exp(predictor)
+        excess = predictor - log_outcome
+        losses_if_positive = outcome * (np.expm1(excess) - excess)
+        losses = weights * np.where(outcome > 0, losses_if_positive, rates)
+        likelihood = saturated - float(losses.sum())
+
+        residuals = weights * (outcome - rates)
+        return _evaluate(likelihood, design, residuals=residuals, weights=weights * rates, by_site=by_site)
 
     return evaluate
 
 
 def _saturated_poisson(count: float) -> float:
+    """Return the log-likelihood of a count under a Poisson distribution whose mean is that count."""
     if count > 1000:  # Stirling's series
         return -math.log(2 * math.pi * count) / 2 - 1 / (12 * count)
     return count * math.log(max(count, 1)) - count - math.lgamma(count + 1)
@@ -105,7 +144,9 @@ def poisson_approximation(
 ) -> Evaluation:
     """Return the weighted regression of the log counts with which R starts: large counts make Newton overshoot."""
     counts = outcome + 0.5
-    return _evaluate(0.0, design, weights * (counts * (np.log(counts) - offset) - 0.5), weights * counts, by_site)
+    log_rates = np.log(counts) - offset
+    residuals = weights * (counts * log_rates - 0.5)
+    return _evaluate(likelihood=0.0, design=design, residuals=residuals, weights=weights * counts, by_site=by_site)
 
 
 def cox(design: Floats, times: Floats, is_event: NDArray[np.bool_], weights: Floats) -> Likelihood:
@@ -113,68 +154,129 @@ def cox(design: Floats, times: Floats, is_event: NDArray[np.bool_], weights: Flo
 
     Tied events share their mean weight (Therneau and Grambsch, "Modeling Survival Data", 2000, section 7.3).
     """
-    in_risk_set = times >= times[is_event].min(initial=np.inf)
-    order = np.flatnonzero(in_risk_set)[np.argsort(times[in_risk_set], kind="stable")]
-    design, times, is_event, weights = center(design[order]), times[order], is_event[order], weights[order]
-    _, starts, time_of_row = np.unique(times, return_index=True, return_inverse=True)
-    time_of_event = time_of_row[is_event]
-    ties = np.bincount(time_of_event, minlength=len(starts))
-    fractions = (np.arange(len(time_of_event)) - (ties.cumsum() - ties)[time_of_event]) / ties[time_of_event]
-    extended = np.column_stack([np.ones(len(design)), design])
+    first_event_time = times[is_event].min(initial=np.inf)
+    rows_at_risk = np.flatnonzero(times >= first_event_time)
+    order = rows_at_risk[np.argsort(times[rows_at_risk], kind="stable")]
 
-    def by_time(values: Floats) -> Floats:
-        totals = np.zeros((len(starts), values.shape[1]))
-        np.add.at(totals, time_of_event, values)
-        return totals
+    stratum = _Stratum(
+        design=center(design[order]), times=times[order], is_event=is_event[order], weights=weights[order]
+    )
+    return stratum.evaluate
 
-    def tied_mean(values: Floats) -> Floats:
-        return by_time(values)[time_of_event] / ties[time_of_event, None]
 
-    shares = tied_mean(weights[is_event, None])
+class _Stratum:
+    """A site's rows of a Cox model, sorted by time. Each row is at risk at the first event."""
 
-    def evaluate(coefficients: Floats) -> Evaluation:
-        if not len(design):
-            return Evaluation(0.0, design.sum(axis=0), design.T @ design, lambda: design, lambda: (times, design))
+    def __init__(self, design: Floats, times: Floats, is_event: NDArray[np.bool_], weights: Floats) -> None:
+        self._design = design
+        self._times = times
+        self._is_event = is_event
+        self._weights = weights
+        self._ones_and_design = np.column_stack([np.ones(len(design)), design])
+
+        # Rows and events refer to their time by its index among the distinct times.
+        _, self._first_row_of_time, self._time_of_row = np.unique(times, return_index=True, return_inverse=True)
+        self._time_of_event = self._time_of_row[is_event]
+        events_by_time = np.bincount(self._time_of_event, minlength=len(self._first_row_of_time))
+        self._ties = events_by_time[self._time_of_event, None]
+
+        # Efron: event k of d tied events, counted from 0, has a risk set without the fraction k / d of these events.
+        events_before_time = events_by_time.cumsum() - events_by_time
+        rank_among_ties = np.arange(len(self._time_of_event)) - events_before_time[self._time_of_event]
+        self._efron_fractions = rank_among_ties[:, None] / self._ties
+        self._mean_weights = self._tied_mean(weights[is_event, None])
+
+    def evaluate(self, coefficients: Floats) -> Evaluation:
+        design = self._design
+        is_event = self._is_event
+        if len(design) == 0:
+            return Evaluation(
+                likelihood=0.0,
+                score=design.sum(axis=0),
+                information=design.T @ design,
+                score_residuals=lambda: design,
+                schoenfeld=lambda: (self._times, design),
+            )
+
         predictor = design @ coefficients
-        scales = _SCALE_STEP * np.round(np.maximum.accumulate(predictor[::-1])[::-1][starts] / _SCALE_STEP)
-        predictor -= scales[time_of_row]
-        risks = (weights * np.exp(predictor))[:, None]
-        weighted = extended * risks
-        at_risk = _scaled_cumsum(np.add.reduceat(weighted, starts)[::-1], scales[::-1])[::-1]
-        tied = np.add.reduceat(weighted * is_event[:, None], starts)
-        risk_sets = at_risk[time_of_event] - fractions[:, None] * tied[time_of_event]
-        sizes, means = risk_sets[:, :1], risk_sets[:, 1:] / risk_sets[:, :1]
+        scales = self._scales(predictor)
+        predictor -= scales[self._time_of_row]
+        risks = (self._weights * np.exp(predictor))[:, None]
+        total_risks, means = self._risk_sets(risks, scales)
 
         def exposure(values: Floats) -> Floats:
-            """Return each row's sum of the events' values, weighted by its expected share of each event."""
-            steps = values * shares / sizes
-            own = is_event[:, None] * by_time(steps * fractions[:, None])[time_of_row]
-            return risks * (_scaled_cumsum(by_time(steps), -scales)[time_of_row] - own)
+            """Return each row's sum of the events' values, weighted by the row's expected fraction of each event."""
+            increments = values * self._mean_weights / total_risks
+            cumulative = _scaled_cumsum(self._sum_by_time(increments), -scales)
+            tie_corrections = self._sum_by_time(increments * self._efron_fractions)
+            row_corrections = is_event[:, None] * tie_corrections[self._time_of_row]
+            return risks * (cumulative[self._time_of_row] - row_corrections)
+
+        expected_events = exposure(np.ones_like(total_risks))
 
         def schoenfeld() -> tuple[Floats, Floats]:
-            return times[is_event], design[is_event] - tied_mean(means)
+            return self._times[is_event], design[is_event] - self._tied_mean(means)
 
         def score_residuals() -> Floats:
-            residuals = exposure(means) - expected * design
-            residuals[is_event] += weights[is_event, None] * schoenfeld()[1]
+            residuals = exposure(means) - expected_events * design
+            _, schoenfeld_residuals = schoenfeld()
+            residuals[is_event] += self._weights[is_event, None] * schoenfeld_residuals
             return residuals
 
-        expected = exposure(np.ones_like(sizes))
+        log_numerators = self._weights[is_event] * predictor[is_event]
+        log_denominators = self._mean_weights * np.log(total_risks)
+        event_likelihoods = log_numerators - log_denominators[:, 0]
+        event_scores = self._weights[is_event, None] * design[is_event] - self._mean_weights * means
+        second_moments = (design * expected_events).T @ design
+        products_of_means = (means * self._mean_weights).T @ means
         return Evaluation(
-            float((weights[is_event] * predictor[is_event] - (shares * np.log(sizes))[:, 0]).sum()),
-            (weights[is_event, None] * design[is_event] - shares * means).sum(axis=0),
-            (design * expected).T @ design - (means * shares).T @ means,
-            score_residuals,
-            schoenfeld,
+            likelihood=float(event_likelihoods.sum()),
+            score=event_scores.sum(axis=0),
+            information=second_moments - products_of_means,
+            score_residuals=score_residuals,
+            schoenfeld=schoenfeld,
         )
 
-    return evaluate
+    def _scales(self, predictor: Floats) -> Floats:
+        """Return for each distinct time the largest predictor at risk, rounded to a multiple of ``_SCALE_STEP``."""
+        largest_from_row_on = np.maximum.accumulate(predictor[::-1])[::-1]
+        largest_at_risk = largest_from_row_on[self._first_row_of_time]
+        return _SCALE_STEP * np.round(largest_at_risk / _SCALE_STEP)
+
+    def _risk_sets(self, risks: Floats, scales: Floats) -> tuple[Floats, Floats]:
+        """Return each event's total risk, shape (events, 1), and risk-weighted mean row, shape (events, terms)."""
+        weighted = self._ones_and_design * risks
+        leaving = np.add.reduceat(weighted, self._first_row_of_time)
+        at_risk = _scaled_cumsum(leaving[::-1], scales[::-1])[::-1]  # accumulated backwards from the last time
+        tied = np.add.reduceat(weighted * self._is_event[:, None], self._first_row_of_time)
+        risk_sets = at_risk[self._time_of_event] - self._efron_fractions * tied[self._time_of_event]
+
+        total_risks = risk_sets[:, :1]
+        means = risk_sets[:, 1:] / total_risks
+        return total_risks, means
+
+    def _sum_by_time(self, event_values: Floats) -> Floats:
+        """Return for each distinct time the sum of its events' values."""
+        totals = np.zeros((len(self._first_row_of_time), event_values.shape[1]))
+        np.add.at(totals, self._time_of_event, event_values)
+        return totals
+
+    def _tied_mean(self, event_values: Floats) -> Floats:
+        """Return for each event the mean value of all events at its time."""
+        totals = self._sum_by_time(event_values)
+        return totals[self._time_of_event] / self._ties
 
 
 def _scaled_cumsum(values: NDArray[np.number], scales: Floats) -> Floats:
     """Accumulate rows that are in units of ``exp(scales)``, into the same units. ``scales`` never decreases."""
+    scale_changes = np.flatnonzero(np.diff(scales)) + 1
+    boundaries = [0, *scale_changes.tolist(), len(values)]
+
     result = np.empty(values.shape)
-    for start, end in itertools.pairwise([0, *(np.flatnonzero(np.diff(scales)) + 1).tolist(), len(values)]):
-        carried = result[start - 1] * math.exp(scales[start - 1] - scales[start]) if start else 0
+    for start, end in itertools.pairwise(boundaries):
+        carried = 0
+        if start > 0:
+            unit_ratio = math.exp(scales[start - 1] - scales[start])
+            carried = result[start - 1] * unit_ratio
         result[start:end] = values[start:end].cumsum(axis=0) + carried
     return result

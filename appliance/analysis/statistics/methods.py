@@ -11,17 +11,15 @@ from appliance.protocol.settings import Section
 MAX_TIMES = 12
 _Names = Annotated[list[str], Meta(min_length=1)]
 _Duration = Annotated[float, Meta(ge=1e-20, le=1e20)]
-COLUMN_KEYS = ("outcome", "time", "event", "by", "exposure", "weights")
-"""The keys that name one column."""
 
 
 class Method(Section, frozen=True, kw_only=True):
     """One entry of ``analyses``.
 
     Attributes:
-        name, title: the name of its table, and the title of its plot.
-        where: its own conditions, besides those of the study.
-        require: further columns in which its rows must have a value.
+        name, title: the name of the analysis's table, and the title of its plot.
+        where: the analysis's own conditions, in addition to the study's conditions.
+        require: further columns in which the analysis's rows must have a value.
     """
 
     method: str
@@ -41,7 +39,7 @@ class Summary(Method, frozen=True):
 
 
 class Survival(Method, frozen=True):
-    """``times`` are those at which the survival and the number at risk are shown."""
+    """Kaplan-Meier curves. The survival and the number at risk are shown at ``times``."""
 
     time: str
     event: str
@@ -52,12 +50,17 @@ class Survival(Method, frozen=True):
 
     @property
     def steps(self) -> int:
-        """The number of steps after time 0. The last one ends at ``until``, so it may be shorter."""
-        return math.ceil(Fraction(repr(self.until)) / Fraction(repr(self.step)) - Fraction(1, 10**9)) or 1
+        """The number of steps after time 0. The last step ends at ``until``, so it may be shorter."""
+        # With repr, the fractions are the decimals of the study file instead of their binary approximations.
+        until = Fraction(repr(self.until))
+        step = Fraction(repr(self.step))
+        tolerance = Fraction(1, 10**9)
+        return max(1, math.ceil(until / step - tolerance))
 
 
 class Regression(Method, frozen=True, kw_only=True):
-    """
+    """The settings that all regressions share.
+
     Attributes:
         terms: columns, and interactions as ``a:b``.
         by, site_estimates: add a table with a separate fit for each value of a category, or for each site.
@@ -72,7 +75,9 @@ class Regression(Method, frozen=True, kw_only=True):
 
     @property
     def is_robust(self) -> bool:
-        return self.weights is not None if self.robust is None else self.robust
+        if self.robust is not None:
+            return self.robust
+        return self.weights is not None
 
     @property
     def subgroup_table(self) -> str:
@@ -106,15 +111,42 @@ class Poisson(Glm, frozen=True):
     exposure: str | None = None
 
 
-METHODS = {each.__name__.lower(): each for each in (Count, Summary, Linear, Logistic, Poisson, Survival, Cox)}
+METHODS = {method.__name__.lower(): method for method in (Count, Summary, Linear, Logistic, Poisson, Survival, Cox)}
 
 
 def table_names(analysis: Method) -> list[str]:
     """Return the names of an analysis's tables."""
-    if not isinstance(analysis, Regression):
-        return [analysis.name]
-    return [
-        analysis.name,
-        *[analysis.subgroup_table] * bool(analysis.by),
-        *[analysis.site_table] * analysis.site_estimates,
-    ]
+    names = [analysis.name]
+    if isinstance(analysis, Regression):
+        if analysis.by:
+            names.append(analysis.subgroup_table)
+        if analysis.site_estimates:
+            names.append(analysis.site_table)
+    return names
+
+
+def columns_by_key(analysis: Method) -> dict[str, str]:
+    """Return the settings of an analysis that each name one column, such as ``{"outcome": "age", "by": "sex"}``."""
+    columns: dict[str, str | None] = {}
+    if isinstance(analysis, Glm):
+        columns["outcome"] = analysis.outcome
+    if isinstance(analysis, Survival | Cox):
+        columns["time"] = analysis.time
+        columns["event"] = analysis.event
+    if isinstance(analysis, Count | Summary | Survival | Regression):
+        columns["by"] = analysis.by
+    if isinstance(analysis, Poisson):
+        columns["exposure"] = analysis.exposure
+    if isinstance(analysis, Regression):
+        columns["weights"] = analysis.weights
+
+    return {key: column for key, column in columns.items() if column is not None}
+
+
+def outcome_column(analysis: Method) -> str:
+    """Return the column of an analysis's outcome or event; "" for a count or a summary."""
+    if isinstance(analysis, Glm):
+        return analysis.outcome
+    if isinstance(analysis, Survival | Cox):
+        return analysis.event
+    return ""

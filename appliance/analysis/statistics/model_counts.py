@@ -1,4 +1,4 @@
-"""The counts that come before a regression, and the reasons for which they refuse it."""
+"""The counts that come before a regression, and the rules by which these counts reject the regression."""
 
 import itertools
 from collections.abc import Iterator
@@ -9,141 +9,211 @@ from numpy.typing import NDArray
 
 from appliance.analysis.interface import AnalysisError, Sums
 from appliance.analysis.statistics.columns import Columns
-from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson
+from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson, outcome_column
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import MERGE, is_few
 
 _CHUNK_ROWS = 2**14
 _CODINGS = (0, 1), (1, 2)
 _ROWS_PER_VALUE = 5
-"""A category's coefficient needs fewer rows than a number's, because the rows of its values are checked themselves."""
+"""The minimum number of rows for each coefficient of a category.
+
+It is below the minimum for a number, because the rows of each category value are checked separately.
+"""
+
+# In the table of pairs, the outcome's values come first.
+_OUTCOME_0 = 0
+_OUTCOME_1 = 1
 
 
 @dataclass(frozen=True, slots=True)
 class _Value:
-    """A category's value, or the value 0 or 1 of a number, and its index in the table of pairs."""
+    """A category's value, or the value 0 or 1 of a number.
+
+    Attributes:
+        code: what the column's array holds in the rows with this value.
+        index: the value's row and column in the table of pairs.
+    """
 
     column: str
     label: str
+    code: int
     index: int
 
 
 def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int]]:
     """Return the numbers of rows and of events. Raises AnalysisError unless the model's sums may be computed."""
-    options, outcome = columns.options, analysis.event if isinstance(analysis, Cox) else analysis.outcome
-    used = [
-        each
-        for each in (outcome, *analysis.terms, analysis.weights, getattr(analysis, "exposure", None))
-        if each and each in options
-    ]
-    sources = [source for each in used if each in options.numbers for source in options.sources(each)]
-    labels = [
-        (column, label, code)
-        for column in dict.fromkeys((*used, *sources))
-        for code, label in enumerate(
-            options.labels(column) if column in options.categories else [f"{column}=0", f"{column}=1"]
-        )
-    ]
-    own = np.zeros((len(labels), len(labels)), np.int64)
-    for start in range(0, len(columns), _CHUNK_ROWS):
-        chunk = np.array(
-            [columns[column][start : start + _CHUNK_ROWS] == code for column, _, code in labels], np.float32
-        )
-        own += (chunk @ chunk.T).astype(np.int64)
-    rows, pairs = yield [np.array(len(columns)), own]
-    values = [_Value(column, label, index) for index, (column, label, _) in enumerate(labels)]
+    options = columns.options
+    used = [outcome_column(analysis)]
+    used += [term for term in analysis.terms if term in options]
+    if analysis.weights:
+        used.append(analysis.weights)
+    if isinstance(analysis, Poisson) and analysis.exposure:
+        used.append(analysis.exposure)
+
+    values = _list_values(used + _number_sources(used, options), options)
+    total_rows, pairs = yield [np.array(len(columns)), _count_pairs(columns, values)]
+    rows = int(total_rows)
+
+    used_values = [value for value in values if value.column in used]
     problems = itertools.chain(
-        _size_errors(analysis, options, values, int(rows), pairs.diagonal().tolist()),
-        _pair_errors(analysis, options, [each for each in values if each.column in used], int(rows), pairs),
+        _size_errors(analysis, options, values, rows, counts=pairs.diagonal().tolist()),
+        _pair_errors(analysis, options, used_values, rows, pairs),
         _interaction_errors(analysis, options, values, pairs),
     )
     if problem := next(problems, ""):
         raise AnalysisError(problem)
-    return int(rows), int(pairs[1, 1])
+
+    events = int(pairs[_OUTCOME_1, _OUTCOME_1])
+    return rows, events
+
+
+def _number_sources(names: list[str], options: Options) -> list[str]:
+    """Return the declared columns behind the numeric columns in ``names``."""
+    sources: list[str] = []
+    for name in names:
+        if name in options.numbers:
+            sources += options.sources(name)
+    return sources
+
+
+def _list_values(names: list[str], options: Options) -> list[_Value]:
+    values: list[_Value] = []
+    for column in dict.fromkeys(names):
+        if column in options.categories:
+            labels = options.labels(column)
+        else:
+            labels = [f"{column}=0", f"{column}=1"]
+
+        for code, label in enumerate(labels):
+            values.append(_Value(column=column, label=label, code=code, index=len(values)))
+    return values
+
+
+def _count_pairs(columns: Columns, values: list[_Value]) -> NDArray[np.int64]:
+    """Return the table of pairs: how many of this site's rows have both values. The diagonal has each value's count."""
+    pairs = np.zeros((len(values), len(values)), np.int64)
+    for start in range(0, len(columns), _CHUNK_ROWS):
+        chunk = slice(start, start + _CHUNK_ROWS)
+        masks = [columns[value.column][chunk] == value.code for value in values]
+        indicators = np.array(masks, np.float32)
+        pairs += (indicators @ indicators.T).astype(np.int64)
+    return pairs
 
 
 def find_coded_numbers(analysis: Glm | Cox, columns: Columns) -> Sums[dict[str, tuple[int, ...]]]:
-    """Return the declared numbers of a model that are only 0 and 1, or 1 and 2. They are categories in effect."""
-    options, named = columns.options, [*columns.options.used_columns(analysis), *analysis.require]
-    names = sorted({source for name in named if name in options.numbers for source in options.sources(name)})
+    """Return the two values of each declared number of a model that has only 0 and 1, or only 1 and 2.
+
+    These numbers are categories in effect.
+    """
+    options = columns.options
+    sources = _number_sources([*options.used_columns(analysis), *analysis.require], options)
+    names = sorted(set(sources))
     if options.version == 1 or not names:
         return {}
-    totals = yield [[(~np.isin(columns[name], codes)).any() for codes in _CODINGS] for name in names]
-    return {
-        name: codes
-        for name, own in zip(names, totals, strict=True)
-        for codes, others in zip(_CODINGS, own, strict=True)
-        if not others
-    }
+
+    flags = []
+    for name in names:
+        has_other_values = [not np.isin(columns[name], coding).all() for coding in _CODINGS]
+        flags.append(has_other_values)
+    totals = yield flags
+
+    coded: dict[str, tuple[int, ...]] = {}
+    for name, site_counts in zip(names, totals, strict=True):
+        for coding, sites_with_other_values in zip(_CODINGS, site_counts, strict=True):
+            if sites_with_other_values == 0:
+                coded[name] = coding
+    return coded
 
 
 def _size_errors(
     analysis: Glm | Cox, options: Options, values: list[_Value], rows: int, counts: list[int]
 ) -> Iterator[str]:
-    plain = [term for term in analysis.terms if term in options.categories and options.version > 1]
-    discount = (MIN_ROWS - _ROWS_PER_VALUE) * len(options.coefficients(plain))
-    if rows < (needed := MIN_ROWS * len(options.coefficients(analysis.terms)) - discount):
-        rule = f"{MIN_ROWS} for each coefficient" + f", or {_ROWS_PER_VALUE} if it is a category's" * bool(plain)
+    """Yield an error if the model has too few rows for its coefficients, and for each value with too few rows."""
+    needed = MIN_ROWS * len(options.coefficients(analysis.terms))
+    rule = f"{MIN_ROWS} for each coefficient"
+    category_terms = [term for term in analysis.terms if term in options.categories]
+    if category_terms and options.version > 1:
+        needed -= (MIN_ROWS - _ROWS_PER_VALUE) * len(options.coefficients(category_terms))
+        rule += f", or {_ROWS_PER_VALUE} if it is a category's"
+
+    if rows < needed:
         yield (
             f"too few complete rows: the terms {', '.join(analysis.terms)} need {needed}, which is {rule}; use fewer "
             "terms, or select more rows"
         )
-    if isinstance(analysis, Poisson) and rows - counts[0] < MIN_ROWS:
+    if isinstance(analysis, Poisson) and rows - counts[_OUTCOME_0] < MIN_ROWS:
         yield f"{analysis.outcome} is above 0 in fewer than {MIN_ROWS} complete rows; select more rows"
+
+    outcome = outcome_column(analysis)
     for value, count in zip(values, counts, strict=True):
-        is_outcome = value.column == values[0].column
+        is_outcome = value.column == outcome
+        is_censoring = isinstance(analysis, Cox) and value.index == _OUTCOME_0
         remedy = "select more rows" if is_outcome else "remove the term"
+
         if value.column in options.numbers:
             if is_few(rows - count):
                 yield f"all but fewer than {MIN_ROWS} complete rows have {value.label}; {remedy}"
-        elif count < MIN_ROWS and not (isinstance(analysis, Cox) and value.index == 0):
-            remedy += "" if is_outcome else f", or {_rare_value_remedy(options)}"
+        elif count < MIN_ROWS and not is_censoring:
+            if not is_outcome:
+                remedy += f", or {_rare_value_remedy(options)}"
             yield f"{value.label} has fewer than {MIN_ROWS} complete rows; {remedy}"
 
 
 def _pair_errors(
     analysis: Glm | Cox, options: Options, values: list[_Value], rows: int, pairs: NDArray[np.int64]
 ) -> Iterator[str]:
-    counts, outcome = pairs.diagonal().tolist(), values[0].column
+    """Yield an error for each level that separates the outcome, and for each two levels that differ in a few rows."""
+    counts = pairs.diagonal().tolist()
+    outcome = outcome_column(analysis)
+
     # A number that has only the values 0 and 1 is a category in effect.
-    levels = [
-        value
-        for value in values
-        if 0
-        < counts[value.index]
-        < rows
-        == sum(counts[other.index] for other in values if other.column == value.column)
-    ]
-    for level in levels:
-        zeros = pairs[0, level.index]
-        is_separated = zeros == counts[level.index] or (isinstance(analysis, Logistic) and zeros == 0)
-        if level.column != outcome and is_separated and not isinstance(analysis, Linear):
+    levels = []
+    for value in values:
+        covered_rows = sum(counts[other.index] for other in values if other.column == value.column)
+        is_category = covered_rows == rows
+        if is_category and 0 < counts[value.index] < rows:
+            levels.append(value)
+    term_levels = [level for level in levels if level.column != outcome]
+
+    if not isinstance(analysis, Linear):
+        for level in term_levels:
+            zero_outcomes = pairs[_OUTCOME_0, level.index]
+            has_no_events = zero_outcomes == counts[level.index]
+            has_only_events = isinstance(analysis, Logistic) and zero_outcomes == 0
+            if has_no_events or has_only_events:
+                yield (
+                    f"separation: {outcome} is the same in all rows with {level.label}, so its estimate is infinite; "
+                    f"remove the term, or {_rare_value_remedy(options)}"
+                )
+
+    summed_levels = term_levels if isinstance(analysis, Cox) else levels
+    for first, second in itertools.combinations(summed_levels, 2):
+        in_both = int(pairs[first.index, second.index])
+        in_only_one = counts[first.index] + counts[second.index] - 2 * in_both
+        if is_few(in_only_one):
             yield (
-                f"separation: {outcome} is the same in all rows with {level.label}, so its estimate is infinite; "
-                f"remove the term, or {_rare_value_remedy(options)}"
-            )
-    summed = [level for level in levels if level.column != outcome or not isinstance(analysis, Cox)]
-    for a, b in itertools.combinations(summed, 2):
-        both = int(pairs[a.index, b.index])
-        if is_few(counts[a.index] + counts[b.index] - 2 * both):
-            yield (
-                f"{a.label} and {b.label} differ in fewer than {MIN_ROWS} rows, which their sums would disclose; "
-                f"remove the term {b.column}"
+                f"{first.label} and {second.label} differ in fewer than {MIN_ROWS} rows, which their sums would "
+                f"disclose; remove the term {second.column}"
             )
 
 
 def _interaction_errors(
     analysis: Glm | Cox, options: Options, values: list[_Value], pairs: NDArray[np.int64]
 ) -> Iterator[str]:
+    """Yield an error for each combination of levels that has too few rows in an interaction of two categories."""
     for term in analysis.terms:
-        levels = [
-            [each for each in values if each.column == column]
-            for column in options.factors(term)
-            if column in options.categories
-        ]
-        for a, b in itertools.product(*levels) if len(levels) > 1 else ():
-            if pairs[a.index, b.index] < MIN_ROWS:
-                yield f"{a.label} with {b.label} has fewer than {MIN_ROWS} complete rows; remove {term}, or {MERGE}"
+        categories = [column for column in options.factors(term) if column in options.categories]
+        if len(categories) < 2:
+            continue
+
+        first_column, second_column = categories
+        first_levels = [value for value in values if value.column == first_column]
+        second_levels = [value for value in values if value.column == second_column]
+        for first, second in itertools.product(first_levels, second_levels):
+            if pairs[first.index, second.index] < MIN_ROWS:
+                combination = f"{first.label} with {second.label}"
+                yield f"{combination} has fewer than {MIN_ROWS} complete rows; remove {term}, or {MERGE}"
 
 
 def _rare_value_remedy(options: Options) -> str:

@@ -11,16 +11,20 @@ from appliance.analysis.interface import Sums, together
 
 Floats = NDArray[np.float64]
 MAX_ITERATIONS = 30
-_STEP_LENGTHS, _NEAR = (1, 2, 0.4), 0.01
-"""Until a step's mean square in the linear predictor is this small, one sum tries several multiples of it."""
+_STEP_LENGTHS = (1, 2, 0.4)
+"""The multiples of a Newton step that one sum tries while the maximum is far."""
+_NEAR = 0.01
+"""The maximum is near once a step's mean square in the linear predictor is this small."""
+_MAX_CHANGE = 1e40
+"""The fit has diverged once a step's mean square in the linear predictor is this large."""
 _MIN_PIVOT = 1e-9
-"""With a smaller share of its variance unexplained, a term's standard error would have fewer than seven digits."""
+"""With a smaller fraction of its variance unexplained, a term's standard error would have fewer than seven digits."""
 _MAX_INFLATION = 1e13
 """Information that has fallen by this factor is rounding error."""
 
 
 class SingularError(Exception):
-    """The column ``index`` is a linear combination of those before it."""
+    """The column ``index`` is a linear combination of the columns before it."""
 
     def __init__(self, index: int) -> None:
         self.index = index
@@ -70,33 +74,47 @@ def invert(matrix: Floats) -> Floats:
     """Invert a positive definite matrix by Gauss-Jordan elimination. Raises SingularError, regardless of units."""
     result = matrix.copy()
     for k in range(len(result)):
-        if not (pivot := result[k, k]) > _MIN_PIVOT * abs(matrix[k, k]):
+        pivot = result[k, k]
+        is_independent = pivot > _MIN_PIVOT * abs(matrix[k, k])
+        if not is_independent:
             raise SingularError(k)
-        row, column = result[k] / pivot, result[:, k].copy()
+
+        row = result[k] / pivot
+        column = result[:, k].copy()
         result -= column[:, None] * row
-        result[k], result[:, k], result[k, k] = row, -column / pivot, 1 / pivot
+        result[k] = row
+        result[:, k] = -column / pivot
+        result[k, k] = 1 / pivot
     return result
 
 
 def add_over_sites(own: Evaluation) -> Sums[Evaluation]:
-    upper = np.triu_indices(len(own.score))
-    likelihood, score, triangle = yield [np.float64(own.likelihood), own.score, own.information[upper]]
+    """Return the total of all sites' evaluations. Only the upper triangle of the symmetric information is sent."""
+    rows, columns = np.triu_indices(len(own.score))
+    likelihood, score, triangle = yield [np.float64(own.likelihood), own.score, own.information[rows, columns]]
+
     information = np.empty_like(own.information)
-    information[upper] = information[upper[::-1]] = triangle
-    return Evaluation(float(likelihood), score, information)
+    information[rows, columns] = triangle
+    information[columns, rows] = triangle
+    return Evaluation(likelihood=float(likelihood), score=score, information=information)
 
 
 def least_squares(likelihood: Likelihood, size: int) -> Sums[Fit]:
     """Maximize minus half a sum of squares. The second sum has the residuals, and refines the estimates."""
-    first = yield from add_over_sites(likelihood(np.zeros(size)))
+    own_at_zero = likelihood(np.zeros(size))
+    first = yield from add_over_sites(own_at_zero)
     covariance = invert(first.information)
     estimates = multiply(covariance, first.score)
+
     own = likelihood(estimates)
     total, score = yield [np.float64(own.likelihood), own.score]
     step = multiply(covariance, score)
-    remaining = float(total) + dot(step, score) / 2
-    is_perfect = remaining >= 1e-28 * first.likelihood
-    return Fit(estimates + step, covariance, 0.0 if is_perfect else remaining)
+
+    maximum = float(total) + dot(step, score) / 2
+    is_perfect_fit = maximum >= 1e-28 * first.likelihood  # the likelihoods are negative, so this means almost 0
+    if is_perfect_fit:
+        maximum = 0.0
+    return Fit(estimates=estimates + step, covariance=covariance, likelihood=maximum)
 
 
 def maximize(
@@ -108,41 +126,83 @@ def maximize(
         weight: about the sum of the rows' weights in the information at ``start``.
         approximation: this site's share of a quadratic function, whose maximum is tried first.
     """
-    best, *others = yield from _add_each([likelihood(start), *([approximation] if approximation else [])])
-    estimates, spread, covariance = start, best.information / weight, invert(best.information)
-    initial_variances, step = covariance.diagonal(), multiply(covariance, best.score)
-    proposals = [multiply(invert(each.information), each.score) - start for each in others]
-    is_full_step, direction = True, step
+    quadratic = None
+    if approximation is None:
+        (best,) = yield from _add_each([likelihood(start)])
+    else:
+        best, quadratic = yield from _add_each([likelihood(start), approximation])
+
+    estimates = start
+    second_moments = best.information / weight
+    covariance = invert(best.information)
+    initial_variances = covariance.diagonal()
+    step = multiply(covariance, best.score)
+
+    proposed_steps = []
+    if quadratic is not None:
+        quadratic_maximum = multiply(invert(quadratic.information), quadratic.score)
+        proposed_steps.append(quadratic_maximum - start)
+
+    is_full_step = True
+    direction = step
     for _ in range(MAX_ITERATIONS):
-        change = dot(step, multiply(spread, step))
-        if is_full_step and _has_converged(change, dot(step, best.score)):
-            return Fit(estimates + step, covariance, best.likelihood)
-        if not change < 1e40:
+        change = dot(step, multiply(second_moments, step))  # the step's mean square in the linear predictor
+        if is_full_step and _has_converged(change, decrement=dot(step, best.score)):
+            return Fit(estimates=estimates + step, covariance=covariance, likelihood=best.likelihood)
+        if math.isnan(change) or change >= _MAX_CHANGE:
             break
-        steps = [step * length for length in (_STEP_LENGTHS if change > _NEAR else (1,))] + proposals
-        trials = yield from _add_each([likelihood(estimates + each) for each in steps])
-        proposals, (step, trial) = [], max(zip(steps, trials, strict=True), key=lambda pair: pair[1].likelihood)
-        if not (is_full_step := trial.likelihood >= best.likelihood - 1e-9 * (1 + abs(best.likelihood))):
-            step = steps[0] / max(8, math.sqrt(change))
+
+        lengths = _STEP_LENGTHS if change > _NEAR else (1,)
+        candidates = [step * length for length in lengths] + proposed_steps
+        proposed_steps = []
+        trial_step, trial = yield from _try_steps(likelihood, estimates, candidates)
+
+        rounding_error = 1e-9 * (1 + abs(best.likelihood))
+        is_accepted = trial.likelihood >= best.likelihood - rounding_error
+        if not is_accepted:  # backtrack
+            step = step / max(8, math.sqrt(change))
+            is_full_step = False
             continue
-        estimates, best, direction = estimates + step, trial, step
+
+        estimates = estimates + trial_step
+        best = trial
+        direction = trial_step
         try:
             covariance = invert(best.information)
         except SingularError:
             break
         if (covariance.diagonal() > _MAX_INFLATION * initial_variances).any():
             break
+
         step = multiply(covariance, best.score)
-    raise DivergenceError(np.abs(direction) * np.sqrt(spread.diagonal()))
+        is_full_step = True
+
+    scales = np.sqrt(second_moments.diagonal())
+    raise DivergenceError(growth=np.abs(direction) * scales)
+
+
+def _try_steps(likelihood: Likelihood, estimates: Floats, steps: list[Floats]) -> Sums[tuple[Floats, Evaluation]]:
+    """Try all steps in one sum. Return the step with the highest likelihood, and the total evaluation after it."""
+    trials = yield from _add_each([likelihood(estimates + step) for step in steps])
+    likelihoods = [trial.likelihood for trial in trials]
+    best = likelihoods.index(max(likelihoods))
+    return steps[best], trials[best]
 
 
 def _add_each(shares: list[Evaluation]) -> Sums[list[Evaluation]]:
-    return list((yield from together(dict(enumerate(map(add_over_sites, shares))))).values())
+    """Return the total over all sites of each share, from one sum."""
+    parts = {index: add_over_sites(share) for index, share in enumerate(shares)}
+    totals = yield from together(parts)
+    return list(totals.values())
 
 
 def _has_converged(change: float, decrement: float) -> bool:
-    """Return whether a step's square is negligible, both in the linear predictor and in standard errors.
+    """Return whether a step is negligible.
 
-    Under separation, only the second becomes true. With very large counts, rounding errors allow only the first.
+    ``change`` is the step's mean square in the linear predictor, and ``decrement`` its square in standard errors.
+    Under separation, only the decrement becomes small. With very large counts, rounding errors keep the decrement
+    large, so a tiny change suffices.
     """
-    return change < 1e-22 or (change < 1e-10 and decrement < 1e-15)
+    if change < 1e-22:
+        return True
+    return change < 1e-10 and decrement < 1e-15

@@ -7,36 +7,72 @@ from numpy.typing import NDArray
 
 from appliance.analysis.interface import Sums
 
-_BRANCHES, _PASSES = 64, 7
+_BRANCHES = 64
+_PASSES = 7
 _ZERO = _BRANCHES**_PASSES // 2
 """The index of 0 in the ordered numbers, which reach from about -1e124 to 1e124."""
-_FIRST_MANTISSA, _PER_DECADE, _LOWEST_EXPONENT = 10**9, 9 * 10**9, -129
+_FIRST_MANTISSA = 10**9
+_PER_DECADE = 9 * 10**9
+_LOWEST_EXPONENT = -129
 
 
 def quartiles(values: NDArray[np.float64], count: int) -> Sums[list[float]]:
-    """Interpolate between the two nearest ranks, like R and NumPy. ``count`` is the total number of values."""
+    """Return the three quartiles of all sites' values, whose total number is ``count``.
+
+    Each quartile is interpolated between the two nearest ranks, as in R and NumPy.
+    """
+    neighbours = []
+    ranks = []
+    for quartile in (1, 2, 3):
+        rank_below, quarters = divmod((count - 1) * quartile, 4)
+        rank_above = rank_below + 1 if quarters else rank_below
+        neighbours.append((rank_below, rank_above, quarters))
+        ranks += [rank_below, rank_above]
+
     values = np.sort(values)
-    positions = [divmod((count - 1) * quarter, 4) for quarter in (1, 2, 3)]
-    starts = {rank: 0 for below, rest in positions for rank in (below, below + bool(rest))}
-    for width in (_BRANCHES**power for power in reversed(range(_PASSES))):
-        ranges = sorted(set(starts.values()))
-        (totals,) = yield [np.searchsorted(values, [_limits(start, width) for start in ranges], "right")]
+    value_at = yield from _find_ranks(values, ranks)
+
+    results = []
+    for rank_below, rank_above, quarters in neighbours:
+        gap = value_at[rank_above] - value_at[rank_below]
+        results.append(value_at[rank_below] + gap * quarters / 4)
+    return results
+
+
+def _find_ranks(sorted_values: NDArray[np.float64], ranks: list[int]) -> Sums[dict[int, float]]:
+    """Return the value at each rank (from 0) among all sites' values.
+
+    Each sum splits the range of indices that holds a rank into branches, and keeps the branch that holds the rank.
+    """
+    starts = dict.fromkeys(ranks, 0)
+    for power in reversed(range(_PASSES)):
+        width = _BRANCHES**power
+        distinct_starts = sorted(set(starts.values()))
+        limits = [_limits(start, width) for start in distinct_starts]
+        (totals,) = yield [np.searchsorted(sorted_values, limits, side="right")]
+
         for rank, start in starts.items():
-            starts[rank] += width * int((totals[ranges.index(start)] <= rank).sum())
-    found = {rank: _number(index) for rank, index in starts.items()}
-    return [found[below] + (found[below + bool(rest)] - found[below]) * rest / 4 for below, rest in positions]
+            counts_up_to_limits = totals[distinct_starts.index(start)]
+            branch = int(np.count_nonzero(counts_up_to_limits <= rank))
+            starts[rank] = start + width * branch
+
+    return {rank: _number(index) for rank, index in starts.items()}
 
 
 @functools.lru_cache(maxsize=1024)
 def _limits(start: int, width: int) -> list[float]:
     """Return the limits between the branches. They lie between two numbers, so each value is rounded to the nearest."""
-    return [
-        (_number(index - 1) + _number(index)) / 2 for index in range(start + width, start + _BRANCHES * width, width)
-    ]
+    branch_starts = range(start + width, start + _BRANCHES * width, width)
+    return [(_number(index - 1) + _number(index)) / 2 for index in branch_starts]
 
 
 def _number(index: int) -> float:
+    """Return the number at an index in the ascending order of all numbers with ten significant digits."""
     if index == _ZERO:
         return 0.0
+
     decade, offset = divmod(abs(index - _ZERO) - 1, _PER_DECADE)
-    return float(f"{'-' if index < _ZERO else ''}{_FIRST_MANTISSA + offset}e{_LOWEST_EXPONENT + decade}")
+    sign = "-" if index < _ZERO else ""
+    mantissa = _FIRST_MANTISSA + offset
+    exponent = _LOWEST_EXPONENT + decade
+    return float(f"{sign}{mantissa}e{exponent}")

@@ -13,7 +13,7 @@ from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.statistics import likelihoods
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan, RowSet, column_families
-from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Regression
+from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson, Regression, outcome_column
 from appliance.analysis.statistics.model_counts import count_model_rows, find_coded_numbers
 from appliance.analysis.statistics.model_tests import proportional_hazards_tests, sandwich, wald_tests
 from appliance.analysis.statistics.newton import (
@@ -38,17 +38,24 @@ _KEEP_ROWS = "move it from terms to require, or remove it if it is an interactio
 def plan_regression(
     analysis: Regression, columns: Columns, scope: str = "", present: tuple[str, ...] = ()
 ) -> Sums[Plan]:
-    """``scope`` and ``present`` describe the rows of a subgroup, as in ``RowSet``."""
+    """Count a regression's rows, and plan its fit. Raises AnalysisError if the counts reject the regression.
+
+    For a subgroup, ``scope`` and ``present`` describe its rows, as in ``RowSet``.
+    """
     assert isinstance(analysis, Cox | Glm)  # noqa: S101 - there is no other regression
     parts: dict[str, Sums[Any]] = {
         "counts": count_model_rows(analysis, columns),
         "coded": find_coded_numbers(analysis, columns),
     }
-    (rows, events), coded = (yield from together(parts)).values()
-    sets = [*_summed_sets(analysis, columns, rows, coded, scope=scope or analysis.name, present=present)]
+    results = yield from together(parts)
+    rows, events = results["counts"]
+    coded = results["coded"]
+
+    scope = scope or analysis.name
+    sets = list(_summed_sets(analysis, columns, rows, coded, scope=scope, present=present))
     if isinstance(analysis, Cox):
-        return Plan(sets, partial(_cox_table, analysis, columns, rows, events))
-    return Plan(sets, partial(_glm_table, analysis, columns, rows, events))
+        return Plan(sets=sets, compute=partial(_cox_table, analysis, columns, rows, events))
+    return Plan(sets=sets, compute=partial(_glm_table, analysis, columns, rows, events))
 
 
 def _summed_sets(
@@ -60,25 +67,44 @@ def _summed_sets(
     scope: str,
     present: tuple[str, ...],
 ) -> Iterator[RowSet]:
-    """A required column counts as a term: it may have been one in a study whose fit has failed."""
+    """Yield the sets of rows over which a fit sums values: all rows, and the rows of each level of each term.
+
+    A required column counts as a term, because it may have been a term in an earlier study whose fit has failed.
+    """
     options = columns.options
-    whole = families = column_families(columns, [*options.used_columns(analysis), *analysis.require])
-    terms = [getattr(analysis, "outcome", ""), *analysis.terms, *analysis.require]
-    codes = {column: range(len(options.levels(column))) for column in options.categories}
-    levels = {column: [(column, code) for code in each] for column, each in codes.items()}
-    for column in options.numbers:
-        if len(sources := options.sources(column)) == 1 and sources[0] in coded:
-            levels[column] = [(sources[0], code) for code in coded[sources[0]]]
     if isinstance(analysis, Cox):
+        terms = [*analysis.terms, *analysis.require]
         # Risk sets mix the levels, so only models of the same number of rows give their difference.
-        same_rows: Hashable = "cox", rows
-        whole, families = ("cox", same_rows), (same_rows,)
-        if analysis.ph_test:
-            yield RowSet(columns, column_families(columns, [analysis.time]), scope, ((analysis.event, 1),), present)
-    yield RowSet(columns, whole, scope, (), present)
-    for factors in map(options.factors, terms):
-        for cell in itertools.product(*(levels.get(column, ()) for column in factors)):
-            yield RowSet(columns, families, scope, cell, present)
+        same_size_family = ("cox", rows)
+        table_families: tuple[Hashable, ...] = ("cox", same_size_family)
+        level_families: tuple[Hashable, ...] = (same_size_family,)
+    else:
+        terms = [analysis.outcome, *analysis.terms, *analysis.require]
+        table_families = column_families(columns, [*options.used_columns(analysis), *analysis.require])
+        level_families = table_families
+
+    if isinstance(analysis, Cox) and analysis.ph_test:  # the test sums the times of the events
+        time_families = column_families(columns, [analysis.time])
+        event_level = (analysis.event, 1)
+        yield RowSet(columns=columns, families=time_families, scope=scope, levels=(event_level,), present=present)
+
+    yield RowSet(columns=columns, families=table_families, scope=scope, levels=(), present=present)
+    for term in terms:
+        levels_by_factor = [_levels(column, options, coded) for column in options.factors(term)]
+        for levels in itertools.product(*levels_by_factor):
+            yield RowSet(columns=columns, families=level_families, scope=scope, levels=levels, present=present)
+
+
+def _levels(column: str, options: Options, coded: dict[str, tuple[int, ...]]) -> list[tuple[str, int]]:
+    """Return a column's levels as pairs of a column and a code. A number has levels only if its source is coded."""
+    if column in options.categories:
+        return [(column, code) for code in options.codes(column)]
+
+    sources = options.sources(column)
+    if len(sources) > 1:
+        return []
+    (source,) = sources
+    return [(source, code) for code in coded.get(source, ())]
 
 
 def _weights(analysis: Regression, columns: Columns) -> Floats:
@@ -86,98 +112,177 @@ def _weights(analysis: Regression, columns: Columns) -> Floats:
 
 
 def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[ResultTable]:
-    options, weights = columns.options, _weights(analysis, columns)
-    names, design = options.coefficients(analysis.terms), _design(columns, analysis.terms)
-    likelihood = likelihoods.cox(design, columns[analysis.time], columns[analysis.event] == 1, weights)
-    scale = float((yield [weights.sum()])[0]) / rows if analysis.weights else 1
-    fit = yield from _explain_errors(
-        maximize(likelihood, np.zeros(len(names)), events * scale), names, options, has_intercept=False
-    )
-    details: dict[str, Cell] = {"time": analysis.time, "event": analysis.event}
-    details |= {"events": events if rows - events >= MIN_ROWS else HIDDEN, "log_likelihood": fit.likelihood}
-    covariance = (yield from sandwich(likelihood, fit)) if analysis.is_robust else fit.covariance
+    options = columns.options
+    weights = _weights(analysis, columns)
+    names = options.coefficients(analysis.terms)
+    design = _design(columns, analysis.terms)
+    is_event = columns[analysis.event] == 1
+    likelihood = likelihoods.cox(design, times=columns[analysis.time], is_event=is_event, weights=weights)
+
+    mean_weight = 1.0
+    if analysis.weights:
+        (total_weight,) = yield [weights.sum()]
+        mean_weight = float(total_weight) / rows
+
+    fitting = maximize(likelihood, start=np.zeros(len(names)), weight=events * mean_weight)
+    fit = yield from _explain_errors(fitting, names, options, has_intercept=False)
+    covariance = fit.covariance
+    if analysis.is_robust:
+        covariance = yield from sandwich(likelihood, fit)
+
+    censored = rows - events
+    details: dict[str, Cell] = {
+        "time": analysis.time,
+        "event": analysis.event,
+        "events": events if censored >= MIN_ROWS else HIDDEN,
+        "log_likelihood": fit.likelihood,
+    }
     table = _table(analysis, options, fit.estimates, covariance, details)
+
     if analysis.ph_test:
-        table.tests.extend((yield from proportional_hazards_tests(likelihood, fit, events, _places(analysis, options))))
+        tests = yield from proportional_hazards_tests(likelihood, fit, events, _term_slices(analysis, options))
+        table.tests.extend(tests)
     return table
 
 
 def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int) -> Sums[ResultTable]:
     """Fit on centered columns, so that a large offset costs no digits, and transform the intercept back."""
-    options, by_site, weights = columns.options, analysis.by_site, _weights(analysis, columns)
+    options = columns.options
+    by_site = analysis.by_site
+    weights = _weights(analysis, columns)
     names = options.coefficients(analysis.terms)
-    design, outcome = _design(columns, analysis.terms), columns[analysis.outcome].astype(np.float64)
+    design = _design(columns, analysis.terms)
+    outcome = columns[analysis.outcome].astype(np.float64)
+
     if by_site:
-        total, sites = yield [outcome.sum(), np.array(len(columns) > 0)]
-        design, means, intercepts = likelihoods.center(design, weights), np.empty(0), int(sites)
+        has_rows = len(columns) > 0
+        outcome_total, sites_with_rows = yield [outcome.sum(), np.array(has_rows)]
+        design = likelihoods.center(design, weights)
+        column_means = np.empty(0)
+        intercepts = int(sites_with_rows)
     else:
-        total, sums = yield [outcome.sum(), design.sum(axis=0)]
-        means, intercepts = sums / rows, 1
-        design = np.column_stack([np.ones(len(design)), design - means])
-    mean = float(total) / rows
-    likelihood, fitting = yield from _prepare_glm(analysis, columns, design, rows, mean)
+        outcome_total, column_totals = yield [outcome.sum(), design.sum(axis=0)]
+        column_means = column_totals / rows
+        intercepts = 1
+        design = np.column_stack([np.ones(len(design)), design - column_means])
+    outcome_mean = float(outcome_total) / rows
+
+    likelihood, fitting = yield from _prepare_glm(analysis, columns, design, rows, mean=outcome_mean)
     fit = yield from _explain_errors(fitting, names, options, has_intercept=not by_site)
-    covariance = ((yield from sandwich(likelihood, fit)) if analysis.is_robust else fit.covariance).copy()
     estimates = fit.estimates.copy()
+    covariance = fit.covariance.copy()
+    if analysis.is_robust:
+        covariance = yield from sandwich(likelihood, fit)
+
     if not by_site:
-        origin = np.concatenate([[1.0], -means])
-        estimates[0] = dot(origin, estimates) + (mean if isinstance(analysis, Linear) else 0)
-        covariance[0] = covariance[:, 0] = column = multiply(covariance, origin)
-        covariance[0, 0] = dot(origin, column)
+        outcome_shift = outcome_mean if isinstance(analysis, Linear) else 0
+        _uncenter_intercept(estimates, covariance, column_means, outcome_shift)
+
     details: dict[str, Cell] = {"outcome": analysis.outcome, "by_site": by_site}
     if isinstance(analysis, Linear):
-        if (df := rows - len(names) - intercepts) < 1:
+        residual_df = rows - len(names) - intercepts
+        if residual_df < 1:
             raise AnalysisError("too few complete rows for an intercept at each site; remove by_site")
-        variance = -2 * fit.likelihood / df
-        covariance *= 1 if analysis.is_robust else variance
-        details |= {"residual_df": df, "residual_sd": math.sqrt(variance)}
+
+        variance = -2 * fit.likelihood / residual_df  # the likelihood is minus half the residual sum of squares
+        if not analysis.is_robust:
+            covariance *= variance
+        details["residual_df"] = residual_df
+        details["residual_sd"] = math.sqrt(variance)
     else:
-        details |= {"events": events} if isinstance(analysis, Logistic) else {}
+        if isinstance(analysis, Logistic):
+            details["events"] = events
         details["log_likelihood"] = fit.likelihood
-    if exposure := getattr(analysis, "exposure", None):
-        details["exposure"] = exposure
+
+    if isinstance(analysis, Poisson) and analysis.exposure:
+        details["exposure"] = analysis.exposure
     return _table(analysis, options, estimates, covariance, details)
+
+
+def _uncenter_intercept(estimates: Floats, covariance: Floats, column_means: Floats, outcome_shift: float) -> None:
+    """Transform, in place, the intercept of a fit on centered columns to the intercept of the original columns."""
+    origin = np.concatenate([[1.0], -column_means])  # the centered row in which all original columns are 0
+    estimates[0] = dot(origin, estimates) + outcome_shift
+
+    intercept_covariances = multiply(covariance, origin)
+    covariance[0] = intercept_covariances
+    covariance[:, 0] = intercept_covariances
+    covariance[0, 0] = dot(origin, intercept_covariances)
 
 
 def _prepare_glm(
     analysis: Glm, columns: Columns, design: Floats, rows: int, mean: float
 ) -> Sums[tuple[Likelihood, Sums[Fit]]]:
-    """Return this site's share of the likelihood, and the generator that maximizes the total."""
-    by_site, start, weights = analysis.by_site, np.zeros(design.shape[1]), _weights(analysis, columns)
+    """Return this site's share of the likelihood, and the generator that maximizes the total.
+
+    ``rows`` is the number of rows, and ``mean`` the mean outcome, over all sites.
+    """
+    by_site = analysis.by_site
+    start = np.zeros(design.shape[1])
+    weights = _weights(analysis, columns)
     outcome = columns[analysis.outcome].astype(np.float64)
+
     if isinstance(analysis, Linear):
-        likelihood = likelihoods.linear(
-            design, likelihoods.center(outcome, weights) if by_site else outcome - mean, weights
-        )
-        return likelihood, least_squares(likelihood, len(start))
-    size = float((yield [weights.sum()])[0]) if analysis.weights else rows
+        if by_site:
+            centered_outcome = likelihoods.center(outcome, weights)
+        else:
+            centered_outcome = outcome - mean
+        likelihood = likelihoods.linear(design, centered_outcome, weights)
+        return likelihood, least_squares(likelihood, size=len(start))
+
+    total_weight = float(rows)
+    if analysis.weights:
+        (summed_weights,) = yield [weights.sum()]
+        total_weight = float(summed_weights)
+
     if isinstance(analysis, Logistic):
-        start[0] = 0 if by_site else _approximate_log(mean / (1 - mean))
+        if not by_site:
+            start[0] = _approximate_log(mean / (1 - mean))
         likelihood = likelihoods.logistic(design, outcome, weights, by_site)
-        return likelihood, maximize(likelihood, start, size * mean * (1 - mean))
-    rate, offset = mean, np.zeros(len(columns))
-    if exposure := getattr(analysis, "exposure", None):
-        rate, offset = mean * rows / float((yield [columns[exposure].sum()])[0]), np.log(columns[exposure])
-    start[0] = 0 if by_site else _approximate_log(rate)
-    arguments = design, outcome, weights, offset, by_site
-    approximation = likelihoods.poisson_approximation(*arguments) if mean > _LARGE_MEAN_COUNT else None
-    likelihood = likelihoods.poisson(*arguments)
-    return likelihood, maximize(likelihood, start, size * mean, approximation)
+        return likelihood, maximize(likelihood, start, weight=total_weight * mean * (1 - mean))
+
+    rate = mean
+    offset = np.zeros(len(columns))
+    if isinstance(analysis, Poisson) and analysis.exposure:
+        exposures = columns[analysis.exposure]
+        (total_exposure,) = yield [exposures.sum()]
+        rate = mean * rows / float(total_exposure)
+        offset = np.log(exposures)
+    if not by_site:
+        start[0] = _approximate_log(rate)
+
+    approximation = None
+    if mean > _LARGE_MEAN_COUNT:
+        approximation = likelihoods.poisson_approximation(design, outcome, weights, offset, by_site)
+    likelihood = likelihoods.poisson(design, outcome, weights, offset, by_site)
+    return likelihood, maximize(likelihood, start, weight=total_weight * mean, approximation=approximation)
 
 
 def describe_model(analysis: Regression, options: Options) -> str:
     """Return what was modelled, without which the estimates can't be read."""
-    outcome = getattr(analysis, "outcome", getattr(analysis, "event", ""))
-    sentences = [f"Event: {options.labels(outcome)[1]}."] if outcome in options.categories else []
-    if references := [options.labels(term)[0] for term in analysis.terms if term in options.categories]:
+    sentences = []
+    outcome = outcome_column(analysis)
+    if outcome in options.categories:
+        event = options.labels(outcome)[1]
+        sentences.append(f"Event: {event}.")
+
+    references = [options.labels(term)[0] for term in analysis.terms if term in options.categories]
+    if references:
         sentences.append(f"Reference: {', '.join(references)}.")
-    if options.version > 1:
-        facts = {
-            "Per unit": ", ".join(term for term in analysis.terms if term in options.numbers),
-            **{key.capitalize(): getattr(analysis, key, None) for key in ("time", "exposure", "weights")},
-            "Standard errors": "robust" * analysis.is_robust,
-        }
-        sentences += [f"{heading}: {text}." for heading, text in facts.items() if text]
+    if options.version == 1:
+        return " ".join(sentences)
+
+    numbers = [term for term in analysis.terms if term in options.numbers]
+    if numbers:
+        sentences.append(f"Per unit: {', '.join(numbers)}.")
+    if isinstance(analysis, Cox):
+        sentences.append(f"Time: {analysis.time}.")
+    if isinstance(analysis, Poisson) and analysis.exposure:
+        sentences.append(f"Exposure: {analysis.exposure}.")
+    if analysis.weights:
+        sentences.append(f"Weights: {analysis.weights}.")
+    if analysis.is_robust:
+        sentences.append("Standard errors: robust.")
     return " ".join(sentences)
 
 
@@ -185,44 +290,65 @@ def _approximate_log(value: float) -> float:
     """Return a starting value that has the same bits on every machine, which ``math.log`` does not promise."""
     mantissa, exponent = math.frexp(value)
     ratio = (mantissa - 1) / (mantissa + 1)
-    return exponent * _LOG_2 + 2 * ratio * (1 + ratio * ratio / 3)
+    log_mantissa = 2 * ratio * (1 + ratio * ratio / 3)  # the first two terms of the series of 2 * atanh(ratio)
+    return exponent * _LOG_2 + log_mantissa
 
 
 def _design(columns: Columns, terms: list[str]) -> Floats:
-    def coded(name: str) -> list[Floats]:
-        if name in options.numbers:
-            return [columns[name]]
-        return [columns[name] == code for code in range(1, len(options.levels(name)))]
+    """Return the design matrix without an intercept, of shape (rows, coefficients)."""
+    design_columns = []
+    for term in terms:
+        encoded_factors = [_encode_factor(columns, name) for name in columns.options.factors(term)]
+        for combination in itertools.product(*encoded_factors):
+            design_columns.append(math.prod(combination))
+    return np.array(design_columns, np.float64).T
 
-    options = columns.options
-    products = (each for term in terms for each in itertools.product(*map(coded, options.factors(term))))
-    return np.array([math.prod(each) for each in products], np.float64).T
+
+def _encode_factor(columns: Columns, name: str) -> list[Floats]:
+    """Return a number as it is, and a category as an indicator for each level after the reference level."""
+    if name in columns.options.numbers:
+        return [columns[name]]
+
+    codes = columns.options.codes(name)
+    return [columns[name] == code for code in codes[1:]]
 
 
-def _places(analysis: Regression, options: Options) -> dict[str, slice]:
-    """Return each term's coefficients among those without the intercept."""
-    ends = [0, *itertools.accumulate(len(options.coefficients([term])) for term in analysis.terms)]
-    return {term: slice(*place) for term, place in zip(analysis.terms, itertools.pairwise(ends), strict=True)}
+def _term_slices(analysis: Regression, options: Options) -> dict[str, slice]:
+    """Return the indices of each term's coefficients. The intercept is not counted."""
+    slices = {}
+    start = 0
+    for term in analysis.terms:
+        end = start + len(options.coefficients([term]))
+        slices[term] = slice(start, end)
+        start = end
+    return slices
 
 
 def _explain_errors(fit: Sums[Fit], names: list[str], options: Options, *, has_intercept: bool) -> Sums[Fit]:
-    """Values have been summed by then, so the advice must not change the rows."""
-    remedies = "remove it", "remove it, or check it for extreme values"
-    if options.version > 1:
-        remedies = (_KEEP_ROWS,) * 2
+    """Run a fit, and turn its failure into an AnalysisError that names the coefficient and a remedy."""
+    if options.version > 1:  # a failed fit has already summed values, so the remedy must not change the rows
+        collinearity_remedy = _KEEP_ROWS
+        separation_remedy = _KEEP_ROWS
+    else:
+        collinearity_remedy = "remove it"
+        separation_remedy = "remove it, or check it for extreme values"
+
+    intercepts = 1 if has_intercept else 0
     try:
         return (yield from fit)
     except SingularError as error:
+        name = names[error.index - intercepts]
         scope = "" if has_intercept else " within every site"
         raise AnalysisError(
-            f"collinearity: {names[error.index - has_intercept]} is constant{scope}, or (almost) a linear combination "
-            f"of the terms before it; {remedies[0]}"
+            f"collinearity: {name} is constant{scope}, or (almost) a linear combination "
+            f"of the terms before it; {collinearity_remedy}"
         ) from None
     except DivergenceError as error:
-        name = names[int(np.argmax(error.growth[int(has_intercept) :]))]
+        fastest_growing = int(np.argmax(error.growth[intercepts:]))
+        name = names[fastest_growing]
         raise AnalysisError(
             f"separation: the estimate of {name} grows without limit. Alone or with other terms, it predicts the "
-            f"outcome of some rows perfectly; {remedies[1]}"
+            f"outcome of some rows perfectly; {separation_remedy}"
         ) from None
 
 
@@ -230,11 +356,19 @@ def _table(
     analysis: Regression, options: Options, estimates: Floats, covariance: Floats, details: dict[str, Cell]
 ) -> ResultTable:
     names = options.coefficients(analysis.terms)
-    first, errors = len(estimates) - len(names), np.sqrt(covariance.diagonal().clip(0))
-    columns = {"term": ["intercept"] * first + names, "estimate": estimates.tolist(), "std_error": errors.tolist()}
+    intercepts = len(estimates) - len(names)  # 0 or 1
+    if intercepts:
+        names = ["intercept", *names]
+
+    variances = covariance.diagonal().clip(min=0)
+    columns = {"term": names, "estimate": estimates.tolist(), "std_error": np.sqrt(variances).tolist()}
     if note := describe_model(analysis, options):
         details["note"] = note
     if options.version == 1:
-        return ResultTable(columns, details=details)
-    tests = [*wald_tests(estimates[first:], covariance[first:, first:], _places(analysis, options))]
-    return ResultTable(columns, details=details, covariance=covariance.tolist(), tests=tests)
+        return ResultTable(columns=columns, details=details)
+
+    term_estimates = estimates[intercepts:]
+    term_covariance = covariance[intercepts:, intercepts:]
+    slices = _term_slices(analysis, options)
+    tests = list(wald_tests(term_estimates, term_covariance, slices))
+    return ResultTable(columns=columns, details=details, covariance=covariance.tolist(), tests=tests)

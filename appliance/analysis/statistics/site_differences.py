@@ -1,6 +1,7 @@
 """Tells how the sites differ: which have values, which have dates, and which stand apart from the others.
 
-Each site compares itself with the totals, by the rule of training. Only the number of sites that differ is summed.
+Each site compares itself with the totals, by the rule that training studies use (``column_comparison``). Only the
+number of sites that differ is summed.
 """
 
 import math
@@ -16,117 +17,238 @@ from appliance.analysis.interface import AnalysisError, SiteRows, Sums
 from appliance.analysis.statistics.columns import MAX_MAGNITUDE, Columns
 from appliance.analysis.statistics.conditions import Value, bounds_of
 from appliance.analysis.statistics.differencing import RowSet, column_families
-from appliance.analysis.statistics.methods import Count, Glm, Summary
+from appliance.analysis.statistics.methods import Count, Cox, Glm, Summary, Survival
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import is_few
 
 CAUTION = "Repeating the study after correcting only a few rows would reveal those rows to the members."
-_UNIT_RATIO, _TIME_RATIO = 4, 8
-_YEARS, _MIN_DIGIT_DATE = (1800, 2200), 10**5
+_UNIT_RATIO = 4
+_TIME_RATIO = 8
+_MIN_YEAR = 1800
+_MAX_YEAR = 2200
+_MIN_DIGIT_DATE = 10**5
+"""A number of this size looks like a date without hyphens, such as 20210101."""
+_MAX_FORMATTED_DAYS = 5e5
 
 
 @dataclass(frozen=True, slots=True)
 class Coverage:
-    """The number of sites: in all, and by declared column, of those with values and of those with dates."""
+    """How many sites have data in each declared column.
+
+    Attributes:
+        sites: the number of all sites.
+        with_values: for each column, the number of sites that have a value in the column.
+        with_dates: for each column, the number of sites at which the column holds dates.
+    """
 
     sites: int
     with_values: dict[str, int]
     with_dates: dict[str, int]
 
     def warnings(self, column: str) -> Iterator[str]:
-        if (count := self.with_values[column]) < self.sites:
+        count = self.with_values[column]
+        if count < self.sites:
             yield f"{column} has values at only {count} of {self.sites} sites."
-        if 0 < (dates := self.with_dates[column]) < count:
+
+        dates = self.with_dates[column]
+        if 0 < dates < count:
             yield f"{column} holds dates at {dates} of {count} sites, and numbers, read as days since 1970, at others."
 
 
 def count_sites(rows: SiteRows, columns: Columns, options: Options) -> Sums[Coverage]:
-    """Raises AnalysisError if the study compares a column of dates with a year, or one of numbers with a date."""
+    """Count the sites that have values, and the sites that have dates, in each declared column.
+
+    Raises AnalysisError if the study compares a column of dates with a year, or a column of numbers with a date.
+    """
     names = [*options.declared_numbers, *options.declared_categories]
     has_dates = [name in options.numbers and rows.holds_dates(name) for name in names]
-    sites, values, dates = yield [1, [columns.has_values([name]).any() for name in names], has_dates]
-    coverage = Coverage(int(sites), *(dict(zip(names, each.tolist(), strict=True)) for each in (values, dates)))
+    has_values = [columns.has_values([name]).any() for name in names]
+    sites, value_totals, date_totals = yield [1, has_values, has_dates]
+    with_values = dict(zip(names, value_totals.tolist(), strict=True))
+    with_dates = dict(zip(names, date_totals.tolist(), strict=True))
+
     for column, bound in _bounds(options):
+        holds_dates = bool(with_dates.get(column))
         if isinstance(bound, str):
-            if not coverage.with_dates.get(column):
+            if not holds_dates:
                 raise AnalysisError(f"the study compares {column} with the date {bound}, but no site has dates in it")
-        elif coverage.with_dates.get(column) and (_YEARS[0] <= bound <= _YEARS[1] or bound >= _MIN_DIGIT_DATE):
-            raise AnalysisError(f'{column} holds dates; instead of {bound}, write a date such as "2021-01-01"')
-    return coverage
+        elif holds_dates:
+            looks_like_date = _MIN_YEAR <= bound <= _MAX_YEAR or bound >= _MIN_DIGIT_DATE
+            if looks_like_date:
+                raise AnalysisError(f'{column} holds dates; instead of {bound}, write a date such as "2021-01-01"')
+
+    return Coverage(sites=int(sites), with_values=with_values, with_dates=with_dates)
 
 
 def _bounds(options: Options) -> Iterator[tuple[str, Value]]:
-    for where in (options.where, *(each.where for each in options.analyses)):
-        yield from ((name, x) for name, each in where.items() if name in options.numbers for x in bounds_of(each))
+    """Yield a numeric column and a value for each comparison in the study's conditions and cuts."""
+    conditions = list(options.where.items())
+    for analysis in options.analyses:
+        conditions += analysis.where.items()
+
+    for column, condition in conditions:
+        if column in options.numbers:
+            for bound in bounds_of(condition):
+                yield column, bound
+
     for derived in options.derived.values():
-        yield from ((derived.of, cut) for cut in derived.cuts or () if not derived.is_computed)
+        if derived.cuts and not derived.is_computed:
+            for cut in derived.cuts:
+                yield derived.of, cut
 
 
 def comparison_sets(options: Options, rows: Mapping[str, Columns]) -> dict[str, RowSet]:
-    """Return the rows in which each number is compared: if possible, those of a table that sums it anyway."""
+    """Return the rows in which each number is compared: if possible, the rows of a table that sums it anyway."""
+    glms = [analysis for analysis in options.analyses if isinstance(analysis, Glm)]
+    summaries = [analysis for analysis in options.analyses if isinstance(analysis, Summary)]
+    others = [analysis for analysis in options.analyses if not isinstance(analysis, Glm | Summary | Count)]
+
     sets: dict[str, RowSet] = {}
-    tables = (each for each in options.analyses if not isinstance(each, Count))
-    for analysis in sorted(tables, key=lambda each: (not isinstance(each, Glm), not isinstance(each, Summary))):
-        for name in options.used_columns(analysis):
-            # A derived number may have another unit although its sources don't, as a time between two dates.
-            is_difference = name in options.numbers and len(options.sources(name)) > 1
-            for column in [name] if is_difference else options.sources(name):
-                if column in options.numbers and column not in sets:
-                    own = rows[analysis.name]
-                    sets[column] = RowSet(
-                        own, column_families(own, [column]), analysis.name, (), (column,), dispensability=3
-                    )
+    for analysis in [*glms, *summaries, *others]:
+        analysis_rows = rows[analysis.name]
+        for column in _compared_columns(options.used_columns(analysis), options):
+            if column not in sets:
+                sets[column] = RowSet(
+                    columns=analysis_rows,
+                    families=column_families(analysis_rows, [column]),
+                    scope=analysis.name,
+                    levels=(),
+                    present=(column,),
+                    dispensability=3,  # withheld before any mean of a summary
+                )
     return sets
 
 
+def _compared_columns(used: list[str], options: Options) -> list[str]:
+    """Return the numeric sources of the used columns. A difference of two columns stands in for its sources."""
+    compared = []
+    for name in used:
+        sources = options.sources(name)
+        # A derived number may have another unit although its sources don't, as a time between two dates.
+        is_difference = name in options.numbers and len(sources) > 1
+        if is_difference:
+            compared.append(name)
+        else:
+            compared += [source for source in sources if source in options.numbers]
+    return compared
+
+
 def compare_sites(rows: SiteRows, sets: Mapping[str, RowSet]) -> Sums[dict[str, int]]:
-    """Return the number of sites that stand apart in each column. Such a site warns its own operator of the means."""
-    if not (sets := {name: each for name, each in sets.items() if not each.is_withheld}):
+    """Return the number of sites that stand apart in each column. Each of them tells its own operator the means."""
+    compared = {name: row_set.columns for name, row_set in sets.items() if not row_set.is_withheld}
+    if not compared:
         return {}
-    values = {name: each.columns[name][each.columns.has_values([name])] for name, each in sets.items()}
-    counts = yield [np.sum(each.columns.telling_rows(name), axis=1) for name, each in sets.items()]
-    sizes = {name: int(each[0]) for name, each in zip(sets, counts, strict=True) if not any(map(is_few, each))}
-    if not (sizes := {name: size for name, size in sizes.items() if size}):
+    sizes = yield from _count_summable(compared)
+    if not sizes:
         return {}
-    views = {name: _views(values[name]) for name in sizes}
-    totals = yield [np.array([[each.sum(), np.square(each).sum()] for each in view]) for view in views.values()]
-    options, flags = next(iter(sets.values())).columns.options, []
-    times = [getattr(each, "time", None) for each in options.analyses]
-    times += [options.sources(time)[0] for time in times if time and len(options.sources(time)) == 1]
-    for (name, size), total in zip(sizes.items(), totals, strict=True):
-        plain, logarithms = (_compare(own, size, sums) for own, sums in zip(views[name], total.tolist(), strict=True))
-        is_rescaled = plain and logarithms and _is_rescaled(plain, logarithms, is_time=name in times)
-        flags.append(bool(plain and (is_outlying(plain, logarithms) or is_rescaled)))
-        if plain is not None and flags[-1]:
-            here, others = (_format(each, is_date=rows.holds_dates(name)) for each in (plain.mean, plain.other_mean))
-            rows.warn(
-                f"{name} has a mean of {here} here and {others} at the other sites, perhaps by its unit, or by a code "
-                f"such as 999 for a missing value. {CAUTION}"
-            )
+
+    views = {name: _values_and_logarithms(compared[name], name) for name in sizes}
+    totals = yield [np.array([_power_sums(values), _power_sums(logarithms)]) for values, logarithms in views.values()]
+
+    flags = []
+    for name, total in zip(sizes, totals, strict=True):
+        values, logarithms = views[name]
+        value_sums, logarithm_sums = total.tolist()
+        plain = _compare(values, sizes[name], value_sums)
+        logarithmic = _compare(logarithms, sizes[name], logarithm_sums)
+
+        is_time = name in _time_columns(compared[name].options)
+        if plain is not None and _stands_apart(plain, logarithmic, is_time=is_time):
+            flags.append(True)
+            _warn_operator(rows, name, plain)
+        else:
+            flags.append(False)
+
     (differing,) = yield [flags]
     return dict(zip(sizes, differing.tolist(), strict=True))
 
 
-def _views(values: NDArray[np.float64]) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    values = values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE)  # only those that a table sums itself are validated
-    return values, np.sign(values) * np.log1p(abs(values))
+def _count_summable(compared: Mapping[str, Columns]) -> Sums[dict[str, int]]:
+    """Return each column's total number of values. Omit a column that is empty, or whose sum would disclose rows."""
+    totals = yield [np.sum(columns.telling_rows(name), axis=1) for name, columns in compared.items()]
+
+    sizes = {}
+    for name, counts in zip(compared, totals, strict=True):
+        value_count = int(counts[0])
+        would_disclose = any(is_few(count) for count in counts)
+        if value_count and not would_disclose:
+            sizes[name] = value_count
+    return sizes
+
+
+def _values_and_logarithms(columns: Columns, name: str) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    """Return a column's present values, and their signed logarithms."""
+    values = columns[name][columns.has_values([name])]
+    values = values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE)  # only the columns that a table sums itself are validated
+    logarithms = np.sign(values) * np.log1p(abs(values))
+    return values, logarithms
+
+
+def _power_sums(values: NDArray[np.float64]) -> list[float]:
+    """Return the sum and the sum of squares."""
+    return [values.sum(), np.square(values).sum()]
+
+
+def _time_columns(options: Options) -> set[str]:
+    """Return the columns of survival times, and the source of each time that is derived from a single column."""
+    times = set()
+    for analysis in options.analyses:
+        if isinstance(analysis, Survival | Cox):
+            times.add(analysis.time)
+            sources = options.sources(analysis.time)
+            if len(sources) == 1:
+                times.update(sources)
+    return times
 
 
 def _compare(own: NDArray[np.float64], size: int, sums: list[float]) -> ColumnComparison | None:
+    """Compare this site's values with the ``_power_sums`` of all ``size`` values; None if either side has too few."""
     if len(own) < MIN_ROWS:
         return None
-    mean = sums[0] / size
-    pooled = size, 0, mean, math.sqrt(max(sums[1] / size - mean * mean, 0))
+
+    total, sum_of_squares = sums
+    mean = total / size
+    variance = max(sum_of_squares / size - mean * mean, 0)
+
+    # compare_column reads the count, the mean and the standard deviation, and ignores the second field.
+    pooled = size, 0, mean, math.sqrt(variance)
     statistics = len(own), 0, float(own.mean()), float(own.std())
-    return compare_column(statistics, pooled, is_included=True, is_binary=bool(np.isin(own, (0, 1)).all()))
+    is_binary = bool(np.isin(own, (0, 1)).all())
+    return compare_column(statistics, pooled, is_included=True, is_binary=is_binary)
+
+
+def _stands_apart(values: ColumnComparison, logarithms: ColumnComparison | None, *, is_time: bool) -> bool:
+    if is_outlying(values, logarithms):
+        return True
+    return logarithms is not None and _is_rescaled(values, logarithms, is_time=is_time)
 
 
 def _is_rescaled(values: ColumnComparison, logarithms: ColumnComparison, *, is_time: bool) -> bool:
-    """The rule of training misses times, which are too skewed, and a unit that several sites share."""
+    """Return whether this site's mean and the other sites' mean differ by a factor that suggests another unit.
+
+    ``is_outlying`` misses times, which are too skewed, and a unit that several sites share.
+    """
     low, high = sorted((values.mean, values.other_mean))
-    is_separate = not values.is_binary and logarithms.distance > MAX_Z_SCORE * logarithms.std
-    return (is_separate and 0 <= _UNIT_RATIO * low < high) or (is_time and _TIME_RATIO * low < high)
+    if is_time and _TIME_RATIO * low < high:
+        return True
+    if values.is_binary:
+        return False
+
+    is_separate = logarithms.distance > MAX_Z_SCORE * logarithms.std
+    return is_separate and 0 <= _UNIT_RATIO * low < high
+
+
+def _warn_operator(rows: SiteRows, name: str, comparison: ColumnComparison) -> None:
+    is_date = rows.holds_dates(name)
+    own_mean = _format(comparison.mean, is_date=is_date)
+    other_mean = _format(comparison.other_mean, is_date=is_date)
+    rows.warn(
+        f"{name} has a mean of {own_mean} here and {other_mean} at the other sites, perhaps by its unit, or by a code "
+        f"such as 999 for a missing value. {CAUTION}"
+    )
 
 
 def _format(mean: float, *, is_date: bool) -> str:
-    return str(date(1970, 1, 1) + timedelta(mean)) if is_date and abs(mean) < 5e5 else f"{mean:.5g}"
+    if is_date and abs(mean) < _MAX_FORMATTED_DAYS:
+        return str(date(1970, 1, 1) + timedelta(days=mean))
+    return f"{mean:.5g}"

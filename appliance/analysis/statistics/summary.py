@@ -1,8 +1,8 @@
 """Counts of rows, and the summary table ("Table 1")."""
 
 import math
+from collections.abc import Sequence
 from functools import partial
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,8 @@ _STATISTICS = ("mean", "sd", "q1", "median", "q3")
 _COLUMNS = ("variable", "level", "group", "count", "missing", "percent", *_STATISTICS)
 _ALL = -1
 """The index of the overall group: margins come last in a suppressed table."""
+_WITH_VALUE = 0
+"""The row of a number's ``_count_values`` that counts all rows with a value."""
 _Row = dict[str, Cell]
 
 
@@ -28,33 +30,49 @@ def plan_count(analysis: Count, columns: Columns) -> Sums[Plan]:
     (sizes,) = yield [columns.count(analysis.by)]
 
     def compute() -> Sums[ResultTable]:
-        yield from ()
-        rows = _size_rows(_group_names(columns.options, analysis.by, sizes), sizes)
-        return ResultTable({key: [row[key] for row in rows] for key in ("group", "count")}, details={"by": analysis.by})
+        yield from ()  # a generator that needs no further sum
+        groups = _group_names(columns.options, analysis.by, sizes)
+        rows = _size_rows(groups, sizes)
+        return ResultTable(columns=_to_columns(rows, keys=("group", "count")), details={"by": analysis.by})
 
-    return Plan([], compute)
+    return Plan(sets=[], compute=compute)
 
 
 def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
-    options, by, variables = columns.options, analysis.by, columns.options.variables(analysis)
-    sizes, *totals = yield [columns.count(by), *(_count_values(columns, name, by) for name in variables)]
+    options = columns.options
+    by = analysis.by
+    variables = options.variables(analysis)
+    local_counts = [_count_values(columns, name, by) for name in variables]
+    sizes, *total_counts = yield [columns.count(by), *local_counts]
     if sizes.sum() < MIN_ROWS:
         raise AnalysisError(f"fewer than {MIN_ROWS} rows are selected; check where, or add sites")
-    counts, groups = dict(zip(variables, totals, strict=True)), [*_group_names(options, by, sizes)]
-    sets = {
-        (name, group): RowSet(
-            columns,
-            column_families(columns, [name]),
-            analysis.name,
-            ((by, group),) if by and group != _ALL else (),
-            (name,),
-            dispensability=1 if group == _ALL else 2,
-        )
-        for name in variables
-        if name in options.numbers
-        for group in _summable_groups(counts[name], groups)
-    }
-    return Plan([*sets.values()], partial(_summary_table, analysis, columns, sizes, counts, sets))
+
+    counts = dict(zip(variables, total_counts, strict=True))
+    groups = list(_group_names(options, by, sizes))
+    sets = {}
+    for name in variables:
+        if name in options.numbers:
+            for group in _summable_groups(counts[name], groups):
+                sets[name, group] = _row_set(analysis, columns, name, group)
+
+    compute = partial(_summary_table, analysis, columns, sizes, counts, sets)
+    return Plan(sets=list(sets.values()), compute=compute)
+
+
+def _row_set(analysis: Summary, columns: Columns, name: str, group: int) -> RowSet:
+    """Return the rows behind a number's mean in a group. A group's mean is withheld before the overall mean."""
+    levels: tuple[tuple[str, int], ...] = ()
+    if analysis.by and group != _ALL:
+        levels = ((analysis.by, group),)
+
+    return RowSet(
+        columns=columns,
+        families=column_families(columns, [name]),
+        scope=analysis.name,
+        levels=levels,
+        present=(name,),
+        dispensability=1 if group == _ALL else 2,
+    )
 
 
 def _summary_table(
@@ -64,101 +82,227 @@ def _summary_table(
     counts: dict[str, NDArray[np.int64]],
     sets: dict[tuple[str, int], RowSet],
 ) -> Sums[ResultTable]:
-    options, by = columns.options, analysis.by
-    groups, codes = _group_names(options, by, sizes), columns.groups(by)[0]
-    described = yield from together(
-        {
-            (name, group): _describe(
-                columns[name][columns.has_values([name]) & ((codes == group) | (group == _ALL))],
-                int(counts[name][0].sum() if group == _ALL else counts[name][0, group]),
-                has_moments=not each.is_withheld,
-            )
-            for (name, group), each in sets.items()
-        }
-    )
+    """Compute the statistics of the numbers, and return the table with its small counts suppressed.
+
+    Args:
+        sizes: the total number of rows in each group.
+        counts: the totals of ``_count_values`` for each variable.
+        sets: the rows that may be described, by number and group.
+    """
+    options = columns.options
+    by = analysis.by
+    statistics = yield from _describe_numbers(columns, by, counts, sets)
+
+    groups = _group_names(options, by, sizes)
     rows = [{"variable": "rows", **row} for row in _size_rows(groups, sizes)]
-    for name, own in counts.items():
-        is_number = name in options.numbers
-        present = own[:1] if is_number else own
-        shown, missing = _suppress(
-            present, sizes, len(groups) - 1 or 1, is_transposed=not is_number and name < (by or "")
-        )
-        for index, level in enumerate([None] if is_number else map(format_value, options.levels(name))):
-            for group, group_name in groups.items():
-                count = shown[index][group]
-                row: _Row = {"variable": name, "level": level, "group": group_name, "count": count}
-                if not is_number and isinstance(count, int) and isinstance(size := shown[-1][group], int):
-                    row["percent"] = 100 * count / size
-                rows.append(row | {"missing": missing[group]} | described.get((name, group), {}))
+    is_mean_withheld = False
+    for name, variable_counts in counts.items():
+        if name in options.numbers:
+            number_rows = _number_rows(name, variable_counts, sizes, groups, statistics)
+            rows += number_rows
+            if any("mean" not in row for row in number_rows):
+                is_mean_withheld = True
+        else:
+            rows += _category_rows(name, variable_counts, sizes, groups, options=options, by=by)
+
     details: dict[str, Cell] = {"by": by}
-    if any(row["variable"] in options.numbers and "mean" not in row for row in rows[len(groups) :]):
+    if is_mean_withheld:
         details["note"] = f"A mean is withheld if it, or its difference from others, covers under {MIN_ROWS} rows."
-    return ResultTable({key: [row.get(key) for row in rows] for key in _COLUMNS}, details=details)
+    return ResultTable(columns=_to_columns(rows, keys=_COLUMNS), details=details)
+
+
+def _describe_numbers(
+    columns: Columns, by: str | None, counts: dict[str, NDArray[np.int64]], sets: dict[tuple[str, int], RowSet]
+) -> Sums[dict[tuple[str, int], _Row]]:
+    """Return the statistics of each number and group in ``sets``."""
+    group_of_row, _ = columns.groups(by)
+    parts = {}
+    for (name, group), row_set in sets.items():
+        mask = columns.has_values([name])
+        value_counts = counts[name][_WITH_VALUE]
+        if group == _ALL:
+            count = int(value_counts.sum())
+        else:
+            count = int(value_counts[group])
+            mask = mask & (group_of_row == group)
+
+        parts[name, group] = _describe(columns[name][mask], count, has_moments=not row_set.is_withheld)
+    return together(parts)
+
+
+def _number_rows(
+    name: str,
+    counts: NDArray[np.int64],
+    sizes: NDArray[np.int64],
+    groups: dict[int, str],
+    statistics: dict[tuple[str, int], _Row],
+) -> list[_Row]:
+    """Return a number's row for each group."""
+    present = np.array([counts[_WITH_VALUE]])
+    shown, missing = _suppress(present, sizes, groups, is_transposed=False)
+    shown_counts = shown[0]
+
+    rows = []
+    for group, group_name in groups.items():
+        row: _Row = {"variable": name, "group": group_name, "count": shown_counts[group], "missing": missing[group]}
+        row.update(statistics.get((name, group), {}))
+        rows.append(row)
+    return rows
+
+
+def _category_rows(
+    name: str,
+    counts: NDArray[np.int64],
+    sizes: NDArray[np.int64],
+    groups: dict[int, str],
+    *,
+    options: Options,
+    by: str | None,
+) -> list[_Row]:
+    """Return a category's row for each level and group. A percentage needs a shown count and a shown group size."""
+    is_transposed = by is not None and name < by
+    shown, missing = _suppress(counts, sizes, groups, is_transposed=is_transposed)
+
+    rows = []
+    for code, level in enumerate(options.levels(name)):
+        for group, group_name in groups.items():
+            count = shown[code][group]
+            group_size = shown[_ALL][group]
+            row: _Row = {
+                "variable": name,
+                "level": format_value(level),
+                "group": group_name,
+                "count": count,
+                "missing": missing[group],
+            }
+            if isinstance(count, int) and isinstance(group_size, int):
+                row["percent"] = 100 * count / group_size
+            rows.append(row)
+    return rows
+
+
+def _to_columns(rows: list[_Row], keys: tuple[str, ...]) -> dict[str, list[Cell]]:
+    """Return a column for each key. A row that lacks the key has None in that column."""
+    columns = {}
+    for key in keys:
+        columns[key] = [row.get(key) for row in rows]
+    return columns
 
 
 def _group_names(options: Options, by: str | None, sizes: NDArray[np.int64]) -> dict[int, str]:
-    names = [] if by is None else options.labels(by) + ([f"{by} missing"] if sizes[-1] else [])
-    return {_ALL: "all"} | dict(enumerate(names))
+    """Return the groups' names by index: the overall group, each level of ``by``, and any rows without a level."""
+    groups = {_ALL: "all"}
+    if by is None:
+        return groups
+
+    names = options.labels(by)
+    rows_without_level = sizes[-1]
+    if rows_without_level:
+        names.append(f"{by} missing")
+    groups.update(enumerate(names))
+    return groups
 
 
 def _size_rows(groups: dict[int, str], sizes: NDArray[np.int64]) -> list[_Row]:
-    shown = [*suppress_margin(sizes[: len(groups) - 1].tolist()), show_count(int(sizes.sum()))]
+    """Return a row with each group's size, as it may be published."""
+    subgroup_count = len(groups) - 1
+    total = int(sizes.sum())
+    shown = suppress_margin(sizes[:subgroup_count].tolist())
+    shown.append(show_count(total))
     return [{"group": name, "count": shown[group]} for group, name in groups.items()]
 
 
 def _count_values(columns: Columns, name: str, by: str | None) -> NDArray[np.int64]:
-    """Count, in each group, the rows of each level. For a number: with a value, with another than 0, and than 1."""
-    values = columns[name]
+    """Count this site's rows, with a column for each group.
+
+    The result has a row for each level of a category, or for each mask of a number's ``Columns.telling_rows``.
+    """
     if name in columns.options.numbers:
         return np.array([columns.count(by, mask) for mask in columns.telling_rows(name)])
-    groups, size = columns.groups(by)
-    return np.bincount(values * size + groups, minlength=columns.groups(name)[1] * size).reshape(-1, size)[:-1]
+
+    codes, code_count = columns.groups(name)
+    groups, group_count = columns.groups(by)
+    cells = codes * group_count + groups
+    counts = np.bincount(cells, minlength=code_count * group_count).reshape(-1, group_count)
+    return counts[:-1]  # without the missing values
 
 
 def _summable_groups(counts: NDArray[np.int64], groups: list[int]) -> list[int]:
-    """Return the groups in which a number may be summed: neither they nor all other rows together are a few rows.
+    """Return the groups in which a number may be summed.
 
-    Zeros add nothing to a sum, and a sum of zeros and ones is a count. So the rows with other values are counted too.
+    No returned group has only a few rows, and neither has the rest outside of the returned subgroups. Zeros add nothing
+    to a sum, and a sum of zeros and ones is a count. So the same rule holds for the rows with other values.
     """
 
-    def has_few(cell: NDArray[np.int64]) -> bool:
-        return any(map(is_few, cell.tolist()))
+    def has_few(group_counts: NDArray[np.int64]) -> bool:
+        return any(is_few(count) for count in group_counts.tolist())
+
+    def is_summable(group_counts: NDArray[np.int64]) -> bool:
+        return bool(group_counts[_WITH_VALUE]) and not has_few(group_counts)
 
     total = counts.sum(axis=1)
-    if not total[0] or has_few(total):
+    if not is_summable(total):
         return []
-    summable = [group for group in groups if group != _ALL and counts[0, group] and not has_few(counts[:, group])]
-    while has_few(total - counts[:, summable].sum(axis=1)):
-        summable.pop()
+
+    summable = [group for group in groups if group != _ALL and is_summable(counts[:, group])]
+    rest = total - counts[:, summable].sum(axis=1)
+    while has_few(rest):
+        dropped_group = summable.pop()
+        rest += counts[:, dropped_group]
     return [_ALL, *summable]
 
 
 def _suppress(
-    present: NDArray[np.int64], sizes: NDArray[np.int64], groups: int, *, is_transposed: bool
+    present: NDArray[np.int64], sizes: NDArray[np.int64], groups: dict[int, str], *, is_transposed: bool
 ) -> tuple[list[list[Shown]], list[Shown]]:
-    """Return the table of a variable's counts with its margins, and its row of missing values.
+    """Return the suppressed table of a variable's counts with its margins, and its row of missing values.
 
-    ``is_transposed`` makes a summary of a by b hide the same cells as one of b by a.
+    ``is_transposed`` makes a summary of a by b hide the same cells as a summary of b by a.
     """
     missing = sizes - present.sum(axis=0)
-    table = (np.vstack([present, missing]) if missing.any() else present)[:, :groups]
-    shown = suppress_table((table.T if is_transposed else table).tolist())
+    table = present
+    if missing.any():
+        table = np.vstack([present, missing])
+    width = max(len(groups) - 1, 1)  # a column for each subgroup, or else one column for all rows
+    table = table[:, :width]
+
     if is_transposed:
-        shown = [list(row) for row in zip(*shown, strict=True)]
-    return shown, shown[-2] if missing.any() else [0] * (groups + 1)
+        transposed = suppress_table(table.T.tolist())
+        shown = [list(row) for row in zip(*transposed, strict=True)]
+    else:
+        shown = suppress_table(table.tolist())
+
+    if missing.any():
+        return shown, shown[-2]  # the last row before the margin
+    return shown, [0] * (width + 1)
 
 
 def _describe(values: NDArray[np.float64], count: int, *, has_moments: bool) -> Sums[_Row]:
-    """Quartiles come from counts, so they can't be subtracted from another table's sums."""
-    parts: dict[str, Sums[Any]] = {"moments": _moments(values, count)} if has_moments else {}
-    results = yield from together(parts | {"quartiles": quartiles(values, count)})
-    found = [each for part in results.values() for each in part]
-    return dict(zip(_STATISTICS[-len(found) :], found, strict=True))
+    """Return the quartiles of all sites' values and, with ``has_moments``, their mean and standard deviation.
+
+    Quartiles are never withheld: they come from counts, so they can't be subtracted from another table's sums.
+    """
+    parts: dict[str, Sums[Sequence[float]]] = {}
+    if has_moments:
+        parts["moments"] = _moments(values, count)
+    parts["quartiles"] = quartiles(values, count)
+    results = yield from together(parts)
+
+    row: _Row = {}
+    if has_moments:
+        row["mean"], row["sd"] = results["moments"]
+    row["q1"], row["median"], row["q3"] = results["quartiles"]
+    return row
 
 
 def _moments(values: NDArray[np.float64], count: int) -> Sums[tuple[float, float]]:
     """Return the mean and the standard deviation, by the corrected two-pass algorithm."""
     (total,) = yield [values.sum()]
-    deviations = values - (mean := float(total) / count)
-    excess, squares = map(float, (yield [deviations.sum(), np.square(deviations).sum()]))
-    return mean, math.sqrt(max(squares - excess * excess / count, 0) / (count - 1))
+    mean = float(total) / count
+
+    deviations = values - mean
+    sum_of_deviations, sum_of_squares = yield [deviations.sum(), np.square(deviations).sum()]
+    excess = float(sum_of_deviations)  # 0 except for rounding errors
+    corrected_squares = float(sum_of_squares) - excess * excess / count
+    variance = max(corrected_squares, 0) / (count - 1)
+    return mean, math.sqrt(variance)

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from appliance.analysis.statistics.options import MIN_ROWS
 
-SMALL, HIDDEN = f"<{MIN_ROWS}", "hidden"
+SMALL = f"<{MIN_ROWS}"
+HIDDEN = "hidden"
 MERGE = "merge this value with another in task.options.derived"
 """The advice for a rare value. Excluding its rows would let two studies differ by them."""
 Shown = int | str
@@ -28,18 +29,28 @@ def show_count(count: int) -> Shown:
 
 
 def suppress_margin(counts: Sequence[int]) -> list[Shown]:
-    """Suppress counts whose sum is published. The second cell is chosen by position, since a size would bound it."""
+    """Suppress the small counts in a list whose sum is published, and enough other counts to protect them.
+
+    The other counts are chosen by position, because a choice by size would reveal a bound on them.
+    """
     shown = [show_count(count) for count in counts]
     if SMALL not in shown or sum(counts) < MIN_ROWS:
         return shown
+
     small = [count for count in counts if count < MIN_ROWS]
     for index in reversed(range(len(counts))):
         if counts[index] >= MIN_ROWS:
             shown[index] = HIDDEN
-            if any(small) or counts[index] > MIN_ROWS:
+            # If all suppressed counts are at their minimum, their sum reveals each of them.
+            is_above_minimum = any(small) or counts[index] > MIN_ROWS
+            if is_above_minimum:
                 return shown
-    is_ambiguous = HIDDEN not in shown and min(small) < MIN_ROWS - 1
-    return shown if is_ambiguous else [HIDDEN] * len(counts)
+
+    are_all_small = HIDDEN not in shown
+    is_below_maximum = min(small) < MIN_ROWS - 1
+    if are_all_small and is_below_maximum:
+        return shown
+    return [HIDDEN] * len(counts)
 
 
 def suppress_table(counts: list[list[int]]) -> list[list[Shown]]:
@@ -51,53 +62,109 @@ def suppress_table(counts: list[list[int]]) -> list[list[Shown]]:
     """
     values = [[*row, sum(row)] for row in counts]
     values.append([sum(column) for column in zip(*values, strict=True)])
-    right, bottom = suppress_margin([row[-1] for row in values[:-1]]), suppress_margin(values[-1][:-1])
-    last: list[Shown] = [*bottom, show_count(values[-1][-1])]
+    *column_totals, grand_total = values[-1]
+
+    right_margin = suppress_margin([sum(row) for row in counts])
+    last_row = [*suppress_margin(column_totals), show_count(grand_total)]
+    # A single row or column equals its margin.
     if len(counts) == 1:
-        return [last, last]
-    if len(bottom) == 1:
-        return [*([cell, cell] for cell in right), last]
-    shown = [[*map(show_count, row), margin] for row, margin in zip(counts, right, strict=True)] + [last]
-    graphs = [_possible_changes(values, shown, change) for change in (1, -1)]
+        return [last_row, last_row]
+    if len(column_totals) == 1:
+        return [[margin, margin] for margin in right_margin] + [last_row]
+
+    shown = []
+    for row, margin in zip(counts, right_margin, strict=True):
+        shown.append([show_count(count) for count in row] + [margin])
+    shown.append(last_row)
+
+    is_protected = _protect_small_cells(values, shown)
+    if is_protected:
+        return shown
+
+    hidden_cells: list[Shown] = [HIDDEN] * len(column_totals)
+    return [[*hidden_cells, margin] for margin in right_margin] + [last_row]
+
+
+def _protect_small_cells(values: list[list[int]], shown: list[list[Shown]]) -> bool:
+    """Hide cells of ``shown`` until each small cell is on a suppressed cycle. Return False if a cell has no cycle."""
+    increases = _possible_changes(values, shown, change=1)
+    decreases = _possible_changes(values, shown, change=-1)
+
+    small_cells = []
+    for row, cells in enumerate(shown):
+        small_cells += [(row, column) for column, count in enumerate(cells) if count == SMALL]
+
     protected = set[_Position]()
-    for cell in [(r, c) for r, row in enumerate(shown) for c, each in enumerate(row) if each == SMALL]:
+    for cell in small_cells:
         if cell in protected:
             continue
-        if not (cycle := _find_cycle(graphs[0], shown, cell) or _find_cycle(graphs[1], shown, cell)):
-            return [*([*[HIDDEN] * len(bottom), margin] for margin in right), last]
+        cycle = _find_cycle(increases, shown, cell) or _find_cycle(decreases, shown, cell)
+        if not cycle:
+            return False
+
         protected.update(cycle)
-        for r, c in cycle:
-            shown[r][c] = HIDDEN if isinstance(shown[r][c], int) else shown[r][c]
-    return shown
+        for row, column in cycle:
+            if isinstance(shown[row][column], int):
+                shown[row][column] = HIDDEN
+    return True
 
 
 def _possible_changes(values: list[list[int]], shown: list[list[Shown]], change: int) -> _Graph:
-    """Link a row to a column if their cell can grow by ``change``, and back if it can shrink. Margins are inverted."""
-    height, width = len(values), len(values[0])
+    """Link a row to a column if their cell can grow by ``change``, and the column to the row if it can shrink by it."""
+    height = len(values)
+    width = len(values[0])
     graph: _Graph = [{} for _ in range(height + width)]
-    for r, c in itertools.product(range(height), range(width)):
-        in_margin = r == height - 1, c == width - 1
-        if any(in_margin) and isinstance(shown[r][c], int):
-            continue
-        for source, target, by in ((r, height + c, change), (height + c, r, -change)):
-            changed = values[r][c] + (by if in_margin[0] == in_margin[1] else -by)
-            if changed >= 0 and (changed < MIN_ROWS) == (values[r][c] < MIN_ROWS):
-                graph[source][target] = r, c
+    for row, column in itertools.product(range(height), range(width)):
+        in_last_row = row == height - 1
+        in_last_column = column == width - 1
+        in_margin = in_last_row or in_last_column
+        if in_margin and isinstance(shown[row][column], int):
+            continue  # a published margin can't change
+
+        # A total moves with its cells instead of compensating for them, so each margin inverts the change.
+        cell_change = change
+        if in_last_row:
+            cell_change = -cell_change
+        if in_last_column:
+            cell_change = -cell_change
+
+        column_node = height + column
+        if _can_change(values[row][column], cell_change):
+            graph[row][column_node] = row, column
+        if _can_change(values[row][column], -cell_change):
+            graph[column_node][row] = row, column
     return graph
 
 
+def _can_change(count: int, change: int) -> bool:
+    """Return whether a small count stays a small count after a change, or a large count stays large."""
+    if count < MIN_ROWS:
+        return 0 <= count + change < MIN_ROWS
+    return count + change >= MIN_ROWS
+
+
 def _find_cycle(graph: _Graph, shown: list[list[Shown]], cell: _Position) -> list[_Position]:
-    """Return the cheapest cycle through ``cell`` (Dijkstra's algorithm); empty if there is none."""
-    row, column = cell[0], len(shown) + cell[1]
-    queue = [(0, column, [cell])] if column in graph[row] else []
-    costs = {column: 0}
+    """Return the cheapest cycle through ``cell`` (Dijkstra's algorithm); empty if there is no cycle."""
+    row_node, cell_column = cell
+    column_node = len(shown) + cell_column
+    if column_node not in graph[row_node]:
+        return []
+
+    # The cell leads from its row to its column, so search for another path back.
+    queue = [(0, column_node, [cell])]
+    costs = {column_node: 0}
     while queue:
         cost, node, path = heapq.heappop(queue)
-        if node == row:
+        if node == row_node:
             return path
-        for target, (r, c) in graph[node].items() if cost == costs[node] else ():
-            total = cost + _COSTS.get(shown[r][c], _COST_OF_VISIBLE)
-            if total < costs.get(target, total + 1) and (r, c) != cell:
+        if cost != costs[node]:
+            continue  # a cheaper path to this node was found after this path was queued
+
+        for target, next_cell in graph[node].items():
+            row, column = next_cell
+            total = cost + _COSTS.get(shown[row][column], _COST_OF_VISIBLE)
+            is_cheaper = target not in costs or total < costs[target]
+            if is_cheaper and next_cell != cell:
                 costs[target] = total
-                heapq.heappush(queue, (total, target, [*path, (r, c)]))
+                heapq.heappush(queue, (total, target, [*path, next_cell]))
     return []

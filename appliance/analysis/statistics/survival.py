@@ -1,6 +1,5 @@
 """Kaplan-Meier curves with Greenwood's standard errors, and the log-rank test."""
 
-import itertools
 import math
 from collections.abc import Iterator
 from functools import partial
@@ -18,23 +17,31 @@ from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.suppression import HIDDEN, MERGE, SMALL, Shown, show_count
 
 _COLUMNS = ("group", "time", "at_risk", "events", "censored", "survival", "std_error")
+_MAX_TICK_INTERVALS = 6
 _TOLERANCE = 1e-12
 """Keeps a time that is a multiple of the step in its own step: 2.1 / 0.3 is slightly more than 7."""
 
 
 def plan_survival(analysis: Survival, columns: Columns) -> Sums[Plan]:
-    by, options = analysis.by, columns.options
+    by = analysis.by
+    options = columns.options
     names = options.labels(by) if by else ["all"]
-    (sizes,) = yield [columns.count(by)[: len(names)]]
+    local_sizes = columns.count(by)[: len(names)]  # without the group of missing values
+    (sizes,) = yield [local_sizes]
+
     if sizes.min() < MIN_ROWS:
         if sizes.sum() < MIN_ROWS:
             raise AnalysisError(f"fewer than {MIN_ROWS} complete rows are selected; check where, or add sites")
-        name = names[int(np.argmax(sizes < MIN_ROWS))]
+        small_groups = [name for name, size in zip(names, sizes, strict=True) if size < MIN_ROWS]
         remedy = "exclude this value with where" if options.version == 1 else MERGE
-        raise AnalysisError(f"{name} has fewer than {MIN_ROWS} complete rows; {remedy}")
-    family = (("curve", options.sources(analysis.time)),)
-    sets = [RowSet(columns, family, analysis.name, ((by, code),) if by else ()) for code in range(len(names))]
-    return Plan(sets, partial(_survival_table, analysis, columns, names, sizes))
+        raise AnalysisError(f"{small_groups[0]} has fewer than {MIN_ROWS} complete rows; {remedy}")
+
+    family = ("curve", options.sources(analysis.time))
+    sets = []
+    for code in range(len(names)):
+        levels = ((by, code),) if by else ()
+        sets.append(RowSet(columns=columns, families=(family,), scope=analysis.name, levels=levels))
+    return Plan(sets=sets, compute=partial(_survival_table, analysis, columns, names, sizes))
 
 
 def _grid(analysis: Survival) -> list[float]:
@@ -42,84 +49,169 @@ def _grid(analysis: Survival) -> list[float]:
     ends = [min(step * analysis.step, analysis.until) for step in range(analysis.steps + 1)]
     if not analysis.times:
         return ends
-    return sorted({float(f"{each:.15g}") for each in (*ends, *analysis.times)})
+
+    # Rounding merges a named time with a multiple of the step that differs from it only in the last bits.
+    rounded = {float(f"{time:.15g}") for time in (*ends, *analysis.times)}
+    return sorted(rounded)
 
 
 def _survival_table(
     analysis: Survival, columns: Columns, names: list[str], sizes: NDArray[np.int64]
 ) -> Sums[ResultTable]:
-    grid, times = _grid(analysis), columns[analysis.time]
-    step = np.searchsorted(grid, times * (1 - _TOLERANCE))
-    is_observed, shape = step < len(grid), (len(names), len(grid))
-    cells = (columns.groups(analysis.by)[0] * len(grid) + step)[is_observed]
-    own = [
-        np.bincount(cells * 2 + columns[analysis.event][is_observed], minlength=2 * math.prod(shape)).reshape(*shape, 2)
-    ]
-    if columns.options.version > 1:  # the rows that leave at exactly a step's end are still at risk then
-        is_at_end = times[is_observed] * (1 + _TOLERANCE) >= np.array(grid)[step[is_observed]]
-        own.append(np.bincount(cells[is_at_end], minlength=math.prod(shape)).reshape(shape))
-    totals, *at_end = yield own
-    exits = totals.sum(axis=2)
-    at_risk = sizes[:, None] - exits.cumsum(axis=1) + exits
-    shown = (
-        [[*map(show_count, each)] for each in (at_risk - exits + at_end[0]).tolist()]
-        if at_end
-        else _version_1_at_risk(at_risk, exits)
-    )
-    rows = [
-        (name, time, count, *row)
-        for group, name in enumerate(names)
-        for time, count, row in zip(grid, shown[group], _curve(at_risk[group], totals[group]), strict=False)
-    ]
-    details: dict[str, Cell] = {key: getattr(analysis, key) for key in ("time", "event", "by", "step")}
-    ending = f" A curve ends where fewer than {MIN_ROWS} rows are at risk." * bool(at_risk.min() < MIN_ROWS)
-    details["note"] = f"Event: {columns.options.labels(analysis.event)[1]}.{ending}"
+    """Return the curves of the groups in ``names``, whose total numbers of rows are ``sizes``."""
+    grid = _grid(analysis)
+    totals = yield _count_exits(analysis, columns, grid, group_count=len(names))
+    exits_by_kind = totals[0]
+    exits = exits_by_kind.sum(axis=2)
+    at_risk = sizes[:, None] - exits.cumsum(axis=1) + exits  # at the start of each step
+
+    if columns.options.version > 1:
+        exits_at_end = totals[1]  # the rows that leave at exactly a step's end are still at risk then
+        at_risk_at_end = at_risk - exits + exits_at_end
+        shown_at_risk = []
+        for counts in at_risk_at_end.tolist():
+            shown_at_risk.append([show_count(count) for count in counts])
+    else:
+        shown_at_risk = _version_1_at_risk(at_risk, exits)
+
+    rows = []
+    for group, name in enumerate(names):
+        curve = _curve(at_risk[group], exits_by_kind[group])
+        for step, cells in enumerate(curve):
+            rows.append((name, grid[step], shown_at_risk[group][step], *cells))
+    table_columns = {}
+    for index, key in enumerate(_COLUMNS):
+        table_columns[key] = [row[index] for row in rows]
+
+    event_label = columns.options.labels(analysis.event)[1]
+    note = f"Event: {event_label}."
+    if at_risk.min() < MIN_ROWS:
+        note += f" A curve ends where fewer than {MIN_ROWS} rows are at risk."
+
+    details: dict[str, Cell] = {
+        "time": analysis.time,
+        "event": analysis.event,
+        "by": analysis.by,
+        "step": analysis.step,
+        "note": note,
+    }
     if analysis.by:
-        details["log_rank"], details["log_rank_df"] = _log_rank(at_risk, totals[:, :, 1])
-    return ResultTable({key: [row[index] for row in rows] for index, key in enumerate(_COLUMNS)}, details=details)
+        details["log_rank"], details["log_rank_df"] = _log_rank(at_risk, events=exits_by_kind[:, :, 1])
+    return ResultTable(columns=table_columns, details=details)
+
+
+def _count_exits(analysis: Survival, columns: Columns, grid: list[float], group_count: int) -> list[NDArray[np.int64]]:
+    """Count this site's rows that leave the risk set, by group and step.
+
+    The first array has the shape (groups, steps, 2): the censored rows, and the events. After version 1, a second array
+    of shape (groups, steps) counts the rows that leave at exactly the end of a step.
+    """
+    times = columns[analysis.time]
+    groups, _ = columns.groups(analysis.by)
+    steps = np.searchsorted(grid, times * (1 - _TOLERANCE))
+    is_observed = steps < len(grid)
+
+    cell_count = group_count * len(grid)
+    cells = groups[is_observed] * len(grid) + steps[is_observed]
+    event_codes = columns[analysis.event][is_observed]
+    exits = np.bincount(cells * 2 + event_codes, minlength=2 * cell_count)
+    arrays: list[NDArray[np.int64]] = [exits.reshape(group_count, len(grid), 2)]
+
+    if columns.options.version > 1:
+        step_ends = np.array(grid)[steps[is_observed]]
+        is_at_end = times[is_observed] * (1 + _TOLERANCE) >= step_ends
+        exits_at_end = np.bincount(cells[is_at_end], minlength=cell_count)
+        arrays.append(exits_at_end.reshape(group_count, len(grid)))
+    return arrays
 
 
 def tick_steps(steps: int) -> int:
     """Return the steps between two numbers at risk: 1, 2 or 5 times a power of ten, for at most six intervals."""
-    candidates: Iterator[int] = (factor * 10**power for power in itertools.count() for factor in (1, 2, 5))
-    return next(each for each in candidates if 6 * each >= steps)
+    power_of_ten = 1
+    while True:
+        for factor in (1, 2, 5):
+            spacing = factor * power_of_ten
+            if _MAX_TICK_INTERVALS * spacing >= steps:
+                return spacing
+        power_of_ten *= 10
 
 
 def _version_1_at_risk(at_risk: NDArray[np.int64], exits: NDArray[np.int64]) -> list[list[Shown]]:
     """Return the numbers of rows that are followed beyond each time, at a few times that differ by enough rows."""
-    every, result = tick_steps(int((at_risk >= MIN_ROWS).any(axis=0).sum()) - 1), list[list[Shown]]()
-    for counts in (at_risk - exits * (np.arange(exits.shape[1]) > 0)).tolist():
+    has_curve = (at_risk >= MIN_ROWS).any(axis=0)
+    last_step = int(has_curve.sum()) - 1
+    spacing = tick_steps(last_step)
+
+    followed = at_risk - exits
+    followed[:, 0] = at_risk[:, 0]  # time 0 shows all rows
+
+    shown_by_group = []
+    for counts in followed.tolist():
+        shown = []
         last_shown = math.inf
-        result.append([])
         for step, count in enumerate(counts):
-            is_shown = step % every == 0 and count <= last_shown - MIN_ROWS
-            last_shown = count if is_shown else last_shown
-            result[-1].append(show_count(count) if is_shown else HIDDEN)
-    return result
+            is_tick = step % spacing == 0
+            if is_tick and count <= last_shown - MIN_ROWS:
+                shown.append(show_count(count))
+                last_shown = count
+            else:
+                shown.append(HIDDEN)
+        shown_by_group.append(shown)
+    return shown_by_group
 
 
 def _curve(at_risk: NDArray[np.int64], exits: NDArray[np.int64]) -> Iterator[tuple[Cell, ...]]:
-    """Yield the steps of one curve. It ends before only a few rows are at risk, so it shows no maximum."""
-    survival, greenwood = 1.0, 0.0
+    """Yield the events, the censored rows, the survival and its standard error for each step of one curve.
+
+    The curve ends before only a few rows are at risk, so it does not show the longest time.
+    """
+    survival = 1.0
+    greenwood = 0.0
     for count, (censored, events) in zip(at_risk.tolist(), exits.tolist(), strict=True):
         if count < MIN_ROWS:
             return
-        survival *= (count - events) / count
-        greenwood += events / (count * (count - events)) if events < count else 0
-        shown = [events, censored]
-        if min(shown) < MIN_ROWS:
-            shown = [SMALL if each < MIN_ROWS else HIDDEN for each in shown]
-        yield *shown, survival, survival * math.sqrt(greenwood)
+
+        survivors = count - events
+        survival *= survivors / count
+        if survivors > 0:
+            greenwood += events / (count * survivors)
+        std_error = survival * math.sqrt(greenwood)
+
+        if min(events, censored) >= MIN_ROWS:
+            yield events, censored, survival, std_error
+        else:
+            shown_events = SMALL if events < MIN_ROWS else HIDDEN
+            shown_censored = SMALL if censored < MIN_ROWS else HIDDEN
+            yield shown_events, shown_censored, survival, std_error
 
 
 def _log_rank(at_risk: NDArray[np.int64], events: NDArray[np.int64]) -> tuple[float | None, int | None]:
-    """Return the statistic and its degrees of freedom. A group that is not at risk at any event is left out."""
-    deaths, size = events.sum(axis=0).astype(float), np.maximum(at_risk.sum(axis=0), 1).astype(float)
-    shares, weights = at_risk / size, deaths * (size - deaths) / np.maximum(size - 1, 1)
-    groups = [group for group, share in enumerate(shares) if dot(share * (1 - share), weights) > 0][:-1]
-    excess = np.array([math.fsum(events[group] - shares[group] * deaths) for group in groups])
-    covariance = np.array([[dot(shares[a] * ((a == b) - shares[b]), weights) for b in groups] for a in groups])
+    """Return the log-rank statistic and its degrees of freedom; both are None if the groups can't be compared.
+
+    The arguments have the shape (groups, steps). A group that is not at risk at any event is left out.
+    """
+    total_events = events.sum(axis=0).astype(float)
+    total_at_risk = np.maximum(at_risk.sum(axis=0), 1).astype(float)
+    fractions = at_risk / total_at_risk
+    weights = total_events * (total_at_risk - total_events) / np.maximum(total_at_risk - 1, 1)
+
+    variances = [dot(fraction * (1 - fraction), weights) for fraction in fractions]
+    informative_groups = [group for group, variance in enumerate(variances) if variance > 0]
+    groups = informative_groups[:-1]  # the last group's excess of events follows from the other groups
+    if not groups:
+        return None, None
+
+    expected_events = fractions * total_events
+    excess = np.array([math.fsum(events[group] - expected_events[group]) for group in groups])
+    covariance = np.empty((len(groups), len(groups)))
+    for row, group in enumerate(groups):
+        for column, other_group in enumerate(groups):
+            kronecker_delta = 1 if group == other_group else 0
+            covariance[row, column] = dot(fractions[group] * (kronecker_delta - fractions[other_group]), weights)
+
     try:
-        return (dot(excess, multiply(invert(covariance), excess)), len(groups)) if groups else (None, None)
+        precision = invert(covariance)
     except SingularError:
         return None, None
+    statistic = dot(excess, multiply(precision, excess))
+    return statistic, len(groups)
