@@ -21,7 +21,7 @@ class CertificateArchive:
     """A PEM file that only grows. It is separate from the evidence, whose format release 0.2 must be able to read.
 
     Attributes:
-        certificates: whether each certificate (DER) is that of a CA, oldest first.
+        certificates: for each certificate (DER), oldest first, whether it belongs to a CA.
 
     Raises StateError.
     """
@@ -29,26 +29,33 @@ class CertificateArchive:
     def __init__(self, path: Path) -> None:
         self._path = path
         self.certificates: dict[bytes, bool] = {}
+
         blocks = _PEM_BLOCK.findall(read_if_exists(path) or b"")
         for block in blocks:
             try:
-                self.certificates |= _classify([base64.b64decode(block)])
+                der = base64.b64decode(block)
+                self.certificates[der] = _is_ca(der)
             except X509_ERRORS:
                 _log.warning("%s has a damaged certificate; old evidence may not verify", path)
+
         if len(self.certificates) < len(blocks):
             quarantine(path)
             self._write(self.certificates)
 
     def add(self, certificates: Iterable[bytes]) -> None:
-        """Store those of these certificates that are new."""
-        if new := _classify(each for each in certificates if each not in self.certificates):
-            self._write(self.certificates | new)
+        """Store each certificate (DER) that the archive does not have yet."""
+        new_certificates = {der: _is_ca(der) for der in certificates if der not in self.certificates}
+        if new_certificates:
+            self._write(self.certificates | new_certificates)
 
     def _write(self, certificates: dict[bytes, bool]) -> None:
-        write_atomically(self._path, "".join(map(ssl.DER_cert_to_PEM_cert, certificates)).encode())
+        pem = "".join(ssl.DER_cert_to_PEM_cert(der) for der in certificates)
+        write_atomically(self._path, pem.encode())
         self.certificates = certificates
 
 
-def _classify(certificates: Iterable[bytes]) -> dict[bytes, bool]:
-    values = {der: [each.value for each in x509.load_der_x509_certificate(der).extensions] for der in certificates}
-    return {der: any(isinstance(v, x509.BasicConstraints) and v.ca for v in each) for der, each in values.items()}
+def _is_ca(der: bytes) -> bool:
+    for extension in x509.load_der_x509_certificate(der).extensions:
+        if isinstance(extension.value, x509.BasicConstraints) and extension.value.ca:
+            return True
+    return False

@@ -32,7 +32,19 @@ from cryptography.hazmat.primitives.hashes import SHA256
 Json = dict[str, Any]
 RECOVERY_TERM_STEP = 10**6
 """A disaster recovery advances the term to the next multiple of this."""
+# The phases of consensus, as a signed vote spells them.
+ELECTION = "vote"
+PREPARE = "held"
+COMMIT = "sure"
+
+_HASH_BYTES = 32
+_FINGERPRINT_BYTES = 20
+_MAX_REPORTED_GAPS = 5
+_MAX_ERROR_CHARS = 300
+_BUDGET_TOLERANCE = 1.001
+"""The factor by which a reported epsilon may exceed the privacy budget."""
 _MERGE_REMEDY = "ask other members for their files, and add them with --merge"
+_OTHER_CA_REMEDY = " under this CA (if it was replaced, add the other one with --trust)"
 ABSENCE_TEXTS = {
     "down": "down",
     "stopped": "stopped by its operator",
@@ -66,14 +78,20 @@ def require(message: str, *, ok: object, error: type[VerificationError] = Verifi
 
 def printable(text: str) -> str:
     """Escape control characters, so that a name in the file can't inject a line into the output."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    characters = []
+    for character in text:
+        if character.isprintable():
+            characters.append(character)
+        else:
+            characters.append(ascii(character).strip("'"))
+    return "".join(characters)
 
 
 class RootOfTrust(NamedTuple):
     """The facts that the auditor supplies and trusts, in addition to cluster files and CA certificates.
 
     Attributes:
-        founders: with a shared CA, the cluster's initial voter set, and that after each disaster recovery.
+        founders: with a shared CA, the cluster's initial voter set, and the first voter set of each disaster recovery.
         revoked: paths of the CRLs of the shared CA or of members' CAs.
         allow_majority: accept a simple majority as a quorum where the log says that Byzantine fault tolerance was off.
     """
@@ -86,51 +104,131 @@ class RootOfTrust(NamedTuple):
 # --- formats ----------------------------------------------------------------------------------------------------------
 
 _MSGPACK_CONSTANTS = {0xC0: None, 0xC2: False, 0xC3: True}
-_NUMBER_FORMATS = dict(zip(range(0xCA, 0xD4), "fdBHIQbhiq", strict=True))
-_LENGTH_FORMATS = dict(zip([0xC4, 0xC5, 0xC6, *range(0xD9, 0xE0)], "BHIBHIHIHI", strict=True))
+_NUMBER_FORMATS = {
+    0xCA: ">f",
+    0xCB: ">d",
+    0xCC: ">B",
+    0xCD: ">H",
+    0xCE: ">I",
+    0xCF: ">Q",
+    0xD0: ">b",
+    0xD1: ">h",
+    0xD2: ">i",
+    0xD3: ">q",
+}
+"""The ``struct`` format of the number that follows each of these msgpack markers."""
+_LENGTH_FORMATS = {
+    0xC4: ">B",  # bin 8
+    0xC5: ">H",  # bin 16
+    0xC6: ">I",  # bin 32
+    0xD9: ">B",  # str 8
+    0xDA: ">H",  # str 16
+    0xDB: ">I",  # str 32
+    0xDC: ">H",  # array 16
+    0xDD: ">I",  # array 32
+    0xDE: ">H",  # map 16
+    0xDF: ">I",  # map 32
+}
+"""The ``struct`` format of the length that follows each of these msgpack markers."""
 
 
 def unpack(content: bytes, offset: int = 0) -> tuple[Any, int]:
-    """Decode the msgpack value at ``offset``. Return it and its end offset."""
-    marker, offset = content[offset], offset + 1
-    if marker < 0x80 or marker >= 0xE0 or marker in _MSGPACK_CONSTANTS:
-        return _MSGPACK_CONSTANTS.get(marker, marker - 0x100 * (marker >= 0xE0)), offset
-    fmt = _NUMBER_FORMATS.get(marker) or _LENGTH_FORMATS.get(marker)
-    size = marker & (0x1F if marker >= 0xA0 else 0x0F)
-    if fmt:
-        (size,), offset = struct.unpack_from(">" + fmt, content, offset), offset + struct.calcsize(">" + fmt)
-    if marker in _NUMBER_FORMATS:
-        return size, offset
-    if 0xA0 <= marker < 0xC7 or 0xD9 <= marker < 0xDC:
-        text = content[offset : offset + size]
-        return (text if 0xC4 <= marker < 0xC7 else text.decode()), offset + size
-    is_map, items = marker < 0x90 or marker >= 0xDE, []
-    for _ in range(size + size * is_map):
+    """Decode the msgpack value at ``offset``. Return the value and its end offset."""
+    marker = content[offset]
+    offset += 1
+
+    is_fixint = marker < 0x80 or marker >= 0xE0
+    if is_fixint:  # the marker is the value, as a signed byte
+        bias = 0x100 if marker >= 0xE0 else 0
+        return marker - bias, offset
+    if marker in _MSGPACK_CONSTANTS:
+        return _MSGPACK_CONSTANTS[marker], offset
+
+    # A short string, array or map has its length in the marker's low bits.
+    length_mask = 0x1F if marker >= 0xA0 else 0x0F
+    length = marker & length_mask
+    if marker in _LENGTH_FORMATS:
+        length, offset = _unpack_number(_LENGTH_FORMATS[marker], content, offset)
+    elif marker in _NUMBER_FORMATS:
+        return _unpack_number(_NUMBER_FORMATS[marker], content, offset)
+
+    is_binary = 0xC4 <= marker < 0xC7
+    if is_binary:
+        return content[offset : offset + length], offset + length
+
+    is_string = 0xA0 <= marker < 0xC4 or 0xD9 <= marker < 0xDC
+    if is_string:
+        return content[offset : offset + length].decode(), offset + length
+
+    is_map = marker < 0x90 or marker >= 0xDE
+    item_count = 2 * length if is_map else length
+    items = []
+    for _ in range(item_count):
         item, offset = unpack(content, offset)
         items.append(item)
-    return (dict(zip(items[::2], items[1::2], strict=True)) if is_map else items), offset
+
+    if is_map:  # keys and values alternate
+        return dict(zip(items[::2], items[1::2], strict=True)), offset
+    return items, offset
+
+
+def _unpack_number(number_format: str, content: bytes, offset: int) -> tuple[Any, int]:
+    """Decode the number at ``offset``. Return the number and its end offset."""
+    (number,) = struct.unpack_from(number_format, content, offset)
+    return number, offset + struct.calcsize(number_format)
+
+
+def _pack_voters(names: list[str], *, bft: bool) -> bytes:
+    """Return the msgpack encoding of ``[names, bft]``."""
+    if len(names) < 16:
+        array_header = bytes([0x90 + len(names)])  # fixarray
+    else:
+        array_header = b"\xdc" + struct.pack(">H", len(names))  # array 16
+
+    strings = []
+    for name in names:
+        encoded = name.encode()
+        if len(encoded) < 32:
+            string_header = bytes([0xA0 + len(encoded)])  # fixstr
+        else:
+            string_header = bytes([0xD9, len(encoded)])  # str 8
+        strings.append(string_header + encoded)
+
+    pair_header = b"\x92"
+    boolean = b"\xc3" if bft else b"\xc2"
+    return pair_header + array_header + b"".join(strings) + boolean
 
 
 def reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> Json:
     """Reject a JSON object with a duplicate key: a person could read one value while this script uses the other."""
-    require("duplicate key in a JSON object", ok=len(dict(pairs)) == len(pairs))
-    return dict(pairs)
+    fields = dict(pairs)
+    require("duplicate key in a JSON object", ok=len(fields) == len(pairs))
+    return fields
 
 
 class JsonReader:
     """Reads a JSON document one value at a time, because a year of evidence need not fit in memory."""
 
     _SPACE = re.compile(r"[ \t\r\n]*")
+    _MIN_READ_CHARS = 2**18
     _MAX_VALUE_CHARS = 2**28
 
     def __init__(self, stream: TextIO) -> None:
-        self._stream, self._text, self._position = stream, "", 0
+        self._stream = stream
+        self._text = ""
+        self._position = 0
         self._decoder = json.JSONDecoder(object_pairs_hook=reject_duplicate_keys)
 
     def _read_more(self) -> bool:
+        """Extend the buffer. Return False at the end of the file, or if the current value is too long."""
         rest = self._text[self._position :]
-        more = self._stream.read(max(2**18, len(rest))) if len(rest) < self._MAX_VALUE_CHARS else ""
-        self._text, self._position = rest + more, 0
+        more = ""
+        if len(rest) < self._MAX_VALUE_CHARS:
+            size = max(self._MIN_READ_CHARS, len(rest))
+            more = self._stream.read(size)
+
+        self._text = rest + more
+        self._position = 0
         return bool(more)
 
     def peek(self) -> str:
@@ -138,8 +236,12 @@ class JsonReader:
         while True:
             if space := self._SPACE.match(self._text, self._position):
                 self._position = space.end()
-            if self._position < len(self._text) or not self._read_more():
-                return self._text[self._position : self._position + 1]
+            if self._position < len(self._text):
+                return self._text[self._position]
+
+            has_more = self._read_more()
+            if not has_more:
+                return ""
 
     def expect(self, character: str) -> None:
         """Consume a punctuation character."""
@@ -153,7 +255,9 @@ class JsonReader:
             with suppress(json.JSONDecodeError):
                 value, self._position = self._decoder.raw_decode(self._text, self._position)
                 return value
-            require("the evidence file is incomplete, or is not valid JSON", ok=self._read_more())
+
+            has_more = self._read_more()
+            require("the evidence file is incomplete, or is not valid JSON", ok=has_more)
 
     def items(self, opening: str, closing: str) -> Iterator[None]:
         """Yield before each item of an array or object. The caller consumes the item."""
@@ -170,16 +274,21 @@ def read_steps(path: Path, header: Json) -> Iterator[Json]:
     """Yield the steps of an evidence file, and put its other fields into ``header``."""
     with path.open("rb") as start:
         encoding = json.detect_encoding(start.read(4))
+
     with path.open(encoding=encoding) as stream:
         reader = JsonReader(stream)
         for _ in reader.items("{", "}"):
             key = reader.value()
             reader.expect(":")
             require("duplicate key in a JSON object", ok=key not in header)
-            header[key] = None if key == "steps" else reader.value()
             if key == "steps":
-                yield from (reader.value() for _ in reader.items("[", "]"))
-        reader.expect("")
+                header[key] = None
+                for _ in reader.items("[", "]"):
+                    yield reader.value()
+            else:
+                header[key] = reader.value()
+
+        reader.expect("")  # the end of the file
 
 
 def read_header(path: Path) -> Json:
@@ -190,15 +299,16 @@ def read_header(path: Path) -> Json:
             pass
     except UnicodeError:
         raise VerificationError(f"{path} is not an evidence file") from None
-    require(
-        f"{path}: unsupported file format", ok=header.get("format") == "p2pfl-node evidence 1" and "steps" in header
-    )
+
+    is_supported = header.get("format") == "p2pfl-node evidence 1" and "steps" in header
+    require(f"{path}: unsupported file format", ok=is_supported)
     return header
 
 
 def hash_fields(fields: Iterable[bytes]) -> bytes:
     """Return the SHA-256 hash of the fields' SHA-256 hashes."""
-    return sha256(b"".join(sha256(field).digest() for field in fields)).digest()
+    hashes = [sha256(field).digest() for field in fields]
+    return sha256(b"".join(hashes)).digest()
 
 
 def digest_of(content: bytes) -> str:
@@ -208,13 +318,24 @@ def digest_of(content: bytes) -> str:
 
 def fingerprint(fields: Iterable[bytes]) -> str:
     """Return a fingerprint as p2pfl-node prints it."""
-    return hash_fields(fields)[:20].hex(" ", 2)
+    digest = hash_fields(fields)
+    return digest[:_FINGERPRINT_BYTES].hex(sep=" ", bytes_per_sep=2)
 
 
 def cluster_fingerprint(name: str, founders: dict[str, bytes], recovery: int) -> str:
     """Return the fingerprint of a cluster file, given the digest of each founder's record."""
-    fields = (field for founder, digest in sorted(founders.items()) for field in (founder.encode(), digest))
-    return fingerprint((name.encode(), *fields, *([str(recovery).encode()] if recovery else [])))
+    sorted_founders = sorted(founders.items())
+    fields = [name.encode()]
+    for founder, digest in sorted_founders:
+        fields += [founder.encode(), digest]
+    if recovery:
+        fields.append(str(recovery).encode())
+    return fingerprint(fields)
+
+
+def _to_bytes(field: str | bytes) -> bytes:
+    """Return the bytes of a binary field, which is in Base64 if it comes from JSON."""
+    return b64decode(field) if isinstance(field, str) else field
 
 
 class Member(NamedTuple):
@@ -230,9 +351,23 @@ class Member(NamedTuple):
     def parse(cls, raw: Json) -> "Member":
         """Parse a record from msgpack, or from JSON, where bytes are in Base64."""
         anchor = raw["anchor"]
-        fields = raw["consensus_key"], anchor["root"], *anchor.get("intermediates", ())
-        key, *authorities = (b64decode(each) if isinstance(each, str) else each for each in fields)
-        return cls(raw["address"], key, anchor["subject"], tuple(authorities), raw.get("accepts_shared_ca", False))
+        raw_key = raw["consensus_key"]
+        raw_authorities = [anchor["root"], *anchor.get("intermediates", ())]
+
+        consensus_key = _to_bytes(raw_key)
+        authorities = tuple(_to_bytes(authority) for authority in raw_authorities)
+        return cls(
+            address=raw["address"],
+            consensus_key=consensus_key,
+            subject=anchor["subject"],
+            authorities=authorities,
+            accepts_shared_ca=raw.get("accepts_shared_ca", False),
+        )
+
+    @property
+    def root_ca(self) -> bytes:
+        """The certificate (DER) of the member's root CA."""
+        return self.authorities[0]
 
     @property
     def digest(self) -> bytes:
@@ -241,7 +376,8 @@ class Member(NamedTuple):
 
     def describe(self, name: str) -> str:
         """Return the name with the fingerprint of the member file."""
-        return f"{name} ({fingerprint((name.encode(), self.digest))})"
+        member_fingerprint = fingerprint((name.encode(), self.digest))
+        return f"{name} ({member_fingerprint})"
 
 
 class Membership:
@@ -250,71 +386,121 @@ class Membership:
     Attributes:
         names: the voters.
         bft: whether Byzantine fault tolerance is on.
-        records: those of the voters and learners; empty with a shared CA.
+        records: the record of each voter and learner, by name; empty with a shared CA.
         key: the hash by which a vote names its eligible signers and their keys.
     """
 
     def __init__(self, since: int, raw: list[Any]) -> None:
         voters, learners, bft = raw
         everyone = learners | voters
-        self.since, self.names, self.bft = since, sorted(voters), bool(bft)
-        self.records = {n: Member.parse(r) for n, r in everyone.items() if isinstance(r, dict) and r.get("anchor")}
-        is_valid = not self.records or (self.bft and self.records.keys() == everyone.keys())
-        require(f"entry {since} is not a valid membership change", ok=is_valid)
-        count = bytes([0x90 + len(voters)]) if len(voters) < 16 else b"\xdc" + struct.pack(">H", len(voters))
-        names = (name.encode() for name in self.names)
-        packed = b"".join((bytes([0xA0 + len(n)]) if len(n) < 32 else bytes([0xD9, len(n)])) + n for n in names)
-        self.key = sha256(b"\x92" + count + packed + (b"\xc3" if bft else b"\xc2")).digest()
-        for record in (self.records[name] for name in self.names if self.records):
-            self.key = hash_fields((self.key, record.digest, bytes([record.accepts_shared_ca])))
+        self.since = since
+        self.names = sorted(voters)
+        self.bft = bool(bft)
+
+        self.records: dict[str, Member] = {}
+        for name, raw_record in everyone.items():
+            if isinstance(raw_record, dict) and raw_record.get("anchor"):
+                self.records[name] = Member.parse(raw_record)
+        if self.records:
+            all_have_anchors = self.records.keys() == everyone.keys()
+            require(f"entry {since} is not a valid membership change", ok=self.bft and all_have_anchors)
+
+        self.key = sha256(_pack_voters(self.names, bft=self.bft)).digest()
+        if self.records:
+            for name in self.names:
+                record = self.records[name]
+                self.key = hash_fields((self.key, record.digest, bytes([record.accepts_shared_ca])))
 
     def changes_from(self, old: "Membership") -> list[str]:
-        """Describe each difference in the voters. A valid change has exactly one."""
+        """Describe each difference in the voters. A valid change has exactly one difference."""
         changes = [f"{name} leaves" for name in old.names if name not in self.names]
         changes += [f"{name} joins" for name in self.names if name not in old.names]
-        changes += ["BFT mode begins"] * (self.bft != old.bft)
-        if self.records and not old.records:
+        if self.bft != old.bft:
+            changes.append("BFT mode begins")
+
+        if not self.records:
+            return changes
+        if not old.records:
             return [*changes, "the members move to their own trust anchors"]
-        for name in (name for name in self.names if name in old.names and self.records):
-            before, after = old.records[name], self.records[name]
-            if (before.subject, before.authorities[0]) != (after.subject, after.authorities[0]):
+
+        remaining_voters = [name for name in self.names if name in old.names]
+        for name in remaining_voters:
+            before = old.records[name]
+            after = self.records[name]
+            if before == after:
+                continue
+
+            only_flag_differs = before._replace(accepts_shared_ca=after.accepts_shared_ca) == after
+            if before.subject != after.subject or before.root_ca != after.root_ca:
                 changes.append(f"{name} gets a new trust anchor")
-            elif before != after:
-                changes.append(f"{name} {'retires the shared CA' if before[:4] == after[:4] else 'updates its record'}")
+            elif only_flag_differs:
+                changes.append(f"{name} retires the shared CA")
+            else:
+                changes.append(f"{name} updates its record")
         return changes
 
 
-class Segment:
-    """Consecutive log entries (some redacted to hashes) and the commit certificate of the last one.
+def decode_vote(qc: Json) -> Any:
+    """Return the vote that a quorum certificate (QC) certifies. The file has the vote under the key "claim".
 
-    The constructor verifies the hash chain, but not the signatures.
+    A well-formed vote is ``[phase, voters_key, point, term, candidate]``, where the log point is ``[term, index, chain
+    hash]``. The last two fields are unset in a prepare or commit vote.
+    """
+    vote, _ = unpack(b64decode(qc["claim"]))
+    return vote
+
+
+class Segment:
+    """Consecutive log entries (some redacted to hashes) and the commit QC of the last entry.
+
+    The constructor verifies the hash chain, and that each disclosed entry is of one of ``kinds``. It does not verify
+    the signatures.
 
     Attributes:
         disclosed: the index and decoded payload of each entry that is not redacted.
-        voters_hash: the hash of the voter set that the commit certificate names as its eligible signers.
-        recovery: the number of disaster recoveries before it, according to the signed term.
+        voters_key: the ``Membership.key`` of the voter set that the commit QC names as its eligible signers.
+        recovery: the number of disaster recoveries before the segment, according to the signed term.
     """
 
     def __init__(self, raw: Json, *kinds: str) -> None:
-        index, chain = raw["before"]["index"], bytes.fromhex(raw["before"]["chain"])
-        self.raw, self.prev_index = raw, index
+        index = raw["before"]["index"]
+        chain = bytes.fromhex(raw["before"]["chain"])
+        self.raw = raw
+        self.prev_index = index
         self.disclosed: list[tuple[int, Any]] = []
-        well_formed = len(chain) == 32
-        for each in raw["entries"]:
-            content = b64decode(each.get("entry", ""))
-            digest = sha256(content).digest() if content else bytes.fromhex(each["hash"])
-            index, chain = index + 1, sha256(chain + digest).digest()
-            well_formed &= len(digest) == 32
+
+        is_well_formed = len(chain) == _HASH_BYTES
+        for raw_entry in raw["entries"]:
+            content = b64decode(raw_entry.get("entry", ""))
             if content:
-                entry_index, _, entry_kind, data, _ = unpack(content)[0]
-                require(f"entry {index} is not of kind {kinds[0]}", ok=entry_kind in kinds)
-                well_formed &= entry_index == index
-                payload = unpack(data)[0]
-                self.disclosed.append((index, Membership(index, payload) if entry_kind == "members" else payload))
-        phase, self.voters_hash, (term, *signed), *_ = unpack(b64decode(raw["claim"]))[0]
-        # "sure" is the wire name of the commit phase.
-        is_intact = well_formed and [phase, *signed] == ["sure", index, chain]
-        require(f"entry {index} or an earlier one was modified", ok=is_intact)
+                digest = sha256(content).digest()
+            else:
+                digest = bytes.fromhex(raw_entry["hash"])
+            if len(digest) != _HASH_BYTES:
+                is_well_formed = False
+
+            index = index + 1
+            chain = sha256(chain + digest).digest()
+            if not content:
+                continue
+
+            entry, _ = unpack(content)
+            entry_index, _term, entry_kind, data, _request = entry
+            require(f"entry {index} is not of kind {kinds[0]}", ok=entry_kind in kinds)
+            if entry_index != index:
+                is_well_formed = False
+
+            payload, _ = unpack(data)
+            if entry_kind == "members":
+                payload = Membership(since=index, raw=payload)
+            self.disclosed.append((index, payload))
+
+        phase, voters_key, point, *_ = decode_vote(raw)
+        term, *signed_position = point
+        commits_last_entry = phase == COMMIT and signed_position == [index, chain]
+        require(f"entry {index} or an earlier one was modified", ok=is_well_formed and commits_last_entry)
+
+        self.voters_key: bytes = voters_key
         self.last_index: int = index
         self.recovery: int = term // RECOVERY_TERM_STEP
 
@@ -327,32 +513,52 @@ class ClusterFile:
             raw = json.loads(content, object_pairs_hook=reject_duplicate_keys)
             is_supported = raw["format"] == "p2pfl-node cluster 1"
             self.name: str = raw["name"]
-            founders = {name: Member.parse(each).digest for name, each in raw["founders"].items()}
+            founders = {name: Member.parse(record).digest for name, record in raw["founders"].items()}
             self.fingerprint = cluster_fingerprint(self.name, founders, raw.get("recovery", 0))
-            self.changes = [Segment(self._convert(b64decode(each)), "members") for each in raw.get("changes", ())]
+
+            self.changes: list[Segment] = []
+            for encoded_change in raw.get("changes", ()):
+                raw_segment = self._convert(b64decode(encoded_change))
+                self.changes.append(Segment(raw_segment, "members"))
         except (ValueError, LookupError, TypeError, AttributeError, struct.error, VerificationError):
             is_supported = False
+
         require(f"{path} is neither an intact cluster file nor a CA certificate (PEM)", ok=is_supported)
 
     @staticmethod
     def _convert(change: bytes) -> Json:
-        """Convert a certified change to the form that it has in an evidence file, with the signed bytes intact."""
-        (_, index, chain), entry_start = unpack(change, unpack(change, 1)[1])
-        entry_end = unpack(change, entry_start)[1]
-        hashes, proof_start = unpack(change, entry_end)
-        claim_start = unpack(change, proof_start + 1)[1]
-        claim_end = unpack(change, claim_start)[1]
+        """Convert a certified change to the form that it has in an evidence file, with the signed bytes intact.
+
+        The change is the msgpack array ``[tag, before, entry, later_hashes, commit_qc]``, and its commit QC is
+        ``[tag, vote, signatures]``. Both arrays begin with a header of one byte.
+        """
+        _tag, point_start = unpack(change, offset=1)
+        point, entry_start = unpack(change, point_start)
+        _term, index, chain = point
+        _entry, entry_end = unpack(change, entry_start)
+        later_hashes, qc_start = unpack(change, entry_end)
+        _tag, vote_start = unpack(change, qc_start + 1)
+        _vote, vote_end = unpack(change, vote_start)
+
+        before = {"index": index, "chain": chain.hex()}
+        entries = [{"entry": b64encode(change[entry_start:entry_end])}]
+        entries += [{"hash": digest.hex()} for digest in later_hashes]
+        signatures, _ = unpack(change, vote_end)
         return {
-            "before": {"index": index, "chain": chain.hex()},
-            "entries": [{"entry": b64encode(change[entry_start:entry_end])}, *({"hash": h.hex()} for h in hashes)],
-            "claim": b64encode(change[claim_start:claim_end]),
-            "signatures": {name: b64encode(each) for name, each in unpack(change, claim_end)[0].items()},
+            "before": before,
+            "entries": entries,
+            "claim": b64encode(change[vote_start:vote_end]),
+            "signatures": {name: b64encode(signature) for name, signature in signatures.items()},
         }
 
     def agrees_with(self, changes: list[Segment]) -> bool:
-        """Return whether a history has the same changes, as far as both go."""
-        pairs = ((a.disclosed[0][1], b.disclosed[0][1]) for a, b in zip(self.changes, changes, strict=False))
-        return all((a.since, a.key) == (b.since, b.key) for a, b in pairs)
+        """Return whether this file and a voter history have the same changes, up to the end of the shorter list."""
+        for own_change, other_change in zip(self.changes, changes, strict=False):
+            _, own = own_change.disclosed[0]
+            _, other = other_change.disclosed[0]
+            if own.since != other.since or own.key != other.key:
+                return False
+        return True
 
 
 # --- keys and voters --------------------------------------------------------------------------------------------------
@@ -367,14 +573,18 @@ def has_issued(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
 
 
 def is_ca(certificate: x509.Certificate) -> bool:
-    """Return whether a certificate is that of a CA."""
-    return any(isinstance(each.value, x509.BasicConstraints) and each.value.ca for each in certificate.extensions)
+    """Return whether a certificate belongs to a CA."""
+    for extension in certificate.extensions:
+        if isinstance(extension.value, x509.BasicConstraints) and extension.value.ca:
+            return True
+    return False
 
 
 class KeyRing:
     """The auditor's cluster files, shared CAs and CRLs, and the node certificates that those CAs have issued.
 
-    A key's deadline is the Unix time at which its certificate expires: -inf if it is revoked, and inf if it has none.
+    A key's deadline is the Unix time at which its certificate expires. The deadline is -inf if the certificate is
+    revoked, and inf if the key has no certificate.
 
     Attributes:
         root: None if the auditor has no root of trust.
@@ -385,15 +595,25 @@ class KeyRing:
         self.shared_cas: list[x509.Certificate] = []
         self.cluster_files: list[ClusterFile] = []
         for path in paths:
-            if b"-----BEGIN CERTIFICATE-----" in (content := path.read_bytes()):
+            content = path.read_bytes()
+            if b"-----BEGIN CERTIFICATE-----" in content:
                 self.shared_cas += x509.load_pem_x509_certificates(content)
             else:
-                self.cluster_files.append(file := ClusterFile(path, content))
+                file = ClusterFile(path, content)
+                self.cluster_files.append(file)
                 require(f"{path} is of the cluster {file.name}, but the evidence of {cluster}", ok=file.name == cluster)
-        is_complete = root is None or root.founders or self.cluster_files
-        require("--revoked and --allow-majority need --founders or a cluster file", ok=is_complete)
-        self.root = RootOfTrust() if root is None and self.cluster_files else root
-        self._crls = [(path, crl) for path in (root.revoked if root else ()) for crl in self._read_crls(path)]
+
+        self.root = root
+        if root is None and self.cluster_files:
+            self.root = RootOfTrust()
+
+        self._crls: list[tuple[Path, x509.CertificateRevocationList]] = []
+        if root is not None:
+            knows_founders = bool(root.founders or self.cluster_files)
+            require("--revoked and --allow-majority need --founders or a cluster file", ok=knows_founders)
+            for path in root.revoked:
+                self._crls += [(path, crl) for crl in self._read_crls(path)]
+
         self._revoked: dict[x509.Certificate, set[int]] = {}
         self._keys: dict[str, list[tuple[Any, float]]] = {}
         self._consensus_keys: dict[bytes, EllipticCurvePublicKey] = {}
@@ -401,9 +621,11 @@ class KeyRing:
     @staticmethod
     def _read_crls(path: Path) -> list[x509.CertificateRevocationList]:
         content = path.read_bytes()
-        blocks = re.findall(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", content, re.DOTALL)
+        pem_blocks = re.findall(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", content, re.DOTALL)
         try:
-            return [x509.load_pem_x509_crl(each) for each in blocks] or [x509.load_der_x509_crl(content)]
+            if pem_blocks:
+                return [x509.load_pem_x509_crl(block) for block in pem_blocks]
+            return [x509.load_der_x509_crl(content)]
         except ValueError:
             raise VerificationError(f"{path} is not a revocation list") from None
 
@@ -413,88 +635,167 @@ class KeyRing:
 
     def verify_crls(self, members: Iterable[Member]) -> None:
         """Raise VerificationError for a CRL that neither a shared CA nor a CA of these members has signed."""
-        own = {der for member in members for der in member.authorities}
+        member_cas: set[bytes] = set()
+        for member in members:
+            member_cas.update(member.authorities)
+
         for path, crl in self._crls:
-            authorities = [*self.shared_cas, *map(x509.load_der_x509_certificate, own)]
+            authorities = self.shared_cas + [x509.load_der_x509_certificate(der) for der in member_cas]
             is_signed = any(self._has_signed(ca, crl) for ca in authorities)
             require(f"{path} is not signed by this CA, nor by the CA of a member", ok=is_signed)
 
+    def _revoked_serials(self, ca: x509.Certificate) -> set[int]:
+        """Return the serial numbers in the CRLs that a CA has signed."""
+        if ca not in self._revoked:
+            serials: set[int] = set()
+            for _, crl in self._crls:
+                if self._has_signed(ca, crl):
+                    serials.update(revoked.serial_number for revoked in crl)
+            self._revoked[ca] = serials
+        return self._revoked[ca]
+
     def _deadline(self, chain: list[x509.Certificate]) -> float:
+        """Return the deadline of the first certificate's key. Each later certificate has issued its predecessor."""
         for issued, ca in pairwise(chain):
-            if ca not in self._revoked:
-                crls = (crl for _, crl in self._crls if self._has_signed(ca, crl))
-                self._revoked[ca] = {each.serial_number for crl in crls for each in crl}
-            if issued.serial_number in self._revoked[ca]:
+            revoked_serials = self._revoked_serials(ca)
+            if issued.serial_number in revoked_serials:
                 return -math.inf
         return chain[0].not_valid_after_utc.timestamp()
 
     def add(self, der: bytes) -> None:
         """Add a certificate if a shared CA issued it to a node; ignore it otherwise."""
         certificate = x509.load_der_x509_certificate(der)
-        for ca in (ca for ca in self.shared_cas if has_issued(ca, certificate) and not is_ca(certificate)):
+        for ca in self.shared_cas:
+            if not has_issued(ca, certificate) or is_ca(certificate):
+                continue
+
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             (name,) = names.get_values_for_type(x509.DNSName)
-            key, known = certificate.public_key(), self._keys.get(name, [])
-            deadline = max([self._deadline([certificate, ca]), *(until for other, until in known if other == key)])
-            self._keys[name] = [(key, deadline), *(each for each in known if each[0] != key)]
+            key = certificate.public_key()
+
+            # A key with several certificates has the latest of their deadlines.
+            deadline = self._deadline([certificate, ca])
+            other_keys = []
+            for known_key, known_deadline in self._keys.get(name, []):
+                if known_key == key:
+                    deadline = max(deadline, known_deadline)
+                else:
+                    other_keys.append((known_key, known_deadline))
+            self._keys[name] = [(key, deadline), *other_keys]
 
     def _is_valid(self, key: Any, label: str, content: bytes, signature: bytes) -> bool:
+        """Return whether the key has signed the content for this cluster, and for the purpose that ``label`` names."""
         with suppress(InvalidSignature, TypeError):
-            key.verify(signature, f"p2pfl-node/{label}/1\0{self.cluster}\0".encode() + content, ECDSA(SHA256()))
+            key.verify(signature, self._signed_bytes(label, content), ECDSA(SHA256()))
             return True
         return False
 
+    def _signed_bytes(self, label: str, content: bytes) -> bytes:
+        return f"p2pfl-node/{label}/1\0{self.cluster}\0".encode() + content
+
     def _verify_shared(self, node: str, label: str, content: bytes, signature: bytes) -> float | None:
+        """Return the deadline of the signing key; None unless a shared CA has certified that key for the node."""
         keys = self._keys.get(node, [])
         for position, (key, deadline) in enumerate(keys):
             if self._is_valid(key, label, content, signature):
-                keys.insert(0, keys.pop(position))  # the node's next signature is probably by the same key
+                # The node's next signature is probably by the same key, so move the key to the front.
+                del keys[position]
+                keys.insert(0, (key, deadline))
                 return deadline
         return None
 
     def verify_request(self, site: str, entry: Json, member: Member | None) -> float | None:
-        """Return the deadline of the key that signed a request; None unless the anchor or shared CA certifies it."""
-        signed = "demand", entry["content"], entry["signature"]
+        """Return the deadline of the key that signed a request; None if the signature or its certificate is invalid.
+
+        The trust anchor of ``member`` must certify the key. If ``member`` is None, a shared CA must certify the key.
+        """
+        label = "demand"
+        content = entry["content"]
+        signature = entry["signature"]
         if member is None:
             self.add(entry["certificate"])
-            return self._verify_shared(site, *signed)
-        chain = [certificate := x509.load_der_x509_certificate(entry["certificate"])]
+            return self._verify_shared(site, label, content, signature)
+
+        certificate = x509.load_der_x509_certificate(entry["certificate"])
         authorities = [x509.load_der_x509_certificate(der) for der in member.authorities]
+        chain = [certificate]
         for ca in reversed(authorities):
-            chain += [ca] * (has_issued(ca, chain[-1]) and is_ca(ca))
-        is_certified = chain[1:][-1:] == authorities[:1] and certificate.subject.rfc4514_string() == member.subject
-        is_valid = is_certified and not is_ca(certificate) and self._is_valid(certificate.public_key(), *signed)
-        return self._deadline(chain) if is_valid else None
+            if has_issued(ca, chain[-1]) and is_ca(ca):
+                chain.append(ca)
+
+        reaches_root_ca = len(chain) > 1 and chain[-1] == authorities[0]
+        if not reaches_root_ca:
+            return None
+        if certificate.subject.rfc4514_string() != member.subject:
+            return None
+        if is_ca(certificate):
+            return None
+        if not self._is_valid(certificate.public_key(), label, content, signature):
+            return None
+        return self._deadline(chain)
 
     def signers(self, qc: Json, records: dict[str, Member]) -> dict[str, float]:
-        """Return the valid signers of a quorum certificate, with deadlines. Without records, the shared CA decides."""
-        vote, signers = b64decode(qc["claim"]), {}
-        for node, signature in qc["signatures"].items():
-            signed = "consensus", vote, b64decode(signature)
+        """Return the nodes whose signatures in a quorum certificate are valid, each with its key's deadline.
+
+        The keys come from ``records``. If ``records`` is empty, they come from the certificates of the shared CAs.
+        """
+        label = "consensus"
+        vote = b64decode(qc["claim"])
+
+        signers = {}
+        for node, encoded_signature in qc["signatures"].items():
+            signature = b64decode(encoded_signature)
             if node in records:
-                if (key := records[node].consensus_key) not in self._consensus_keys:
-                    self._consensus_keys[key] = EllipticCurvePublicKey.from_encoded_point(SECP256R1(), key)
-                if self._is_valid(self._consensus_keys[key], *signed):
+                key = self._load_consensus_key(records[node].consensus_key)
+                if self._is_valid(key, label, vote, signature):
                     signers[node] = math.inf
-            elif not records and (deadline := self._verify_shared(node, *signed)) is not None:
-                signers[node] = deadline
+            elif not records:
+                deadline = self._verify_shared(node, label, vote, signature)
+                if deadline is not None:
+                    signers[node] = deadline
         return signers
+
+    def _load_consensus_key(self, encoded: bytes) -> EllipticCurvePublicKey:
+        if encoded not in self._consensus_keys:
+            self._consensus_keys[encoded] = EllipticCurvePublicKey.from_encoded_point(SECP256R1(), encoded)
+        return self._consensus_keys[encoded]
 
 
 def describe_request(site: str, change: Json) -> str:
     """Describe a signed membership request."""
-    node, record = change.get("node", site), change.get("record", {})
-    member = Member.parse(record).describe(node) if record.get("anchor") else node
-    action = {
+    node = change.get("node", site)
+    record = change.get("record", {})
+    member = node
+    if record.get("anchor"):
+        member = Member.parse(record).describe(node)
+
+    admission = "replace" if change.get("replaces") else "add"
+    actions = {
         "AddMember": f"add {node}",
-        "AdmitMember": f"{'replace' if change.get('replaces') else 'add'} {member}",
+        "AdmitMember": f"{admission} {member}",
         "RemoveMember": f"remove {node}",
         "UpdateMember": f"update {member}",
         "Promote": "become a voter",
         "Demote": "become a learner",
         "AcceptAnchors": "move to the members' own trust anchors",
-    }[change["type"]]
-    return f"{site} {'asked' if change.get('wanted', True) else 'withdrew its request'} to {action}"
+    }
+    action = actions[change["type"]]
+
+    if change.get("wanted", True):
+        return f"{site} asked to {action}"
+    return f"{site} withdrew its request to {action}"
+
+
+class Expiry(NamedTuple):
+    """How long the signatures of a quorum certificate can be relied on.
+
+    Attributes:
+        deadline: the Unix time after which too many of the keys had expired; -inf if too many are revoked.
+        message: the error to report for an entry after the deadline.
+    """
+
+    deadline: float
+    message: str
 
 
 class VoterHistory:
@@ -510,202 +811,339 @@ class VoterHistory:
     """
 
     def __init__(self, keys: KeyRing, raw: Json, recovery: int) -> None:
-        self._keys, root = keys, keys.root
-        # If the only voter recovers, ``raw`` has the segments from both before and after that.
-        changes = [change for each in raw["changes"] if (change := Segment(each, "members")).recovery == recovery]
-        sets = [Membership(0, unpack(b64decode(raw["first"]))[0])]
-        for ((_, membership),) in (change.disclosed for change in changes):
-            sets.append(membership)
-        start = next((position for position, each in enumerate(sets) if each.records), len(changes))
-        self.first = sets[0]
-        is_named = root is None or set(self.first.names) in map(set, root.founders)
-        self._trusts_shared_ca = bool(keys.shared_cas) and is_named and not self.first.records
-        self._needs_old_root = (
-            f"a voter history starts with {', '.join(self.first.names)}, which does not match --founders; "
-            "the cluster had a shared CA, so the root of trust is its ca.pem and --founders"
-        )
-        if sets[-1].records:
-            self._needs_old_root = (
+        self._keys = keys
+
+        # If the only voter recovers, ``raw`` has the segments from both before and after the recovery.
+        segments = (Segment(raw_change, "members") for raw_change in raw["changes"])
+        changes = [segment for segment in segments if segment.recovery == recovery]
+
+        raw_first, _ = unpack(b64decode(raw["first"]))
+        self.first = Membership(since=0, raw=raw_first)
+        voter_sets = [self.first]
+        for change in changes:
+            [(_, membership)] = change.disclosed
+            voter_sets.append(membership)
+
+        self._trusts_shared_ca = self._begins_under_trusted_ca()
+        self._missing_root_message = self._describe_missing_root(voter_sets[-1], recovery)
+
+        # A cluster file begins with the first voter set whose members have their own trust anchors.
+        anchored_positions = [position for position, voters in enumerate(voter_sets) if voters.records]
+        start = min(anchored_positions, default=len(changes))
+        self.file: ClusterFile | None = None
+        if anchored_positions:
+            self.file = self._find_file(voter_sets[start], changes[start:], recovery)
+        if self.file:  # so that evidence can't revive retired keys by omitting the changes that the auditor knows
+            shown_changes = len(changes) - start
+            changes += self.file.changes[shown_changes:]
+
+        if self._trusts_shared_ca:
+            start = 0
+        self.last_shared = 0
+        self.chain = [voter_sets[start]]
+        self.at(voter_sets[start].since)  # raises UnanchoredError unless the root of trust covers this voter set
+        for change in changes[start:]:
+            self._add_change(change)
+
+        self.requests: dict[int, str] = {}
+        self._memberships = list(self.chain)
+        for raw_segment in raw.get("requests", ()):
+            segment = Segment(raw_segment, "data", "members")
+            if segment.recovery == recovery:
+                self._add_requests(segment)
+
+    def _begins_under_trusted_ca(self) -> bool:
+        """Return whether the first voters use a shared CA, and the auditor has given a CA and accepts these voters."""
+        if self.first.records or not self._keys.shared_cas:
+            return False
+
+        root = self._keys.root
+        if root is None:
+            return True
+        return any(set(founders) == set(self.first.names) for founders in root.founders)
+
+    def _describe_missing_root(self, last_voters: Membership, recovery: int) -> str:
+        """Return the error for an entry from the time of a shared CA that the root of trust does not cover."""
+        if last_voters.records:
+            message = (
                 "the study began before the members moved to their own trust anchors, so it needs the old root of "
                 "trust as well: --trust ca.pem --founders A,B,C, with the first members under the shared CA"
             )
+        else:
+            message = (
+                f"a voter history starts with {', '.join(self.first.names)}, which does not match --founders; "
+                "the cluster had a shared CA, so the root of trust is its ca.pem and --founders"
+            )
+
         if recovery:
-            self._needs_old_root += f". Repeat --founders with the member that began recovery {recovery}"
-        self.file = self._find_file(sets[start], changes[start:], recovery) if sets[start].records else None
-        if self.file:  # so that a file can't revive retired keys by omitting the changes that the auditor knows
-            changes += self.file.changes[len(changes) - start :]
-        self.last_shared = 0
-        start = 0 if self._trusts_shared_ca else start
-        self.chain = [sets[start]]
-        self.at(sets[start].since)
-        for change in changes[start:]:
-            self._add_change(change)
-        self.requests: dict[int, str] = {}
-        self._memberships = list(self.chain)
-        for each in raw.get("requests", ()):
-            if (segment := Segment(each, "data", "members")).recovery == recovery:
-                self._add_requests(segment)
+            message += f". Repeat --founders with the member that began recovery {recovery}"
+        return message
 
     def _find_file(self, founders: Membership, changes: list[Segment], recovery: int) -> ClusterFile | None:
-        """Return the auditor's latest cluster file of this history. Raises UnanchoredError if it has no other root."""
+        """Return the auditor's latest cluster file of this history, or None.
+
+        Raises UnanchoredError if the auditor has a root of trust, but neither that file nor the history's shared CA.
+        """
         records = {name: founders.records[name] for name in founders.names}
-        event = f"recovery {recovery}" if recovery else "the founding"
-        if any(each.accepts_shared_ca for each in records.values()):
-            event, recovery = "the migration", 0  # its file does not count the recoveries under the shared CA
-        expected = cluster_fingerprint(self._keys.cluster, {n: each.digest for n, each in records.items()}, recovery)
-        named = [each for each in self._keys.cluster_files if each.fingerprint == expected]
-        files = [each for each in named if each.agrees_with(changes)]
+        if any(record.accepts_shared_ca for record in records.values()):
+            event = "the migration"
+            recovery = 0  # the migration's file does not count the recoveries under the shared CA
+        elif recovery:
+            event = f"recovery {recovery}"
+        else:
+            event = "the founding"
+
+        digests = {name: record.digest for name, record in records.items()}
+        expected = cluster_fingerprint(self._keys.cluster, digests, recovery)
+        same_founders = [file for file in self._keys.cluster_files if file.fingerprint == expected]
+        agreeing = [file for file in same_founders if file.agrees_with(changes)]
+
         if self._keys.root is not None and not self._trusts_shared_ca:
             subject = f"the cluster file of {event} by {', '.join(records)}"
             message = (
                 f"{subject} is missing; the evidence claims the fingerprint {expected}. Obtain that file "
                 "independently, and add it with --trust. If the members do not know it, the evidence is forged"
             )
-            require(message, ok=named, error=UnanchoredError)
-            require(f"{subject} has other membership changes than the evidence", ok=files, error=UnanchoredError)
-        return max(files, key=lambda each: len(each.changes), default=None)
+            require(message, ok=same_founders, error=UnanchoredError)
+            require(f"{subject} has other membership changes than the evidence", ok=agreeing, error=UnanchoredError)
+
+        return max(agreeing, key=lambda file: len(file.changes), default=None)
 
     def _add_change(self, change: Segment) -> None:
-        old, ((index, new),) = self.chain[-1], change.disclosed
+        """Verify a change of the voters, and append the new voter set to the chain."""
+        old = self.chain[-1]
+        [(index, new)] = change.disclosed
         require(f"entry {index}: the membership changes are out of order", ok=index > old.since)
-        is_valid = len(new.changes_from(old)) == 1 and new.bft >= old.bft and bool(new.records) >= bool(old.records)
-        require(f"entry {index} is not a valid membership change", ok=is_valid)
-        deadline, message = self._verify_quorum(change, [old], bft=new.bft)
-        require(message, ok=deadline > 0)  # membership entries have no timestamp
+
+        message = f"entry {index} is not a valid membership change"
+        require(message, ok=len(new.changes_from(old)) == 1)
+        # Neither BFT mode nor the members' own trust anchors can be given up.
+        if old.bft:
+            require(message, ok=new.bft)
+        if old.records:
+            require(message, ok=new.records)
+
+        expiry = self._verify_quorum(change, [old], bft=new.bft)
+        require(expiry.message, ok=expiry.deadline > 0)  # membership entries have no timestamp: only revocation counts
         self.chain.append(new)
 
     def _add_requests(self, segment: Segment) -> None:
-        """Verify membership requests, and the changes of learners, whose anchors no voter set may contain."""
+        """Verify and record membership requests, and changes of learners: a learner's anchor may be in no voter set."""
         try:
-            deadline, message = self.verify(segment)
-            require(message, ok=deadline > 0)
+            expiry = self.verify(segment)
+            require(expiry.message, ok=expiry.deadline > 0)
         except VerificationError:
-            if any(each.records and each.key == segment.voters_hash for each in self.chain):
+            anchored_keys = [voters.key for voters in self.chain if voters.records]
+            if segment.voters_key in anchored_keys:
                 raise
             return  # an audit of a later study needs neither the shared CA, nor its predecessors
+
         for index, entry in segment.disclosed:
             if isinstance(entry, Membership):
-                self._memberships = sorted([*self._memberships, entry], key=lambda each: each.since)
+                self._memberships.append(entry)
+                self._memberships.sort(key=lambda membership: membership.since)
                 continue
-            with suppress(VerificationError):  # its CA, or its learner's anchor, is unknown; it is then not reported
+
+            with suppress(VerificationError):  # a request is not reported if its CA or its learner's anchor is unknown
                 request, deadline = self.verify_request(index, entry)
-                note = " (its certificate has been revoked)" * (deadline < 0)
-                self.requests[index] = describe_request(request["by"], request["change"]) + note
+                description = describe_request(request["by"], request["change"])
+                if deadline < 0:
+                    description += " (its certificate has been revoked)"
+                self.requests[index] = description
 
     def _sets_until(self, index: int) -> list[Membership]:
-        sets = [each for each in self.chain if each.since <= index]
-        require(self._needs_old_root, ok=sets and (sets[-1].records or self._trusts_shared_ca), error=UnanchoredError)
-        return sets
+        """Return the voter sets up to a log index. Raises UnanchoredError unless the root of trust covers the index."""
+        voter_sets = [voters for voters in self.chain if voters.since <= index]
+        require(self._missing_root_message, ok=voter_sets, error=UnanchoredError)
+        if not voter_sets[-1].records:
+            require(self._missing_root_message, ok=self._trusts_shared_ca, error=UnanchoredError)
+        return voter_sets
 
     def at(self, index: int) -> Membership:
         """Return the voter set at a log index."""
         return self._sets_until(index)[-1]
 
-    def verify(self, segment: Segment) -> tuple[float, str]:
-        """Raise VerificationError unless a quorum has signed the segment's commit certificate.
-
-        Return the time after which too many of their keys had expired, and the message for that case.
-        """
+    def verify(self, segment: Segment) -> Expiry:
+        """Raise VerificationError unless a quorum has signed the segment's commit QC. Return when the QC expires."""
         # A node may sign before it learns that the latest change is committed.
         candidates = self._sets_until(segment.last_index)[-2:]
-        if len(candidates) == 1 and candidates[0].since and not self._trusts_shared_ca:
-            require(self._needs_old_root, ok=candidates[0].key == segment.voters_hash, error=UnanchoredError)
-        return self._verify_quorum(segment, candidates, bft=candidates[-1].bft)
+        latest = candidates[-1]
 
-    def _verify_quorum(self, segment: Segment, candidates: list[Membership], *, bft: bool) -> tuple[float, str]:
-        entry, root = f"entry {segment.last_index}", self._keys.root
-        named = [each for each in candidates if each.key == segment.voters_hash]
-        require(f"{entry} is signed for a voter set that was not in effect at that entry", ok=named)
-        voters, records = named[-1].names, named[-1].records
-        signers = {n: until for n, until in self._keys.signers(segment.raw, records).items() if n in voters}
+        lacks_previous_set = len(candidates) == 1 and latest.since != 0
+        if lacks_previous_set and not self._trusts_shared_ca:
+            require(self._missing_root_message, ok=latest.key == segment.voters_key, error=UnanchoredError)
+        return self._verify_quorum(segment, candidates, bft=latest.bft)
+
+    def _verify_quorum(self, segment: Segment, candidates: list[Membership], *, bft: bool) -> Expiry:
+        """Verify that a quorum of one of the candidate voter sets has signed the segment's commit QC."""
+        entry = f"entry {segment.last_index}"
+        matching = [candidate for candidate in candidates if candidate.key == segment.voters_key]
+        require(f"{entry} is signed for a voter set that was not in effect at that entry", ok=matching)
+        voters = matching[-1].names
+        records = matching[-1].records
+
+        all_signers = self._keys.signers(segment.raw, records)
+        signers = {node: deadline for node, deadline in all_signers.items() if node in voters}
         max_faulty = (len(voters) - 1) // 3
+        has_majority = len(signers) > len(voters) // 2
+        has_bft_quorum = len(signers) > (len(voters) + max_faulty) // 2
+        has_quorum = has_bft_quorum if bft else has_majority
+
         message = f"{entry}: only {len(signers)} of {len(voters)} signatures are valid"
-        message += "" if records else " under this CA (if it was replaced, add the other one with --trust)"
-        require(message, ok=len(signers) > (len(voters) + max_faulty * bft) // 2)
+        if not records:
+            message += _OTHER_CA_REMEDY
+        require(message, ok=has_quorum)
+
         if not records:
             self.last_shared = max(self.last_shared, segment.last_index)
+        root = self._keys.root
         if root is None or records:
-            return math.inf, ""
+            return Expiry(deadline=math.inf, message="")
+
         # Only the auditor may lower the quorum: the BFT flag of the initial voter set is not signed.
-        has_quorum = root.allow_majority or len(signers) > (len(voters) + max_faulty) // 2
-        require(f"{message}; if version 0.1 founded this cluster, pass --allow-majority", ok=has_quorum)
+        if not root.allow_majority:
+            require(f"{message}; if version 0.1 founded this cluster, pass --allow-majority", ok=has_bft_quorum)
+
         # A revoked or expired key may be in anyone's hands. Any max_faulty + 1 valid keys include an honest one.
-        deadline = sorted(signers.values())[-max_faulty - 1]
-        stale = ", ".join(sorted(node for node, until in signers.items() if until <= deadline))
-        return deadline, f"{entry}: the keys of {stale} are revoked, or had expired"
+        latest_first = sorted(signers.values(), reverse=True)
+        deadline = latest_first[max_faulty]
+        stale = sorted(node for node, key_deadline in signers.items() if key_deadline <= deadline)
+        return Expiry(deadline=deadline, message=f"{entry}: the keys of {', '.join(stale)} are revoked, or had expired")
 
     def verify_request(self, index: int, entry: Json) -> tuple[Json, float]:
-        """Verify a request with the anchor or shared CA in effect at its index. Return it, and its key's deadline."""
-        request, voters = unpack(entry["content"])[0], self.at(index)
+        """Verify a request with the anchor or shared CA at its index. Return the request and its key's deadline."""
+        request, _ = unpack(entry["content"])
+        voters = self.at(index)
         site = request["by"]
-        members: list[Member | None] = [voters.records.get(site)]
-        if voters.records and site not in voters.names:  # the file may lack the entry that added this learner
-            latest = [each for each in self._memberships if each.since <= index][-1]
-            following = [each for each in self._memberships if each.since > index and site in each.records][:1]
-            members = [each.records[site] for each in (latest, *following) if site in each.records]
-        if (change := request["change"])["type"] == "UpdateMember" and (new := change["record"].get("anchor")):
-            members += [m._replace(authorities=(m.authorities[0], *new.get("intermediates", ()))) for m in members if m]
-        valid = [until for each in members if (until := self._keys.verify_request(site, entry, each)) is not None]
-        remedy = "" if voters.records else " under this CA (if it was replaced, add the other one with --trust)"
-        require(f"entry {index}: the signature of {site} is not valid{remedy}", ok=valid)
-        return request, valid[0]
+
+        members: list[Member | None] = [voters.records.get(site)]  # None stands for the shared CA
+        if voters.records and site not in voters.names:
+            members = list(self._learner_records(site, index))
+
+        # A member may sign the update of its record under its new intermediate CAs, if they lead to its old root CA.
+        change = request["change"]
+        if change["type"] == "UpdateMember" and change["record"].get("anchor"):
+            new_anchor = change["record"]["anchor"]
+            old_records = [member for member in members if member is not None]
+            for record in old_records:
+                authorities = (record.root_ca, *new_anchor.get("intermediates", ()))
+                members.append(record._replace(authorities=authorities))
+
+        deadlines = []
+        for member in members:
+            deadline = self._keys.verify_request(site, entry, member)
+            if deadline is not None:
+                deadlines.append(deadline)
+
+        remedy = "" if voters.records else _OTHER_CA_REMEDY
+        require(f"entry {index}: the signature of {site} is not valid{remedy}", ok=deadlines)
+        return request, deadlines[0]
+
+    def _learner_records(self, site: str, index: int) -> Iterator[Member]:
+        """Yield a learner's record at a log index, and its next record: the file may lack the entry that added it."""
+        earlier = [membership for membership in self._memberships if membership.since <= index]
+        current = earlier[-1]
+        if site in current.records:
+            yield current.records[site]
+
+        for membership in self._memberships:
+            if membership.since > index and site in membership.records:
+                yield membership.records[site]
+                return
 
     @property
     def members(self) -> set[Member]:
         """The records of all members at any time."""
-        return {record for each in self._memberships for record in each.records.values()}
+        records: set[Member] = set()
+        for membership in self._memberships:
+            records.update(membership.records.values())
+        return records
 
     def __str__(self) -> str:
         """Describe the initial voters and each membership change."""
-        changes = (f"{new.changes_from(old)[0]} at entry {new.since}" for old, new in pairwise(self.chain))
-        return "; ".join([", ".join(self.chain[0].names), *changes])
+        parts = [", ".join(self.chain[0].names)]
+        for old, new in pairwise(self.chain):
+            change = new.changes_from(old)[0]
+            parts.append(f"{change} at entry {new.since}")
+        return "; ".join(parts)
 
 
 class Step(NamedTuple):
-    """A verified segment's entry (None if all are redacted), and the result of ``VoterHistory.verify``."""
+    """One entry of a segment whose commit QC is verified.
+
+    Attributes:
+        position: the entry's log index.
+        entry: the entry's payload; None if all entries of the segment are redacted.
+        history: the voter history that has verified the segment.
+        time: the earliest Unix time in the segment's disclosed entries; inf if no entry is disclosed.
+        expiry: when the segment's commit QC expires.
+    """
 
     position: int
     entry: Json | None
     history: VoterHistory
     time: float
-    expiry: tuple[float, str]
+    expiry: Expiry
 
 
 class EvidenceFile:
-    """One member's file. ``histories`` has those that its steps need: the founders of others need not be trusted."""
+    """One member's evidence file.
+
+    Attributes:
+        histories: the voter histories that the steps need, by position in the file and by recovery. The auditor need
+            not trust the founders of the file's other histories.
+    """
 
     def __init__(self, path: Path, header: Json, keys: KeyRing) -> None:
-        self._path, self._header, self._keys = path, header, keys
-        self.histories: dict[tuple[int, int], VoterHistory] = {}  # by position and recovery
-        for each in header["certificates"]:
-            keys.add(b64decode(each))
+        self._path = path
+        self._header = header
+        self._keys = keys
+        self.histories: dict[tuple[int, int], VoterHistory] = {}
+        for certificate in header["certificates"]:
+            keys.add(b64decode(certificate))
 
     def _history(self, number: int, recovery: int) -> VoterHistory:
+        """Return the voter history at position ``number`` in the file. The first call verifies the history."""
         if (number, recovery) not in self.histories:
             history = VoterHistory(self._keys, self._header["histories"][number], recovery)
-            had_anchors = any(each.chain[-1].records for each in self.histories.values())
-            require("a shared CA follows the members' own trust anchors", ok=history.first.records or not had_anchors)
+            had_anchors = any(earlier.chain[-1].records for earlier in self.histories.values())
+            if had_anchors:
+                require("a shared CA follows the members' own trust anchors", ok=history.first.records)
             self.histories[number, recovery] = history
         return self.histories[number, recovery]
 
     def steps(self) -> Iterator[Step]:
         """Verify and yield the study's entries in log order."""
-        last_index = number = recovery = 0
-        for raw in read_steps(self._path, {}):
+        last_index = 0
+        history_number = 0
+        recovery = 0
+        for raw in read_steps(self._path, header={}):
             segment = Segment(raw, "data")
-            is_ordered = last_index <= segment.prev_index and number <= raw["history"] and recovery <= segment.recovery
-            require(f"entry {segment.last_index} is out of order", ok=is_ordered)
-            last_index, number, recovery = segment.last_index, raw["history"], segment.recovery
-            history = self._history(number, recovery)
+            message = f"entry {segment.last_index} is out of order"
+            require(message, ok=last_index <= segment.prev_index)
+            require(message, ok=history_number <= raw["history"])
+            require(message, ok=recovery <= segment.recovery)
+
+            last_index = segment.last_index
+            history_number = raw["history"]
+            recovery = segment.recovery
+            history = self._history(history_number, recovery)
             expiry = history.verify(segment)
-            time = min((e.get("at", e.get("committed_at", 0)) for _, e in segment.disclosed), default=math.inf)
-            for index, entry in segment.disclosed or [(last_index, None)]:
-                yield Step(index, entry, history, time, expiry)
+
+            # A request has its time in "at", and a model in "committed_at".
+            times = (entry.get("at", entry.get("committed_at", 0)) for _, entry in segment.disclosed)
+            time = min(times, default=math.inf)
+            for index, entry in segment.disclosed:
+                yield Step(position=index, entry=entry, history=history, time=time, expiry=expiry)
+            if not segment.disclosed:
+                yield Step(position=last_index, entry=None, history=history, time=time, expiry=expiry)
 
     def describe_recoveries(self) -> Iterator[str]:
-        """Yield a line for each break in the chain of quorums. Call it after ``steps``."""
+        """Yield a line for each break in the chain of quorums. Call this method after ``steps``."""
         for (number, recovery), history in self.histories.items():
-            if len(founders := history.chain[0].names) == 1 and (number or recovery):
+            founders = history.chain[0].names
+            is_founding = number == 0 and recovery == 0
+            if len(founders) == 1 and not is_founding:
                 yield f"RECOVERY by {founders[0]} alone, a break in the chain of quorums (recovery {recovery})"
 
 
@@ -715,18 +1153,20 @@ class EvidenceFile:
 class Lineage:
     """Verifies that each model version is based on its predecessor, and keeps only what the report needs.
 
-    Release 0.2 discarded old versions, so those before ``retained`` consecutive ones of protocol 1 may be missing.
+    Release 0.2 discarded old versions. A gap is therefore accepted if ``retained`` consecutive versions of protocol 1
+    follow it.
 
     Attributes:
-        first, last: the ends of the last run of consecutive versions.
-        found: the last version with each of the digests asked for, and whether it is signed.
+        first, last: the ends of the last run of consecutive versions; empty before any version is added.
+        found: for each of ``digests``, the number of the last version with that digest, and whether it is signed.
     """
 
     def __init__(self, unsigned: list[Json], retained: int, digests: Collection[str]) -> None:
         self._unsigned = sorted(unsigned, key=self._order, reverse=True)
-        self._retained, self._digests = retained, digests
+        self._retained = retained
+        self._digests = digests
         self._gaps: list[str] = []
-        self._run = 0
+        self._protocol_1_run = 0
         self.first: Json = {}
         self.last: Json = {}
         self.last_signed: Json = {}
@@ -734,45 +1174,80 @@ class Lineage:
 
     @staticmethod
     def _order(model: Json) -> tuple[int, bool]:
+        """Return a sort key. A final evaluation ("is_tally") follows the version that it evaluates."""
         return model["version"], model.get("is_tally", False)
 
     def add(self, model: Json) -> None:
-        """Add the next signed version."""
+        """Add the next signed version, after the unsigned versions that precede it."""
+        # Unsigned versions may only precede the first signed version, or fill a gap at a disaster recovery.
         earlier = self.last_signed
-        # Unsigned versions may only fill a gap at a disaster recovery.
-        may_fill = not earlier or earlier["term"] // RECOVERY_TERM_STEP != model["term"] // RECOVERY_TERM_STEP
+        may_fill = True
+        if earlier:
+            earlier_recovery = earlier["term"] // RECOVERY_TERM_STEP
+            recovery = model["term"] // RECOVERY_TERM_STEP
+            may_fill = earlier_recovery != recovery
+
         while self._unsigned and self._order(self._unsigned[-1]) <= self._order(model):
             require(f"version {model['version']} does not follow version {earlier.get('version')}", ok=may_fill)
-            self._append(self._unsigned.pop(), is_signed=False)
+            oldest_unsigned = self._unsigned.pop()
+            self._append(oldest_unsigned, is_signed=False)
+
         self._append(model, is_signed=True)
         self.last_signed = model
 
     def _append(self, model: Json, *, is_signed: bool) -> None:
-        version, last = model["version"], self.last
-        if not last:
+        version = model["version"]
+        if not self.last:
             self.first = model
-            if (version, model["base"]) != (0, None):
-                self._gaps.append(f"the versions before {version or 'the first evaluation'} are missing")
-        elif (version - last["version"], model["base"]) != (not model.get("is_tally"), last["digest"]):
-            message, end = f"version {version} does not follow version {last['version']}", version - 1
-            end += model.get("is_tally", False)
-            require(f"{message}; ask other members", ok=end > last["version"])
-            self._gaps.append(f"{message}: versions {last['version'] + 1} to {end} are missing")
-            self.first, self._run = model, 0
-        self._run += "study_digest" not in model
-        if self._run >= self._retained:
+            is_initial_model = model["base"] is None and version == 0
+            if not is_initial_model:
+                first_known = version or "the first evaluation"
+                self._gaps.append(f"the versions before {first_known} are missing")
+        elif not self._follows_last(model):
+            self._record_gap(model)
+            self.first = model
+            self._protocol_1_run = 0
+
+        is_protocol_1 = "study_digest" not in model
+        if is_protocol_1:
+            self._protocol_1_run += 1
+        if self._protocol_1_run >= self._retained:
             self._gaps.clear()
-        del self._gaps[5:]
+        del self._gaps[_MAX_REPORTED_GAPS:]
+
         self.last = model
         if model["digest"] in self._digests:
             self.found[model["digest"]] = version, is_signed
 
+    def _follows_last(self, model: Json) -> bool:
+        """Return whether a model is based on the last version, and is its successor or its final evaluation."""
+        increment = model["version"] - self.last["version"]
+        link = (increment, model["base"])
+
+        expected_increment = 0 if model.get("is_tally") else 1
+        expected_link = (expected_increment, self.last["digest"])
+        return link == expected_link
+
+    def _record_gap(self, model: Json) -> None:
+        """Record the versions that are missing before a model. If none is missing, the model is a fork: raise."""
+        previous = self.last["version"]
+        message = f"version {model['version']} does not follow version {previous}"
+
+        last_missing = model["version"] - 1
+        last_missing += model.get("is_tally", False)  # adds 1 for a final evaluation, whose own version is missing too
+        require(f"{message}; ask other members", ok=last_missing > previous)
+        self._gaps.append(f"{message}: versions {previous + 1} to {last_missing} are missing")
+
     def finish(self) -> None:
-        """Raise VerificationError if versions are missing, or unsigned ones follow the last signed one."""
+        """Raise VerificationError if versions are missing, or if unsigned versions follow the last signed version."""
         while self._unsigned:
-            require(f"version {self._unsigned[0]['version']} is not signed", ok=not self.last_signed)
-            self._append(self._unsigned.pop(), is_signed=False)
-        require("; ".join([*self._gaps, _MERGE_REMEDY]), ok=not self._gaps)
+            newest_unsigned = self._unsigned[0]
+            require(f"version {newest_unsigned['version']} is not signed", ok=not self.last_signed)
+            oldest_unsigned = self._unsigned.pop()
+            self._append(oldest_unsigned, is_signed=False)
+
+        message = "; ".join([*self._gaps, _MERGE_REMEDY])
+        require(message, ok=not self._gaps)
 
 
 class Audit:
@@ -780,7 +1255,8 @@ class Audit:
 
     Attributes:
         decisions: each site's latest signed decision on the study: approval (True) or refusal (False).
-        first_index, last_index, entry_count: of the entries that are not redacted.
+        first_index, last_index: the log indexes of the first and the last disclosed entry; 0 before any entry.
+        entry_count: the number of disclosed entries.
         stale_signers: the sites that signed a request with a revoked or expired key, each with the key's deadline.
     """
 
@@ -788,9 +1264,15 @@ class Audit:
         self.study = json.loads(study, object_pairs_hook=reject_duplicate_keys)
         self.digest = digest_of(study.encode())
         self.decisions: dict[str, bool] = {}
-        self.first_index = self.last_index = self.entry_count = 0
+        self.first_index = 0
+        self.last_index = 0
+        self.entry_count = 0
         self.stale_signers: set[tuple[str, float]] = set()
-        self._lineage, self._is_anchored, self._unsigned_decisions = lineage, is_anchored, unsigned_decisions
+
+        self._lineage = lineage
+        self._is_anchored = is_anchored
+        self._unsigned_decisions = unsigned_decisions
+
         self._expired: dict[float, str] = {}
         self._last_entry: Json = {}
         self._is_trained = False
@@ -798,157 +1280,265 @@ class Audit:
         self._seen_requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
         self._approved_in_round: set[str] = set()
+
         self._sites: set[str] = set(self.study.get("privacy", {}).get("sites", ()))
-        self._sums, self._stop = 0, ""
+        self._sums = 0
+        self._stop_reason = ""
         self._first_sites: set[str] = set()
         self._outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
 
     def add(self, step: Step) -> None:
-        """Verify the next entry. Several files may supply the same one."""
-        index, entry = step.position, step.entry
-        self._expired.setdefault(*step.expiry)
-        if entry is not None and index == self.last_index:
-            require(f"the files differ in entry {index}", ok=entry == self._last_entry)
-        elif entry is not None:
-            self.first_index, self.last_index, self._last_entry = self.first_index or index, index, entry
-            self.entry_count += 1
-            if entry["type"] == "Demanded":  # the wire tag of a signed request
-                self._on_request(index, *step.history.verify_request(index, entry))
-            else:
-                require(f"entry {index} is neither a request nor a model", ok=entry["type"] == "GlobalModel")
-                self._on_version(entry, step.history.at(index).names)
+        """Verify the next entry. Several files may supply the same entry."""
+        self._expired.setdefault(step.expiry.deadline, step.expiry.message)
+        if step.entry is not None:
+            self._on_entry(step.position, step.entry, step.history)
+
         # A key counts as expired only if all later entries agree, so one leader's fast clock can't make it look so.
         self._expired = {deadline: message for deadline, message in self._expired.items() if deadline < step.time}
         self.stale_signers = {(site, deadline) for site, deadline in self.stale_signers if deadline < step.time}
 
     def finish(self) -> None:
         """Verify what only the whole study shows."""
-        require(next(iter(self._expired.values()), ""), ok=not self._expired)
+        if self._expired:
+            first_message = next(iter(self._expired.values()))
+            raise VerificationError(printable(first_message))
+
         if self._is_anchored:
             require(f"the signed start of the study is missing; {_MERGE_REMEDY}", ok=self._initial_models)
             self._verify_budget()
         self._lineage.finish()
 
+    def _on_entry(self, index: int, entry: Json, history: VoterHistory) -> None:
+        if index == self.last_index:
+            require(f"the files differ in entry {index}", ok=entry == self._last_entry)
+            return
+
+        if not self.first_index:
+            self.first_index = index
+        self.last_index = index
+        self._last_entry = entry
+        self.entry_count += 1
+
+        if entry["type"] == "Demanded":  # the wire tag of a signed request
+            request, deadline = history.verify_request(index, entry)
+            self._on_request(index, request, deadline)
+        else:
+            require(f"entry {index} is neither a request nor a model", ok=entry["type"] == "GlobalModel")
+            self._on_version(entry, voters=history.at(index).names)
+
     def _on_request(self, index: int, request: Json, deadline: float) -> None:
-        site, change = request["by"], request["change"]
+        """Apply a site's request to start, approve, refuse or stop the study. ``deadline`` belongs to its key."""
+        site = request["by"]
+        change = request["change"]
         is_start = change["type"] == "StartStudy" and change["study"] == self.study
         is_decision = change["type"] == "Decide" and change["study"] == self.study["name"]
-        if change["type"] == "Steer" and change["study"] == self.study["name"] and change.get("differing"):
-            self._stop = f"{site} stopped it, because these sites differ: {', '.join(change['differing'])}"
+        is_state_change = change["type"] == "Steer" and change["study"] == self.study["name"]
+        if is_state_change and change.get("differing"):
+            self._stop_reason = f"{site} stopped it, because these sites differ: {', '.join(change['differing'])}"
             return
-        is_this_study = is_start or (is_decision and change["digest"] == self.digest)
-        require(f"entry {index} belongs to another study", ok=is_this_study)
+
+        decides_this_study = is_decision and change["digest"] == self.digest
+        require(f"entry {index} belongs to another study", ok=is_start or decides_this_study)
+
         if request["request"] in self._seen_requests:
             return  # nodes ignore replayed requests too
         self._seen_requests.add(request["request"])
+
         # A second start, or a decision before the start, belongs to a deleted study with the same settings.
-        is_in_order = is_start != bool(self._initial_models) or not self._is_anchored
-        message = f"entry {index}: the signed start of the study is missing before it, or duplicated; {_MERGE_REMEDY}"
-        require(message, ok=is_in_order)
+        if self._is_anchored:
+            has_started = bool(self._initial_models)
+            is_in_order = is_decision if has_started else is_start
+            problem = f"entry {index}: the signed start of the study is missing before it, or duplicated"
+            require(f"{problem}; {_MERGE_REMEDY}", ok=is_in_order)
+
         if is_start:
             self._initial_models.append(change["first"])
             self._first_sites = set(self._sites or change.get("members", ()))
-        if self.decisions.get(site):  # its update may already be in the round during which it refuses
+
+        if self.decisions.get(site):  # the site's update may already be in the round during which it refuses
             self._approved_in_round.add(site)
-        self.decisions[site] = is_start or change["approves"]  # starting a study implies approving it
-        if self.decisions[site]:
+
+        approves = is_start or change["approves"]  # starting a study implies approving it
+        self.decisions[site] = approves
+        is_in_running_analysis = self._sums > 0 and site in self._sites
+        if approves:
             self._ever_approved.add(site)
-        elif self._sums and site in self._sites:
-            self._stop = self._stop or f"{site} has withdrawn"
-        self.stale_signers.add((site, deadline))
+        elif is_in_running_analysis and not self._stop_reason:
+            self._stop_reason = f"{site} has withdrawn"
+
+        self.stale_signers.add((site, deadline))  # ``add`` removes the pair again unless the deadline has passed
 
     def _on_version(self, model: Json, voters: list[str]) -> None:
         name = f"version {model['version']}"
         require(f"{name} belongs to another study", ok=model["study"] == self.study["name"])
-        require(
-            f"{name} belongs to another study of this name", ok=model.get("study_digest", self.digest) == self.digest
-        )
+        study_digest = model.get("study_digest", self.digest)
+        require(f"{name} belongs to another study of this name", ok=study_digest == self.digest)
+
         if self._initial_models or self._is_anchored:
             require(f"the signed start of the study is missing before {name}; {_MERGE_REMEDY}", ok=self._initial_models)
-            matches = (
-                (model.get("task", ""), model.get("classes", 0)) == (first["task"], first["classes"])
-                and (model["version"] > 0 or model["digest"] == first["digest"])
-                for first in self._initial_models
-            )
-            require(f"{name} does not match the study's task or initial model", ok=any(matches))
+            matches_start = any(self._matches_initial_model(model, initial) for initial in self._initial_models)
+            require(f"{name} does not match the study's task or initial model", ok=matches_start)
+
         if model["updates"]:
-            uses_secagg = self.study["privacy"]["exchange"] == "sum"
-            require(f"{name} was not aggregated as the study specifies", ok=bool(model.get("roster")) == uses_secagg)
-            approved = self._unsigned_decisions | self.decisions | dict.fromkeys(self._approved_in_round, True)
-            absent = model.get("absent", {})
-            named = [each for each in voters if each in self.study["privacy"].get("sites", voters)]
-            unapproved = [each for each in named if each not in absent and not approved.get(each)]
-            # A demoted member is absent, but no voter. Any other count means that the membership changed in the round.
-            # Before protocol 3, an analysis also counts the members outside privacy.sites.
-            same_membership = model["members"] in (len(voters), len(named), len({*named, *absent}))
-            require(
-                f"{name}: the approval of {', '.join(unapproved)} is missing", ok=not (unapproved and same_membership)
-            )
-            is_covered = model["updates"] <= len(self._ever_approved) or not self._is_anchored
-            require(f"{name} has more updates than there are sites that approved the study", ok=is_covered)
-            if "question" in model:
-                sites = set(named) - set(absent)
-                known = self._sites = self._sites or (sites if same_membership else set())
-                is_same = model["updates"] == len(known) and (sites == known or not same_membership)
-                require(f"{name} is a sum over other sites than those of the analysis", ok=is_same or not known)
-                self._sums += not model["question"].get("is_final")
-            elif self._is_training_round(model):
-                self._count_participation(model, named)
+            self._on_round(name, model, voters)
         self._lineage.add(model)
-        # With secure aggregation ("sum"), the first round only counts samples.
-        self._is_trained |= bool(model["updates"]) and model["version"] > (self.study["privacy"]["exchange"] == "sum")
+
+        # With secure aggregation, the first round only counts samples. So training begins after version 1 (True) with
+        # secure aggregation, and after version 0 (False) without it.
+        if model["updates"] and model["version"] > self._uses_secagg:
+            self._is_trained = True
         self._approved_in_round.clear()
+
+    @property
+    def _uses_secagg(self) -> bool:
+        """Whether the study specifies secure aggregation."""
+        exchange: str = self.study["privacy"]["exchange"]
+        return exchange == "sum"
+
+    @staticmethod
+    def _matches_initial_model(model: Json, initial: Json) -> bool:
+        """Return whether a version has the initial model's task and classes, and, for version 0, also its digest."""
+        has_same_task = model.get("task", "") == initial["task"]
+        has_same_classes = model.get("classes", 0) == initial["classes"]
+        if has_same_task and has_same_classes:
+            return bool(model["version"] > 0 or model["digest"] == initial["digest"])
+        return False
+
+    def _on_round(self, name: str, model: Json, voters: list[str]) -> None:
+        """Verify how a version's updates were aggregated, and that their sites had approved the study."""
+        has_cohort = bool(model.get("roster"))
+        message = f"{name} was not aggregated as the study specifies"
+        if self._uses_secagg:
+            require(message, ok=has_cohort)
+        else:
+            require(message, ok=not has_cohort)
+
+        approvals = self._unsigned_decisions | self.decisions
+        for site in self._approved_in_round:
+            approvals[site] = True
+
+        absent = model.get("absent", {})
+        study_sites = self.study["privacy"].get("sites", voters)
+        eligible = [voter for voter in voters if voter in study_sites]
+        present = [site for site in eligible if site not in absent]
+        unapproved = [site for site in present if not approvals.get(site)]
+
+        # A demoted member is absent, but no voter. Any other count means that the membership changed in the round.
+        # Before protocol 3, an analysis also counts the members outside privacy.sites.
+        member_count = model["members"]
+        eligible_or_absent = {*eligible, *absent}
+        same_membership = member_count in (len(voters), len(eligible), len(eligible_or_absent))
+        if same_membership:
+            require(f"{name}: the approval of {', '.join(unapproved)} is missing", ok=not unapproved)
+
+        has_enough_approvals = model["updates"] <= len(self._ever_approved)
+        if self._is_anchored:
+            require(f"{name} has more updates than there are sites that approved the study", ok=has_enough_approvals)
+
+        if "question" in model:
+            self._on_sum(name, model, sites=set(eligible) - set(absent), same_membership=same_membership)
+        elif self._is_training_round(model):
+            self._count_participation(model, eligible)
+
+    def _on_sum(self, name: str, model: Json, sites: set[str], *, same_membership: bool) -> None:
+        """Verify that a sum of an analysis is over the same sites as all its other sums, and count the sum.
+
+        The round's ``sites`` are reliable only if the membership stayed the same during the round.
+        """
+        if same_membership and not self._sites:
+            self._sites = sites
+
+        if self._sites:
+            message = f"{name} is a sum over other sites than those of the analysis"
+            require(message, ok=model["updates"] == len(self._sites))
+            if same_membership:
+                require(message, ok=sites == self._sites)
+
+        if not model["question"].get("is_final"):
+            self._sums += 1
 
     def _is_training_round(self, model: Json) -> bool:
         """Return whether an entry with updates is neither the final evaluation nor the statistics round."""
         if model.get("is_tally") or not self._initial_models:
             return False
-        first, previous = self._initial_models[0], self._lineage.last
-        has_statistics = first.get("columns") or self.study["privacy"]["exchange"] == "sum"
-        # The result of the statistics round may equal the initial model.
-        is_result = previous.get("updates") and "study_digest" in previous
-        return not (has_statistics and model["base"] == first["digest"] and not is_result)
+
+        initial = self._initial_models[0]
+        has_statistics_round = bool(initial.get("columns")) or self._uses_secagg
+        if not has_statistics_round:
+            return True
+        if model["base"] != initial["digest"]:
+            return True
+
+        # The result of the statistics round may equal the initial model, so check whether a round came before.
+        previous = self._lineage.last
+        return bool(previous.get("updates")) and "study_digest" in previous
 
     def _count_participation(self, model: Json, voters: list[str]) -> None:
-        """Count a training round for its sites. An entry names the absent ones, but only counts the others."""
+        """Count a training round for its sites. An entry names the absent sites, but only counts the present sites."""
         absent = model.get("absent", {})
-        others = self._ever_approved.intersection(voters).difference(absent)
-        is_known = len(others) == model["updates"] >= model["members"] - len(absent)
-        for site in others:
-            self._outcomes[site]["present" if is_known else "unknown"] += 1
+        candidates = self._ever_approved.intersection(voters).difference(absent)
+        outcome = "unknown"
+        if len(candidates) == model["updates"]:
+            members_not_absent = model["members"] - len(absent)
+            if model["updates"] >= members_not_absent:
+                outcome = "present"
+        for site in candidates:
+            self._outcomes[site][outcome] += 1
+
         for site, reason in absent.items():
             # A member that was admitted later is a site from its first approval.
-            if not self._first_sites or site in self._first_sites or site in self._ever_approved:
-                has_refused = reason == "approval" and self.decisions.get(site) is False
-                self._outcomes[site]["refused" if has_refused else reason] += 1
+            was_admitted_later = bool(self._first_sites) and site not in self._first_sites
+            if was_admitted_later and site not in self._ever_approved:
+                continue
+
+            has_refused = reason == "approval" and self.decisions.get(site) is False
+            outcome = "refused" if has_refused else reason
+            self._outcomes[site][outcome] += 1
 
     def participation_lines(self) -> Iterator[str]:
         """Yield for each site in how many of the signed training rounds it took part."""
         for site, counts in sorted(self._outcomes.items()):
-            verb = "evaluated" if site in self.study.get("rounds", {}).get("validation_only", ()) else "trained"
-            rounds, unknown = f"{counts.total():,} round{'s' * (counts.total() != 1)}", counts["unknown"]
-            reasons = [each for each in counts.most_common() if each[0] not in ("present", "unknown")]
-            missed = ", ".join(f"{count:,} ({ABSENCE_TEXTS.get(reason, reason)})" for reason, count in reasons)
-            details = f"; missed {missed}" * bool(missed) + f"; unknown for {unknown:,}" * bool(unknown)
-            present = f"{'at least ' * bool(unknown)}{counts['present']:,}"
-            yield f"participation: {site} {verb} in {present} of {rounds}{details}"
+            validation_sites = self.study.get("rounds", {}).get("validation_only", ())
+            verb = "evaluated" if site in validation_sites else "trained"
+            qualifier = "at least " if counts["unknown"] else ""
+            noun = "round" if counts.total() == 1 else "rounds"
+            line = f"participation: {site} {verb} in {qualifier}{counts['present']:,} of {counts.total():,} {noun}"
+
+            missed = []
+            for outcome, count in counts.most_common():
+                if outcome not in ("present", "unknown"):
+                    reason = ABSENCE_TEXTS.get(outcome, outcome)
+                    missed.append(f"{count:,} ({reason})")
+
+            if missed:
+                line += f"; missed {', '.join(missed)}"
+            if counts["unknown"]:
+                line += f"; unknown for {counts['unknown']:,}"
+            yield line
 
     def analysis_lines(self, results: set[str], label: str) -> Iterator[str]:
         """Verify the results in the files, and yield how the study has ended if it is an analysis."""
         question = self._lineage.last.get("question", {})
-        signed = {question["digest"]} if question.get("is_final") else set()
-        is_intact = {digest_of(result.encode()) for result in results} == signed
-        require("the result is missing, or is not the one that was signed", ok=is_intact)
-        sums = f"{self._sums} sum{'s' * (self._sums != 1)} over the sites {', '.join(sorted(self._sites)) or '(none)'}"
-        if signed:
+        has_result = bool(question.get("is_final"))
+        signed_digests = {question["digest"]} if has_result else set()
+        result_digests = {digest_of(result.encode()) for result in results}
+        require("the result is missing, or is not the one that was signed", ok=result_digests == signed_digests)
+
+        noun = "sum" if self._sums == 1 else "sums"
+        sites = ", ".join(sorted(self._sites)) or "(none)"
+        sums = f"{self._sums} {noun} over the sites {sites}"
+
+        if has_result:
             yield f"{label}the result of {sums}: {question['digest']}"
-        if error := question.get("error") if signed else self._stop:
-            yield f"FAILED: {error}"
-        elif not signed and self.study.get("task", {}).get("kind") == "analysis":
+            if error := question.get("error"):
+                yield f"FAILED: {error}"
+        elif self._stop_reason:
+            yield f"FAILED: {self._stop_reason}"
+        elif self.study.get("task", {}).get("kind") == "analysis":
             yield f"UNFINISHED: no result after {sums}; it continues, was stopped, or has lost a site"
 
     def describe_epsilon(self, last: Json) -> str:
-        """Return the epsilon that the study has spent. It is unqualified only if the file shows no other code."""
+        """Describe the epsilon that the study has spent, with a caveat unless the file shows only built-in code."""
         spent = f"{last.get('epsilon', 0):g}"
         if self.study.get("privacy", {}).get("epsilon") is None:
             return spent
@@ -956,9 +1546,11 @@ class Audit:
         # This script runs without the package, so it repeats TaskSettings.has_built_in_fingerprint.
         task = self.study.get("task", {})
         has_built_in_name = task.get("name") in ("ann", "cnn", "tabular", "image-classification")
-        pattern = re.escape(task.get("name", "")) + r" \S+ \([0-9a-f]{12}\)"
-        is_built_in = has_built_in_name and re.fullmatch(pattern, last.get("task", ""))
-        if is_built_in and not (task.get("code") or task.get("bundle") or self.study.get("initial")):
+        fingerprint_pattern = re.escape(task.get("name", "")) + r" \S+ \([0-9a-f]{12}\)"
+        is_built_in = has_built_in_name and re.fullmatch(fingerprint_pattern, last.get("task", "")) is not None
+        has_own_code = bool(task.get("code") or task.get("bundle"))
+        has_own_initial_model = bool(self.study.get("initial"))
+        if is_built_in and not has_own_code and not has_own_initial_model:
             return spent
         return f"{spent}, as reported by the study's code"
 
@@ -977,47 +1569,97 @@ class Audit:
         if budget is not None and self._is_trained:
             spent = self._lineage.last_signed.get("epsilon", 0)
             message = f"the study has a privacy budget of epsilon {budget:g}, but its last version reports {spent:g}"
-            require(message, ok=0 < spent <= budget * 1.001)
+            require(message, ok=0 < spent <= budget * _BUDGET_TOLERANCE)
 
 
 # --- the report -------------------------------------------------------------------------------------------------------
 
 
+def _slot_and_value(vote: Any) -> Any:
+    """Return the slot of a vote and the value voted for. An honest node signs only one value for each slot.
+
+    In an election, the slot is the term, and the value is the candidate. In the other phases, the slot is the term and
+    index of the log point, and the value is the chain hash. ``decode_vote`` describes the fields.
+    """
+    phase = vote[0]
+    if phase == ELECTION:
+        return vote[3:5]
+
+    point = vote[2]
+    return point[:2], point[2]
+
+
+def _are_binding(votes: list[Any]) -> bool:
+    """Return whether all votes bind their signers, which a pre-vote does not."""
+    phases = [vote[0] for vote in votes]
+    return all(phase in (ELECTION, PREPARE, COMMIT) for phase in phases)
+
+
 def equivocations(pairs: list[list[Json]], keys: KeyRing, histories: list[VoterHistory]) -> Iterator[str]:
-    """Verify each pair of conflicting votes, and yield a line that names the nodes that signed both."""
-    anchored = {each.key: each.records for history in histories for each in history.chain if each.records}
+    """Verify each pair of conflicting quorum certificates, and yield a line that names the nodes that signed both."""
+    records_by_key: dict[bytes, dict[str, Member]] = {}
+    for history in histories:
+        records_by_key |= {voters.key: voters.records for voters in history.chain if voters.records}
+
     for pair in pairs:
-        votes = [unpack(b64decode(each["claim"]))[0] for each in pair]
-        (slot, value), (other_slot, other_value) = (c[3:5] if c[0] == "vote" else (c[2][:2], c[2][2]) for c in votes)
-        first, second = (keys.signers(qc, anchored.get(vote[1], {})) for qc, vote in zip(pair, votes, strict=True))
-        nodes = sorted(first.keys() & second.keys())
-        conflict = slot == other_slot and value != other_value and all(c[0] in ("vote", "held", "sure") for c in votes)
-        if conflict and not nodes and anchored and not all(vote[1] in anchored for vote in votes):
+        votes = [decode_vote(qc) for qc in pair]
+        first, second = map(_slot_and_value, votes)
+        first_slot, first_value = first
+        second_slot, second_value = second
+        votes_disagree = first_slot == second_slot and first_value != second_value
+        is_conflict = votes_disagree and _are_binding(votes)
+
+        signer_sets = []
+        has_unknown_voters = False
+        for qc, vote in zip(pair, votes, strict=True):
+            voters_key = vote[1]
+            records = records_by_key.get(voters_key, {})
+            signer_sets.append(set(keys.signers(qc, records)))
+            if records_by_key and not records:
+                has_unknown_voters = True
+        equivocators = sorted(set.intersection(*signer_sets))
+
+        message = "invalid equivocation proof: no node signed two conflicting votes"
+        require(message, ok=is_conflict)
+        if has_unknown_voters and not equivocators:
             yield "unsigned: a proof of equivocation is from a time that this root of trust does not cover"
             continue
-        require("invalid equivocation proof: no node signed two conflicting votes", ok=conflict and nodes)
-        yield f"EQUIVOCATION by nodes that are Byzantine or ran on an old copy of their state: {', '.join(nodes)}"
+
+        require(message, ok=equivocators)
+        names = ", ".join(equivocators)
+        yield f"EQUIVOCATION by nodes that are Byzantine or ran on an old copy of their state: {names}"
 
 
 def reported_membership(reported: Json) -> Iterator[str]:
     """Yield the past changes and pending requests as the exporting node states them."""
     for state, key in (("done", "changes"), ("pending", "pending")):
-        for each in reported.get(key, ()):
-            subject = " ".join(
-                filter(None, [each["kind"], each["node"], each["fingerprint"] and f"({each['fingerprint']})"])
-            )
-            yield f"unsigned: {state}: {subject}, asked by {', '.join(each['by']) or 'an unknown member'}"
+        for change in reported.get(key, ()):
+            words = [change["kind"], change["node"]]
+            if change["fingerprint"]:
+                words.append(f"({change['fingerprint']})")
+
+            subject = " ".join(word for word in words if word)
+            requesters = ", ".join(change["by"]) or "an unknown member"
+            yield f"unsigned: {state}: {subject}, asked by {requesters}"
 
 
 def assumptions(audit: Audit, root: RootOfTrust, histories: list[VoterHistory]) -> Iterator[str]:
     """Yield the assumptions that remain after successful verification."""
-    min_voters = min(len(each.names) for history in histories for each in history.chain)
+    voter_counts = []
+    for history in histories:
+        voter_counts += [len(voters.names) for voters in history.chain]
+    min_voters = min(voter_counts)
+    max_faulty = (min_voters - 1) // 3
     yield (
         "fewer than a third of the voters were faulty at any time, or have leaked their keys since; the smallest "
-        f"voter set ({min_voters}) tolerates {(min_voters - 1) // 3}"
+        f"voter set ({min_voters}) tolerates {max_faulty}"
     )
-    if last_shared := max(history.last_shared for history in histories) * any(each.members for each in histories):
+
+    last_shared = max(history.last_shared for history in histories)
+    has_anchors = any(history.members for history in histories)
+    if last_shared and has_anchors:
         yield f"no holder of the shared CA's key forged an entry up to {last_shared}"
+
     if root.allow_majority:
         yield "no voter was faulty before BFT mode began (--allow-majority)"
     if not root.revoked:
@@ -1025,7 +1667,9 @@ def assumptions(audit: Audit, root: RootOfTrust, histories: list[VoterHistory]) 
     if stale := sorted({site for site, _ in audit.stale_signers}):
         yield f"{', '.join(stale)} really made the requests that are signed with revoked or expired keys"
     yield "the timestamps (used for key expiry) and epsilon are correct; members report them"
-    omitted = audit.last_index - audit.first_index + 1 - audit.entry_count
+
+    spanned_entries = audit.last_index - audit.first_index + 1
+    omitted = spanned_entries - audit.entry_count
     yield (
         f"no refusal, later version or other study of this name is withheld; the file ends at entry "
         f"{audit.last_index}, and omits {omitted} entries since entry {audit.first_index}. Compare other members' files"
@@ -1033,82 +1677,165 @@ def assumptions(audit: Audit, root: RootOfTrust, histories: list[VoterHistory]) 
 
 
 def _require_signed(sites: Json, versions: list[Json], root: RootOfTrust | None) -> list[str]:
+    """Return a warning if there are unsigned decisions or versions. With a root of trust, raise UnanchoredError."""
     warning = f"UNSIGNED, so anyone could have modified it: {len(versions)} versions, decisions of {len(sites)} sites"
+    if not sites and not versions:
+        return []
+
     message = f"{warning}; {_MERGE_REMEDY}, or read it without --founders and without a cluster file"
-    require(message, ok=not (root and (sites or versions)), error=UnanchoredError)
-    return [warning] if sites or versions else []
+    require(message, ok=root is None, error=UnanchoredError)
+    return [warning]
 
 
-def _membership_lines(files: list[EvidenceFile], keys: KeyRing) -> Iterator[str]:
-    histories = [history for file in files for _, history in sorted(file.histories.items())]
-    used = [history.file for history in histories if history.file]
-    message = "the evidence does not show the founders of the cluster file; give the root of trust of the study's time"
-    require(message, ok=used or not keys.cluster_files, error=UnanchoredError)
+def _membership_lines(files: list[EvidenceFile], keys: KeyRing, label: str) -> Iterator[str]:
+    """Verify that the cluster files and CRLs fit the evidence, and yield the voters, recoveries and requests."""
+    histories = []
+    for file in files:
+        histories += [history for _, history in sorted(file.histories.items())]
+
+    used_cluster_files = [history.file for history in histories if history.file]
+    if keys.cluster_files:
+        require(
+            "the evidence does not show the founders of the cluster file; give the root of trust of the study's time",
+            ok=used_cluster_files,
+            error=UnanchoredError,
+        )
     keys.verify_crls(member for history in histories for member in history.members)
-    label = "verified: " if keys.root else ""
-    yield from (f"{label}the cluster file has the fingerprint {file.fingerprint}" for file in used)
-    yield from (
-        f"{label}voters {h}" if label else f"founding members, to be confirmed independently: {h}" for h in histories
-    )
-    yield from (line for file in files for line in file.describe_recoveries())
-    requests = {index: text for history in histories for index, text in history.requests.items()}
-    yield from (f"{label}entry {index}: {text}" for index, text in sorted(requests.items()))
+
+    for cluster_file in used_cluster_files:
+        yield f"{label}the cluster file has the fingerprint {cluster_file.fingerprint}"
+    for history in histories:
+        if keys.root:
+            yield f"{label}voters {history}"
+        else:
+            yield f"founding members, to be confirmed independently: {history}"
+    for file in files:
+        yield from file.describe_recoveries()
+
+    requests: dict[int, str] = {}
+    for history in histories:
+        requests.update(history.requests)
+    for index, description in sorted(requests.items()):
+        yield f"{label}entry {index}: {description}"
+
+
+def _decision_lines(decisions: dict[str, bool], label: str) -> Iterator[str]:
+    sorted_decisions = sorted(decisions.items())
+    approved = [site for site, approves in sorted_decisions if approves]
+    yield f"{label}approved by: {', '.join(approved)}"
+
+    refused = [site for site, approves in sorted_decisions if not approves]
+    if refused:
+        yield f"{label}refused by: {', '.join(refused)}"
+
+
+def _version_lines(audit: Audit, lineage: Lineage, label: str) -> Iterator[str]:
+    """Yield the range of versions, the sites' participation and the privacy guarantee, if there is any version."""
+    last = lineage.last
+    if not last:
+        return
+
+    first_version = lineage.first["version"]
+    committed_at = datetime.fromtimestamp(last["committed_at"], UTC)
+    span = f"versions {first_version} to {last['version']}"
+    spent = audit.describe_epsilon(last)
+    yield f"{label}{span}, the last committed {committed_at:%Y-%m-%d %H:%M} UTC; epsilon spent: {spent}"
+    if first_version:
+        yield f"MISSING: versions before {first_version}; release 0.2 kept only the latest ones, or they are withheld"
+
+    yield from audit.participation_lines()
+    yield from audit.privacy_lines(last)
+
+
+def _digests_to_match(paths: list[Path], headers: list[Json], models: list[Path]) -> dict[str, str]:
+    """Return the digest of each transcript of totals and of each model file, by its name in the report."""
+    digests = {}
+    for path, header in zip(paths, headers, strict=True):
+        if "totals" in header:
+            transcript = b64decode(header["totals"])
+            digests[f"the transcript of totals in {path}"] = digest_of(transcript)
+
+    for model in models:
+        with model.open("rb") as stream:
+            digests[str(model)] = "sha256:" + file_digest(stream, "sha256").hexdigest()
+    return digests
+
+
+def _match_lines(digests: dict[str, str], lineage: Lineage, label: str) -> Iterator[str]:
+    """Verify that each digest belongs to a version of the study, and yield a line that names the version."""
+    remedy = "only a file from model export --format committed is sure to have a version's bytes"
+    for name, digest in digests.items():
+        require(f"{name} is not a version of this study; {remedy}", ok=digest in lineage.found)
+        version, is_signed = lineage.found[digest]
+        caveat = "" if is_signed else ", UNSIGNED"
+        yield f"{label}{name} is version {version}{caveat}"
+
+
+def _trust_lines(audit: Audit, root: RootOfTrust | None, histories: list[VoterHistory]) -> Iterator[str]:
+    """Yield the remaining assumptions or, without a root of trust, the warning that the file proves nothing."""
+    if root:
+        for assumption in assumptions(audit, root, histories):
+            yield f"assumed: {assumption}"
+        return
+
+    has_anchors = any(history.members for history in histories)
+    if has_anchors:
+        remedy = "Give the cluster file"
+    else:
+        remedy = "Name the founding members with --founders"
+    yield f"UNANCHORED: any single member could have forged all of this. {remedy}"
 
 
 def _report_lines(
     paths: list[Path], trusted: list[Path], models: list[Path], retained: int, root: RootOfTrust | None
 ) -> Iterator[str]:
-    evidence, *others = headers = [read_header(path) for path in paths]
+    """Verify the evidence files in ``paths``, and yield the report. The lines are valid only if no error follows."""
+    headers = [read_header(path) for path in paths]
+    evidence, *others = headers
     for path, other in zip(paths[1:], others, strict=True):
-        require(f"{path} is of another study", ok=all(other[key] == evidence[key] for key in ("cluster", "study")))
+        is_same_study = other["cluster"] == evidence["cluster"] and other["study"] == evidence["study"]
+        require(f"{path} is of another study", ok=is_same_study)
     keys = KeyRing(evidence["cluster"], trusted, root)
-    root, label = keys.root, "verified: " if keys.root else ""
-    # What one file lacks signatures for, another one must supply.
-    sites, unsigned = ({}, []) if others else (evidence["unsigned"]["sites"], evidence["unsigned"]["versions"])
-    _require_signed(sites, unsigned, root)
-    totals = ((path, each["totals"]) for path, each in zip(paths, headers, strict=True) if "totals" in each)
-    digests = {f"the transcript of totals in {path}": digest_of(b64decode(content)) for path, content in totals}
-    for model in models:
-        with model.open("rb") as stream:
-            digests[str(model)] = "sha256:" + file_digest(stream, "sha256").hexdigest()
+
+    # When files are merged, another file must supply what one file has only unsigned.
+    unsigned_decisions: Json = {}
+    unsigned_versions: list[Json] = []
+    if not others:
+        unsigned_decisions = evidence["unsigned"]["sites"]
+        unsigned_versions = evidence["unsigned"]["versions"]
+    _require_signed(unsigned_decisions, unsigned_versions, keys.root)
+
+    digests = _digests_to_match(paths, headers, models)
     files = [EvidenceFile(path, header, keys) for path, header in zip(paths, headers, strict=True)]
-    lineage = Lineage(unsigned, retained, set(digests.values()))
-    audit = Audit(evidence["study"], lineage, sites, is_anchored=root is not None)
-    for step in heapq.merge(*(file.steps() for file in files), key=lambda step: step.position):
+    lineage = Lineage(unsigned_versions, retained, set(digests.values()))
+    audit = Audit(evidence["study"], lineage, unsigned_decisions, is_anchored=keys.root is not None)
+
+    steps_by_file = [file.steps() for file in files]
+    for step in heapq.merge(*steps_by_file, key=lambda step: step.position):
         audit.add(step)
     audit.finish()
-    sites = {site: each for site, each in evidence["unsigned"]["sites"].items() if audit.decisions.get(site) != each}
-    histories = [history for file in files for history in file.histories.values()]
+
+    unconfirmed_decisions = {}
+    for site, approves in evidence["unsigned"]["sites"].items():
+        if audit.decisions.get(site) != approves:
+            unconfirmed_decisions[site] = approves
+
+    label = "verified: " if keys.root else ""
     yield f"{label}study {audit.study['name']} of the cluster {evidence['cluster']}: {audit.digest}"
-    yield from dict.fromkeys(_membership_lines(files, keys))
+    yield from dict.fromkeys(_membership_lines(files, keys, label))  # without the lines that merged files repeat
     yield from reported_membership(evidence.get("membership", {}))
-    yield from _require_signed(sites, unsigned, root)
-    decisions = sorted((audit.decisions | sites).items())
-    yield f"{label}approved by: {', '.join(site for site, approves in decisions if approves)}"
-    if refused := [site for site, approves in decisions if not approves]:
-        yield f"{label}refused by: {', '.join(refused)}"
-    if last := lineage.last:
-        first, at = lineage.first["version"], datetime.fromtimestamp(last["committed_at"], UTC)
-        span = f"versions {first} to {last['version']}"
-        spent = audit.describe_epsilon(last)
-        yield f"{label}{span}, the last committed {at:%Y-%m-%d %H:%M} UTC; epsilon spent: {spent}"
-        if first:
-            yield f"MISSING: versions before {first}; release 0.2 kept only the latest ones, or they are withheld"
-        yield from audit.participation_lines()
-        yield from audit.privacy_lines(last)
-    yield from audit.analysis_lines({header["result"] for header in headers if "result" in header}, label)
-    yield from equivocations([pair for header in headers for pair in header["contradictions"]], keys, histories)
-    for name, digest in digests.items():
-        remedy = "only a file from model export --format committed is sure to have a version's bytes"
-        require(f"{name} is not a version of this study; {remedy}", ok=digest in lineage.found)
-        version, is_signed = lineage.found[digest]
-        yield f"{label}{name} is version {version}{'' if is_signed else ', UNSIGNED'}"
-    if root:
-        yield from (f"assumed: {each}" for each in assumptions(audit, root, histories))
-    else:
-        has_anchors = any(history.members for history in histories)
-        remedy = "Give the cluster file" if has_anchors else "Name the founding members with --founders"
-        yield f"UNANCHORED: any single member could have forged all of this. {remedy}"
+    yield from _require_signed(unconfirmed_decisions, unsigned_versions, keys.root)
+    yield from _decision_lines(audit.decisions | unconfirmed_decisions, label)
+    yield from _version_lines(audit, lineage, label)
+
+    results = {header["result"] for header in headers if "result" in header}
+    yield from audit.analysis_lines(results, label)
+
+    histories = [history for file in files for history in file.histories.values()]
+    conflicting_pairs = [pair for header in headers for pair in header["contradictions"]]
+    yield from equivocations(conflicting_pairs, keys, histories)
+    yield from _match_lines(digests, lineage, label)
+    yield from _trust_lines(audit, keys.root, histories)
 
 
 def check(
@@ -1129,14 +1856,18 @@ def check(
         merge: other members' evidence of the same study.
     """
     try:
-        trusted = [*filter(None, [ca_path]), *trust]
-        return [printable(line) for line in _report_lines([evidence, *merge], trusted, models, retained, root)]
+        trusted = list(trust)
+        if ca_path:
+            trusted.insert(0, ca_path)
+
+        lines = _report_lines(paths=[evidence, *merge], trusted=trusted, models=models, retained=retained, root=root)
+        return [printable(line) for line in lines]
     except VerificationError:
         raise
     except OSError as error:
         raise VerificationError(f"can't read {error.filename}: {error.strerror}") from error
     except Exception as error:  # the file is untrusted, and the parsers raise many exception types
-        raise VerificationError(repr(error)[:300]) from error
+        raise VerificationError(repr(error)[:_MAX_ERROR_CHARS]) from error
 
 
 def parse_names(text: str) -> list[str]:
@@ -1158,14 +1889,19 @@ def main() -> None:
     option("--trust", type=Path, action="append", default=[], metavar="FILE", help="another cluster file or ca.pem")
     option("--merge", type=Path, action="append", default=[], metavar="FILE", help="another member's evidence")
     option("--allow-majority", action="store_true", help="for a cluster that version 0.1 founded")
+
     try:
         args = parser.parse_intermixed_args()
     except SystemExit as exit_request:
-        sys.exit(1 if exit_request.code else 0)  # only 0 and 1 are documented; argparse would exit with 2
-    root = RootOfTrust(args.founders or (), args.revoked, args.allow_majority)
-    files = args.evidence, args.authority, args.models
+        status = 1 if exit_request.code else 0  # only 0 and 1 are documented; argparse would exit with 2
+        sys.exit(status)
+
+    root = None
+    if args.founders or args.revoked or args.allow_majority:
+        root = RootOfTrust(founders=args.founders or (), revoked=args.revoked, allow_majority=args.allow_majority)
+
     try:
-        lines = check(*files, root=root if any(root) else None, trust=args.trust, merge=args.merge)
+        lines = check(args.evidence, args.authority, args.models, root=root, trust=args.trust, merge=args.merge)
         sys.stdout.writelines(f"{line}\n" for line in lines)
     except VerificationError as error:
         sys.exit(f"WRONG: {error}")

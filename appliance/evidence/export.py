@@ -3,7 +3,7 @@
 import base64
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -36,13 +36,13 @@ class ExportRequest:
     """A copy of what the replicated state says about a study, for use on another thread.
 
     Attributes:
-        lineage: the versions that are still in memory. The signed ones come from the store.
+        lineage: the versions that are still in memory. The signed versions come from the store.
         sites: the sites that approved (True) or refused (False) the study.
         membership: see ``report_membership``.
         certificates: the node certificates of a shared CA that the node knows (DER).
         read_version: reads the transcript of an analysis from the model store.
         totals: whether to include all totals of an analysis, and not only its result.
-        end: for an archived study, the log index at which it ends. Later entries with its name are not its own.
+        end: for an archived study, the log index at which it ends. Later entries of this name belong to another study.
     """
 
     cluster: str
@@ -62,18 +62,27 @@ def report_membership(studies: Studies) -> Json:
     requests = studies.member_requests
 
     def item(kind: str, node: str, by: Iterable[NodeName], record: MemberRecord | None = None) -> Json:
-        fingerprint = member_fingerprint(node, record) if record and record.anchor else ""
+        fingerprint = ""
+        if record and record.anchor:
+            fingerprint = member_fingerprint(node, record)
         return {"kind": kind, "node": node, "by": sorted(by), "fingerprint": fingerprint}
 
-    admissions = requests.admission_requesters().items()
-    pending = [
-        *(item("replace" if each.replaces else "add", each.node, by, each.record) for each, by in admissions),
-        *(item("add", node, [by]) for node, by in sorted(requests.added_by.items())),
-        *(item("remove", node, by) for node, by in sorted(studies.removals.items()) if by),
-        *(item("update", node, [node], record) for node, record in sorted(requests.updates.items())),
-        *(item("demote", node, [node]) for node in requests.demotions),
-        *([item("migrate", "", requests.acceptances)] if requests.acceptances else []),
-    ]
+    pending = []
+    for admission, sponsors in requests.admission_requesters().items():
+        kind = "replace" if admission.replaces else "add"
+        pending.append(item(kind, admission.node, by=sponsors, record=admission.record))
+    for node, requester in sorted(requests.added_by.items()):
+        pending.append(item("add", node, by=[requester]))
+    for node, requesters in sorted(studies.removals.items()):
+        if requesters:
+            pending.append(item("remove", node, by=requesters))
+    for node, record in sorted(requests.updates.items()):
+        pending.append(item("update", node, by=[node], record=record))
+    for node in requests.demotions:
+        pending.append(item("demote", node, by=[node]))
+    if requests.acceptances:
+        pending.append(item("migrate", node="", by=requests.acceptances))
+
     return {"changes": msgspec.to_builtins(requests.events), "pending": pending}
 
 
@@ -84,31 +93,55 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
     """
     analysis = _analysis_fields(request)
     study = msgspec.json.encode(request.study, order="sorted").decode()
-    chunk = bytearray(msgspec.json.encode({"format": FORMAT, "cluster": request.cluster, "study": study})[:-1])
+    header = msgspec.json.encode({"format": FORMAT, "cluster": request.cluster, "study": study})
+    chunk = bytearray(header.removesuffix(b"}"))
     chunk += b',"steps":['
+
     with store.read() as stored:
         export = _Export(request, stored)
         for position, step in enumerate(export.steps()):
-            chunk += (b",\n" if position else b"\n") + msgspec.json.encode(step)
+            if position > 0:
+                chunk += b","
+            chunk += b"\n" + msgspec.json.encode(step)
             if len(chunk) >= CHUNK_BYTES:
                 yield bytes(chunk)
                 chunk.clear()
-    yield bytes(chunk) + b"\n]," + msgspec.json.encode(export.remaining_fields() | analysis)[1:]
+
+    trailer = msgspec.json.encode(export.remaining_fields() | analysis)
+    yield bytes(chunk) + b"\n]," + trailer.removeprefix(b"{")
 
 
 def _analysis_fields(request: ExportRequest) -> Json:
     """Return an analysis's result if it has one, and its totals if they are requested."""
     name = request.study.name
-    head = request.lineage[-1] if request.lineage else None
     if request.totals and request.study.kind.has_model:
         raise OperatorError(f"{name} is not an analysis, so it has no totals")
-    if head is None or not head.version or not (request.totals or (head.question and head.question.is_final)):
+
+    head = request.lineage[-1] if request.lineage else None
+    if head is None or head.version == 0:
         return {}
-    if isinstance(content := request.read_version(head.digest), Absent):
+    has_result = head.question is not msgspec.UNSET and head.question.is_final
+    if not has_result and not request.totals:
+        return {}
+
+    content = request.read_version(head.digest)
+    if isinstance(content, Absent):
         raise OperatorError(f"this node has not received version {head.version} of {name}; retry, or use another node")
+
+    fields = {}
     result = Transcript.decode(content).result
-    fields = {} if result is None else {"result": result.decode(errors="replace")}
-    return fields | ({"totals": _base64(content)} if request.totals else {})
+    if result is not None:
+        fields["result"] = result.decode(errors="replace")
+    if request.totals:
+        fields["totals"] = _base64(content)
+    return fields
+
+
+class _VersionKey(NamedTuple):
+    """A model's position in the lineage. A final evaluation sorts after the version that it evaluates."""
+
+    version: int
+    is_final_evaluation: bool = False
 
 
 class _Export:
@@ -120,7 +153,8 @@ class _Export:
         self._digest = request.study.digest
         self._start = stored.starts.get((request.study.name, request.started), 0)
         self._lineage = {_version_key(model): model for model in request.lineage}
-        self._newest = max(self._lineage, default=(-1, False))
+        self._newest = max(self._lineage, default=_VersionKey(version=-1))
+
         self._histories: list[tuple[VoterHistory, list[Json]]] = []
         self._equivocations: list[list[Json]] = []
         self._decided: dict[NodeName, bool] = {}
@@ -129,98 +163,152 @@ class _Export:
         self._inherited: list[GlobalModel] = []
 
     def steps(self) -> Iterator[Json]:
+        """Yield the segments that have entries of the study, and collect what ``remaining_fields`` returns."""
         for record in self._stored.records:
             match record:
                 case QuorumCertificate() as first, QuorumCertificate() as second:
                     self._equivocations.append([_encode_certificate(first), _encode_certificate(second)])
                 case VoterHistory() as history, CertifiedEntries() as certified:
-                    of_study, of_members = self._select(certified, history)
-                    if of_members:
-                        self._histories[-1][1].append(_redact(certified, of_members))
-                    if of_study:
-                        yield {"history": len(self._histories) - 1, **_redact(certified, of_study)}
+                    self._add_history(history)
+                    study_indexes, member_indexes = self._select(certified, history)
+                    if member_indexes:
+                        _, requests = self._histories[-1]
+                        requests.append(_redact(certified, disclosed=member_indexes))
+                    if study_indexes:
+                        segment = _redact(certified, disclosed=study_indexes)
+                        yield {"history": len(self._histories) - 1, **segment}
+
+    def _add_history(self, history: VoterHistory) -> None:
+        """Replace the last voter history if ``history`` continues it; otherwise append ``history``."""
+        if self._histories:
+            last, requests = self._histories[-1]
+            if last is history or _is_prefix(last, history):
+                self._histories[-1] = history, requests
+                return
+
+        self._histories.append((history, []))
 
     def _select(self, certified: CertifiedEntries, history: VoterHistory) -> tuple[set[Index], set[Index]]:
-        """Return the indexes of the entries about the study, and of those about members that the history lacks."""
-        last, requests = self._histories[-1] if self._histories else (None, [])
-        if last is history or (last and last.first == history.first and _is_prefix(last, history)):
-            self._histories[-1] = history, requests
-        else:
-            self._histories.append((history, []))
-        of_study = set()
-        of_members = set()
+        """Return the indexes of the study's entries, and of the membership entries that the voter history lacks."""
+        study_indexes = set()
+        member_indexes = set()
         for entry in certified.entries:
-            if (audited := decode_audited_entry(entry)) is None:
+            audited = decode_audited_entry(entry)
+            if audited is None:
                 continue
-            study, payload, _ = audited
+
+            payload = audited.payload
             if isinstance(payload, SiteRequest):
                 if payload.request in self._seen_requests:
                     continue  # nodes ignore an entry that is committed a second time
                 self._seen_requests.add(payload.request)
-            if payload is None:
+
+            if payload is None:  # a membership
                 is_voter_change = any(change.entry.index == entry.index for change in history.changes)
                 if not is_voter_change and decode_membership(entry).is_anchored:
-                    of_members.add(entry.index)
-            elif study is None:
-                of_members.add(entry.index)
-            elif study == self._request.study.name and self._add(payload, entry.index):
-                of_study.add(entry.index)
-        return of_study, of_members
+                    member_indexes.add(entry.index)
+            elif audited.study is None:  # a request to change the membership
+                member_indexes.add(entry.index)
+            elif audited.study == self._request.study.name:
+                belongs_to_study = self._add(payload, entry.index)
+                if belongs_to_study:
+                    study_indexes.add(entry.index)
+
+        return study_indexes, member_indexes
 
     def _add(self, payload: GlobalModel | SiteRequest, index: Index) -> bool:
         """Add an entry that has the study's name, and return whether it belongs to this study."""
-        if index < self._start or (self._request.end is not None and index >= self._request.end):
+        if index < self._start:
+            return False
+        if self._request.end is not None and index >= self._request.end:
             return False
         if isinstance(payload, GlobalModel):
             return self._add_version(payload)
+
         change = payload.change
         if isinstance(change, SetStudyState):
             return not self._request.study.kind.has_model
-        if index == self._start or (isinstance(change, SetApproval) and change.digest == self._digest):
-            self._decided[payload.by] = not isinstance(change, SetApproval) or change.approves
-            return True
-        return False
+
+        is_start = index == self._start
+        is_decision = isinstance(change, SetApproval) and change.digest == self._digest
+        if not is_start and not is_decision:
+            return False
+
+        if isinstance(change, SetApproval):
+            self._decided[payload.by] = change.approves
+        else:
+            self._decided[payload.by] = True  # starting a study implies approving it
+        return True
 
     def _add_version(self, model: GlobalModel) -> bool:
+        """Add a committed model if it continues the study's lineage, and return whether it does."""
+        if not self._was_applied(model):
+            return False
+
         key = _version_key(model)
         previous = self._previous
-        if (applied := self._lineage.get(key)) is not None:  # it may lack details of its metrics
-            is_applied = (applied.term, applied.round, applied.digest) == (model.term, model.round, model.digest)
-        else:
-            is_after_start = bool(self._start) or model.committed_at >= self._request.started[1]
-            is_fork = previous is not None and model.version == previous.version + 1 and model.base != previous.digest
-            is_ours = is_after_start and (model.study_digest or self._digest) == self._digest
-            is_applied = is_ours and not is_fork and not model.is_tally and key < self._newest
-        if not is_applied or (previous is not None and key <= _version_key(previous)):
+        if previous is not None and key <= _version_key(previous):
             return False
-        if previous is None or previous.term // RECOVERY_TERM_STEP != model.term // RECOVERY_TERM_STEP:
-            self._inherited += self._versions_between(previous, key)
+
+        recovery = model.term // RECOVERY_TERM_STEP
+        if previous is None or previous.term // RECOVERY_TERM_STEP != recovery:
+            self._inherited += self._versions_between(previous, end=key)
         self._previous = model
         return True
 
-    def _versions_between(self, previous: GlobalModel | None, end: tuple[int, bool]) -> list[GlobalModel]:
-        """Return the consecutive versions in memory that lead up to ``end``.
+    def _was_applied(self, model: GlobalModel) -> bool:
+        """Return whether the nodes applied a committed model to this study, instead of ignoring the model."""
+        key = _version_key(model)
+        applied = self._lineage.get(key)
+        if applied is not None:  # the version in memory may lack details of its metrics
+            is_same_round = applied.term == model.term and applied.round == model.round
+            return is_same_round and applied.digest == model.digest
 
-        Only those that the cluster inherited when it was bootstrapped are legitimately unsigned: release 0.1 created
+        _, started_at = self._request.started
+        is_after_start = self._start > 0 or model.committed_at >= started_at
+        if not is_after_start:
+            return False
+        if model.study_digest and model.study_digest != self._digest:
+            return False
+
+        previous = self._previous
+        if previous is not None:
+            is_fork = model.version == previous.version + 1 and model.base != previous.digest
+            if is_fork:
+                return False
+
+        return not model.is_tally and key < self._newest
+
+    def _versions_between(self, previous: GlobalModel | None, end: _VersionKey) -> list[GlobalModel]:
+        """Return the consecutive versions in memory that lead up to ``end``, without ``previous`` and ``end``.
+
+        Only versions that the cluster inherited when it was bootstrapped are legitimately unsigned: release 0.1 created
         them, or they were uncommitted when a disaster recovery began. Any other unsigned version is left out: it has
         lost its signatures, and an auditor must see the gap.
         """
-        versions = []
-        version = end[0] - (not end[1])
-        while (version, False) in self._lineage and (previous is None or version > previous.version):
-            versions.append(self._lineage[version, False])
+        newest_first = []
+        version = end.version if end.is_final_evaluation else end.version - 1
+        while previous is None or version > previous.version:
+            model = self._lineage.get(_VersionKey(version=version))
+            if model is None:
+                break
+            newest_first.append(model)
             version -= 1
-        return versions[::-1]
+        return newest_first[::-1]
 
     def remaining_fields(self) -> Json:
         """Return the fields that are known only after ``steps``."""
         request = self._request
-        archived = self._stored.certificates
         unsigned = self._inherited
-        if self._previous is None and self._lineage:
-            unsigned = [*self._versions_between(None, self._newest), self._lineage[self._newest]]
+        if self._previous is None and self._lineage:  # no version is signed
+            unsigned = self._versions_between(previous=None, end=self._newest)
+            unsigned.append(self._lineage[self._newest])
         sites = {site: approves for site, approves in request.sites.items() if self._decided.get(site) != approves}
-        certificates = {**archived, **dict.fromkeys(request.certificates, False)}
+
+        certificates = dict(self._stored.certificates)
+        for node_certificate in request.certificates:
+            certificates[node_certificate] = False  # not a CA
+
         return {
             "certificates": [_base64(der) for der, is_ca in certificates.items() if not is_ca],
             "authorities": [_base64(der) for der, is_ca in certificates.items() if is_ca],
@@ -232,31 +320,45 @@ class _Export:
 
 
 def _is_prefix(earlier: VoterHistory, later: VoterHistory) -> bool:
-    return [each.entry for each in earlier.changes] == [each.entry for each in later.changes[: len(earlier.changes)]]
+    if earlier.first != later.first:
+        return False
+
+    earlier_entries = [change.entry for change in earlier.changes]
+    later_entries = [change.entry for change in later.changes]
+    return earlier_entries == later_entries[: len(earlier_entries)]
 
 
-def _version_key(model: GlobalModel) -> tuple[int, bool]:
-    return model.version, model.is_tally
+def _version_key(model: GlobalModel) -> _VersionKey:
+    return _VersionKey(version=model.version, is_final_evaluation=model.is_tally)
 
 
 def _redact(certified: CertifiedEntries, disclosed: set[Index]) -> Json:
+    """Encode certified entries. An entry whose index is not in ``disclosed`` is replaced by its hash."""
     items = (entry if entry.index in disclosed else hash_entry(entry) for entry in certified.entries)
     return _encode_segment(certified.before, items, certified.commit_qc)
 
 
 def _encode_history(history: VoterHistory) -> Json:
-    changes = [_encode_segment(change.before, [change.entry, *change.later_hashes], change.commit_qc) for change in history.changes]
+    changes = []
+    for change in history.changes:
+        segment = _encode_segment(change.before, [change.entry, *change.later_hashes], change.commit_qc)
+        changes.append(segment)
     return {"first": _base64(encode_membership(history.first)), "changes": changes}
 
 
 def _encode_segment(before: LogPoint, entries: Iterable[Entry | Hash], qc: QuorumCertificate) -> Json:
-    """Encode consecutive entries (some redacted to hashes) and the commit certificate of the last one."""
+    """Encode consecutive entries (some redacted to hashes) and the commit certificate of the last entry."""
+    encoded_entries = []
+    for entry in entries:
+        if isinstance(entry, Entry):
+            content = msgspec.msgpack.encode(entry)
+            encoded_entries.append({"entry": _base64(content)})
+        else:
+            encoded_entries.append({"hash": entry.hex()})
+
     return {
         "before": {"index": before.index, "chain": before.chain.hex()},
-        "entries": [
-            {"entry": _base64(msgspec.msgpack.encode(each))} if isinstance(each, Entry) else {"hash": each.hex()}
-            for each in entries
-        ],
+        "entries": encoded_entries,
         **_encode_certificate(qc),
     }
 

@@ -45,7 +45,7 @@ from appliance.system.files import quarantine, require_space, state_errors, writ
 
 MIN_TRIM_BYTES = 2**20
 TRIM_FRACTION = 0.25
-"""The file is rewritten without deleted studies once they take up this part of it, and ``MIN_TRIM_BYTES``."""
+"""Deleted studies are trimmed once they take up this fraction of the file, and at least ``MIN_TRIM_BYTES``."""
 _COPY_BYTES = 2**20
 _MEMBERSHIP_REQUESTS = (AddMember, AdmitMember, RemoveMember, UpdateMember, Promote, Demote, AcceptAnchors)
 
@@ -56,26 +56,26 @@ _log = logging.getLogger(__name__)
 
 
 class _Frame(Record, frozen=True):
-    """One frame of the file. The field names are part of the format.
+    """One frame of the file. The order and the types of the fields are part of the format.
 
     Attributes:
-        roll: the history of voter sets, which says who may sign ``stretch``. None if unchanged since the last one.
-        stretch: consecutive committed log entries, with their commit certificate.
-        contradiction: a proof of equivocation: two conflicting quorum certificates.
+        voter_history: the voter sets that may sign ``certified``. None if the history has not changed.
+        certified: consecutive committed log entries, with their commit certificate.
+        equivocation: two conflicting quorum certificates.
     """
 
-    roll: VoterHistory | None = None
-    stretch: CertifiedEntries | None = None
-    contradiction: tuple[QuorumCertificate, QuorumCertificate] | None = None
+    voter_history: VoterHistory | None = None
+    certified: CertifiedEntries | None = None
+    equivocation: tuple[QuorumCertificate, QuorumCertificate] | None = None
 
 
 class AuditedEntry(NamedTuple):
     """A log entry that an audit needs.
 
     Attributes:
-        study: None for a membership, or a request to change it.
-        payload: None for a membership.
-        at: the leader's time of a request.
+        study: the study that the entry is about; None for a membership, and for a request to change the membership.
+        payload: the decoded model or request; None for a membership.
+        at: the Unix time that the leader gave a request; 0 for any other entry.
     """
 
     study: StudyName | None
@@ -110,29 +110,41 @@ _decoder = msgspec.msgpack.Decoder(_Frame)
 
 def decode_audited_entry(entry: Entry) -> AuditedEntry | None:
     """Decode an entry. Return None if it is irrelevant to an audit."""
+    if entry.kind == "members":
+        return AuditedEntry(study=None, payload=None)
     if entry.kind != "data":
-        return AuditedEntry(study=None, payload=None) if entry.kind == "members" else None
+        return None
+
     payload = decode_entry_payload(entry.data)
     if isinstance(payload, GlobalModel):
         return AuditedEntry(study=payload.study, payload=payload)
     if not isinstance(payload, SignedRequest):
         return None
+
     request = decode_site_request(payload)
     match request.change:
         case StartStudy(study):
             return AuditedEntry(study=study.name, payload=request, at=payload.at)
-        case SetApproval(name) | SetStudyState(name, differing=[_, *_]):
+        case SetApproval(name):
             return AuditedEntry(study=name, payload=request, at=payload.at)
-    return (
-        AuditedEntry(study=None, payload=request, at=payload.at)
-        if isinstance(request.change, _MEMBERSHIP_REQUESTS)
-        else None
-    )
+        case SetStudyState(name, differing=differing) if differing:
+            return AuditedEntry(study=name, payload=request, at=payload.at)
+
+    if isinstance(request.change, _MEMBERSHIP_REQUESTS):
+        return AuditedEntry(study=None, payload=request, at=payload.at)
+    return None
 
 
 def _audited_entries(frame: _Frame) -> dict[Index, AuditedEntry]:
-    entries = () if frame.stretch is None else frame.stretch.entries
-    return {entry.index: audited for entry in entries if (audited := decode_audited_entry(entry)) is not None}
+    if frame.certified is None:
+        return {}
+
+    entries = {}
+    for entry in frame.certified.entries:
+        audited = decode_audited_entry(entry)
+        if audited is not None:
+            entries[entry.index] = audited
+    return entries
 
 
 class _Summary:
@@ -147,32 +159,55 @@ class _Summary:
         self._bytes_before_start: dict[tuple[StudyName, Start], int] = {}
 
     def add(self, frame: _Frame, size: int) -> None:
+        """Account for the file's next frame, which takes ``size`` bytes."""
         self.size += size
-        if frame.stretch is None:
+        if frame.certified is None:
             return
-        self.history, self.last_index = frame.roll or self.history, frame.stretch.commit_qc.vote.point.index
+
+        if frame.voter_history is not None:
+            self.history = frame.voter_history
+        self.last_index = frame.certified.commit_qc.vote.point.index
+
         entries = _audited_entries(frame)
         for index, (study, payload, at) in entries.items():
-            if study is not None and isinstance(payload, SiteRequest) and isinstance(payload.change, StartStudy):
-                self.starts.setdefault((study, (payload.by, at)), index)
-                self._bytes_before_start.setdefault((study, (payload.by, at)), self._study_bytes[study])
-        studies = {each.study for each in entries.values()}
-        if frame.roll is None and len(studies) == 1 and (study := studies.pop()) is not None:
-            self._study_bytes[study] += size
+            if study is None:
+                continue
+            if isinstance(payload, SiteRequest) and isinstance(payload.change, StartStudy):
+                start = (payload.by, at)
+                self.starts.setdefault((study, start), index)
+                self._bytes_before_start.setdefault((study, start), self._study_bytes[study])
+
+        # A frame counts for a study only if the frame has nothing else that an audit needs.
+        studies = {entry.study for entry in entries.values()}
+        if frame.voter_history is None and len(studies) == 1:
+            (only_study,) = studies
+            if only_study is not None:
+                self._study_bytes[only_study] += size
 
     def deleted_bytes(self, studies: Mapping[StudyName, Start]) -> int:
         """Return a lower bound on the size of the frames for which ``is_needed`` is false."""
-        return sum(
-            self._bytes_before_start.get((name, studies[name]), 0) if name in studies else size
-            for name, size in self._study_bytes.items()
-        )
+        deleted = 0
+        for name, size in self._study_bytes.items():
+            if name in studies:  # the frames before the study's start belong to deleted studies of the same name
+                deleted += self._bytes_before_start.get((name, studies[name]), 0)
+            else:
+                deleted += size
+        return deleted
 
     def is_needed(self, frame: _Frame, studies: Mapping[StudyName, Start]) -> bool:
         """Return whether a frame concerns the members, or one of these studies."""
-        return (frame.roll is not None or frame.stretch is None) or any(
-            name is None or (name in studies and index >= self.starts.get((name, studies[name]), 0))
-            for index, (name, _, _) in _audited_entries(frame).items()
-        )
+        if frame.voter_history is not None or frame.certified is None:  # a voter history, or a proof of equivocation
+            return True
+
+        for index, entry in _audited_entries(frame).items():
+            if entry.study is None:
+                return True
+            if entry.study in studies:
+                start = studies[entry.study]
+                start_index = self.starts.get((entry.study, start), 0)
+                if index >= start_index:
+                    return True
+        return False
 
 
 class EvidenceStore:
@@ -197,16 +232,17 @@ class EvidenceStore:
         """Queue committed entries for ``flush``, which stores them if they are new and an audit needs them.
 
         Args:
-            studies: all studies that exist after these entries. The evidence of others may be discarded.
+            studies: all studies that exist after these entries. The evidence of other studies may be discarded.
+                With None, nothing is discarded.
             certificates: the shared CAs, and the node certificates that verify the signatures (DER).
         """
-        self._queue.append(
-            _Queued(frame=_Frame(roll=history, stretch=certified), studies=studies, certificates=certificates)
-        )
+        frame = _Frame(voter_history=history, certified=certified)
+        self._queue.append(_Queued(frame=frame, studies=studies, certificates=certificates))
 
     def add_equivocation(self, first: QuorumCertificate, second: QuorumCertificate) -> None:
         """Queue two conflicting quorum certificates for ``flush``."""
-        self._queue.append(_Queued(_Frame(contradiction=(first, second))))
+        frame = _Frame(equivocation=(first, second))
+        self._queue.append(_Queued(frame=frame))
 
     def flush(self) -> None:
         """Write the queued items in order, or leave them to the thread that is doing so. The next call retries."""
@@ -224,15 +260,20 @@ class EvidenceStore:
             with self._lock:
                 with contextlib.suppress(StateError):  # a full disk must not prevent an export
                     self._write_queue()
+
                 summary, archive = self._load()
-                frames = _parse(stack.enter_context(self._open()), summary.size) if summary.size else iter(())
+                frames: Iterator[tuple[_Frame, int]] = iter(())
+                if summary.size:
+                    stream = stack.enter_context(self._open())
+                    frames = _parse(stream, summary.size)
                 stored = StoredEvidence(
                     records=self._records(frames, summary.size),
                     starts=dict(summary.starts),
                     certificates=archive.certificates,
                 )
+
             with contextlib.suppress(StateError):
-                self.flush()  # what other threads have left to this one
+                self.flush()  # writes what other threads queued while this thread held the lock
             yield stored
 
     def _records(
@@ -240,17 +281,20 @@ class EvidenceStore:
     ) -> Iterator[tuple[VoterHistory, CertifiedEntries] | tuple[QuorumCertificate, QuorumCertificate]]:
         history: VoterHistory | None = None
         for frame in self._all_of(frames, size):
-            history = frame.roll or history
-            if frame.contradiction is not None:
-                yield frame.contradiction
-            if frame.stretch is not None and history is not None:
-                yield history, frame.stretch
+            if frame.voter_history is not None:
+                history = frame.voter_history
+            if frame.equivocation is not None:
+                yield frame.equivocation
+            if frame.certified is not None and history is not None:
+                yield history, frame.certified
 
     def _all_of(self, frames: Iterator[tuple[_Frame, int]], size: int) -> Iterator[_Frame]:
         """Yield the frames, and raise StateError if the file has been damaged since it was scanned."""
         end = 0
-        for frame, end in frames:  # noqa: B007 - the last offset is used below
+        for frame, frame_end in frames:
+            end = frame_end
             yield frame
+
         if end < size:
             raise StateError(f"{self._path} is damaged at byte {end}; restore it from a backup, or ask another member")
 
@@ -260,19 +304,25 @@ class EvidenceStore:
             yield stream
 
     def _load(self) -> tuple[_Summary, CertificateArchive]:
-        if self._loaded is None:
-            summary = _Summary()
-            for leftover in self._path.parent.glob(f".{self._path.name}.{'?' * 8}.tmp"):  # of an interrupted write
-                with contextlib.suppress(OSError):
-                    leftover.unlink()
-            if self._path.exists():
-                with self._open() as stream:
-                    size = os.fstat(stream.fileno()).st_size
-                    for frame, end in _parse(stream, size):
-                        summary.add(frame, end - summary.size)
-                    if summary.size < size:
-                        self._truncate_tail(stream, summary.size)
-            self._loaded = summary, CertificateArchive(self._path.with_name(f"{self._path.name}-certificates.pem"))
+        """Return the file's summary and the certificate archive. The first call scans the file, and repairs it."""
+        if self._loaded is not None:
+            return self._loaded
+
+        for leftover in self._path.parent.glob(f".{self._path.name}.????????.tmp"):  # from an interrupted write
+            with contextlib.suppress(OSError):
+                leftover.unlink()
+
+        summary = _Summary()
+        if self._path.exists():
+            with self._open() as stream:
+                size = os.fstat(stream.fileno()).st_size
+                for frame, end in _parse(stream, size):
+                    summary.add(frame, size=end - summary.size)
+                if summary.size < size:
+                    self._truncate_tail(stream, end=summary.size)
+
+        archive_path = self._path.with_name(f"{self._path.name}-certificates.pem")
+        self._loaded = summary, CertificateArchive(archive_path)
         return self._loaded
 
     def _truncate_tail(self, stream: BinaryIO, end: int) -> None:
@@ -280,32 +330,50 @@ class EvidenceStore:
         with mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
             content = cast("bytes", mapped)
             is_torn = not wal.has_other_version(content, end) and wal.is_torn(content, end)
+
         if is_torn:
             os.truncate(self._path, end)
             return
+
         require_space(self._path.parent, end)
         quarantined = quarantine(self._path).name
         _log.warning("%s is unreadable from byte %d; the whole file is preserved as %s", self._path, end, quarantined)
+
         stream.seek(0)
-        write_atomically(self._path, (stream.read(min(_COPY_BYTES, end - at)) for at in range(0, end, _COPY_BYTES)))
+        chunk_sizes = (min(_COPY_BYTES, end - offset) for offset in range(0, end, _COPY_BYTES))
+        chunks = (stream.read(size) for size in chunk_sizes)
+        write_atomically(self._path, chunks)
 
     def _write_queue(self) -> None:
         while self._queue:
-            (summary, archive), (frame, studies, certificates) = self._load(), self._queue[0]
+            summary, archive = self._load()
+            frame, studies, certificates = self._queue[0]
             archive.add(certificates)
-            if frame.stretch is None:
+
+            if frame.certified is None:
                 self._append(frame, summary)
-            elif (entries := frame.stretch.after(summary.last_index)) is None:
-                studies = None  # the log is being replayed, so the file may have studies that these do not include
             else:
-                frame = _Frame(roll=None if frame.roll == summary.history else frame.roll, stretch=entries)
-                if _audited_entries(frame) or (frame.roll is not None and summary.history is not None):
-                    self._append(frame, summary)
+                new_entries = frame.certified.after(summary.last_index)
+                if new_entries is None:
+                    studies = None  # the log is being replayed, so the file may have studies that ``studies`` lacks
+                else:
+                    self._append_if_needed(new_entries, frame.voter_history, summary)
             self._queue.popleft()
-            threshold = max(MIN_TRIM_BYTES, TRIM_FRACTION * summary.size)
-            if studies is not None and (deleted := summary.deleted_bytes(studies)) >= threshold:
-                require_space(self._path.parent, summary.size - deleted)
-                self._trim(summary, studies)
+
+            if studies is not None:
+                deleted = summary.deleted_bytes(studies)
+                threshold = max(MIN_TRIM_BYTES, TRIM_FRACTION * summary.size)
+                if deleted >= threshold:
+                    require_space(self._path.parent, summary.size - deleted)
+                    self._trim(summary, studies)
+
+    def _append_if_needed(self, entries: CertifiedEntries, history: VoterHistory | None, summary: _Summary) -> None:
+        """Append entries if an audit needs any of them, or if their voter history replaces a stored history."""
+        new_history = None if history == summary.history else history
+        frame = _Frame(voter_history=new_history, certified=entries)
+        replaces_history = new_history is not None and summary.history is not None
+        if _audited_entries(frame) or replaces_history:
+            self._append(frame, summary)
 
     def _append(self, frame: _Frame, summary: _Summary) -> None:
         content = wal.encode_frame(_encoder.encode(frame))
@@ -321,14 +389,17 @@ class EvidenceStore:
                     raise
             finally:
                 os.close(fd)
+
         summary.add(frame, len(content))
 
     def _trim(self, summary: _Summary, studies: Mapping[StudyName, Start]) -> None:
         """Rewrite the file without the entries of deleted studies."""
-        trimmed, (_, archive) = _Summary(), self._load()
+        _, archive = self._load()
+        trimmed = _Summary()
 
         def needed_frames(stream: BinaryIO) -> Iterator[bytes]:
-            for frame in self._all_of(_parse(stream, summary.size), summary.size):
+            frames = _parse(stream, summary.size)
+            for frame in self._all_of(frames, summary.size):
                 if summary.is_needed(frame, studies):
                     content = wal.encode_frame(_encoder.encode(frame))
                     trimmed.add(frame, len(content))
