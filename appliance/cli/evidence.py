@@ -127,7 +127,7 @@ def _verify_export(
             has_trust_options = _is_supplied(root) or bool(trust)
             if has_trust_options or not cluster_files:
                 raise
-                raise
+            # The cluster may have had a shared CA before its members had their own trust anchors.
             click.echo(f"the cluster file does not verify all of it: {error}")
             _verify(path, _shared_cas(config, path), root, merge)
     except check.VerificationError as error:
@@ -157,7 +157,7 @@ def _read_verified(path: Path, trust: list[Path], root: check.RootOfTrust, merge
 
 
 def _verify(path: Path, trust: list[Path], root: check.RootOfTrust, merge: tuple[Path, ...]) -> None:
-    """Verify an evidence file, and print an auditor's command for that, and the report. Raises VerificationError."""
+    """Verify an evidence file, and print the auditor's command and the report. Raises VerificationError."""
     with show_progress("verifying the signatures"):
         lines = _check_file(path, trust, root, merge)
 
@@ -181,7 +181,7 @@ def _earlier_files(cluster_file: Path) -> list[Path]:
     current = read_cluster_file(cluster_file)
     paths = []
     for path in sorted(cluster_file.parent.glob(f"{cluster_file.name}.former*")):
-        with contextlib.suppress(OperatorError):  # if the study needs it, the verification names it
+        with contextlib.suppress(OperatorError):  # the verification names a skipped file that the study needs
             former = read_cluster_file(path)
             if former.name == current.name and former.recovery < current.recovery:
                 paths.append(path)

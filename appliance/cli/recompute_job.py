@@ -38,7 +38,8 @@ class RecomputeJob(Job[bytes], frozen=True):
 
     def run(self, _: Caller) -> bytes:
         task = self.task
-        # The first sum differs between the versions of statistics. A plug-in's versions only read the rows differently.
+        # Each version of the built-in statistics begins with another sum, which shows the version that the sites ran.
+        # For a plug-in, any version will do: they differ only in how rows are read, and no row is read here.
         versions = VERSIONS if task_type(task).declares_totals else VERSIONS[:1]
 
         with code_folder(self.bundle, task, self.code_dir) as code_dir:

@@ -68,8 +68,10 @@ def _print_gains(study: Study, result: SimulationResult, site_names: Mapping[str
             click.echo(f"The global model is that of {last_strategy}, the last --strategy.")
         console().print(_gains_table(trainers, gains, metric))
         for name, (gain, _) in zip(trainers, gains, strict=True):
-            if gain.why and gain.alone is not None:
-                _print_note(f"{name}: the global model predicts: {gain.why}")
+            has_local_model = gain.alone is not None
+            no_ensemble_reason = gain.why
+            if has_local_model and no_ensemble_reason:
+                _print_note(f"{name}: the global model predicts: {no_ensemble_reason}")
 
     for site, name in site_names.items():
         if study.trains_at(site) and site not in result.personalizing:
@@ -148,7 +150,7 @@ def _gains_table(names: Sequence[str], gains: Sequence[tuple[Gain, int]], metric
         for metrics in (gain.alone, gain.together, gain.own):
             score = "" if metrics is None else _format_metric(metric, metrics)
             scores.append(score)
-        if gain.alone is None:
+        if gain.alone is None:  # the cell then explains why the site has no local model
             loss_reduction = gain.why
         else:
             loss_reduction = f"{gain.saved:+.3f} ± {gain.error:.3f}"

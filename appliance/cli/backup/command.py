@@ -168,13 +168,13 @@ def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]
 
     if outcome.kept_configuration:
         yield f"Kept the configuration and keys on this machine. To restore them too, move {file} away, and repeat."
-    for directory in outcome.aside:
+    for directory in outcome.aside_directories:
         yield f"Replaced files are in {directory}"
     for data in outcome.current_ledgers:
         yield f"Kept the privacy ledger of {data}, which is newer than the backup's."
-    for unpacked, expected in outcome.outside.items():
+    for unpacked, expected in outcome.files_to_move.items():
         yield f"Before you start the node, move {unpacked} to {expected}"
-    if not outcome.outside:
+    if not outcome.files_to_move:
         try:
             config = load(file)
             load_identities(config)
@@ -232,7 +232,7 @@ def _compare_with_cluster(config: Config, directory: Path) -> None:
         _say(f"Warning: they were not compared with the cluster's studies: {error}", err=True)
         return
 
-    if not directory.parent.is_dir():  # only the trainer creates it, with the right owner
+    if not directory.parent.is_dir():  # only the trainer may create its directory, so that it is the owner
         _say(f"{directory.parent} does not exist. If the trainer has its state elsewhere, use --trainer-folder.")
         lost = sorted({study.name for study in studies if study.last_round is not None})
         if lost:
@@ -240,7 +240,7 @@ def _compare_with_cluster(config: Config, directory: Path) -> None:
         return
 
     with acting_as_owner(directory.parent):
-        if not directory.is_dir():  # preparing an existing one would remove a running trainer's temporary file
+        if not directory.is_dir():  # preparing an existing directory would remove a running trainer's temporary file
             prepare_directory(directory)
         charged = set(charge_shortfall(directory, studies))
         exhausted = read_record(directory).exhausted

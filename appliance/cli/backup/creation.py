@@ -204,7 +204,7 @@ class _Collector:
     def _add_tree(self, name: str, path: Path, directory: int) -> None:
         """Add a directory and its contents under ``name``. ``directory`` is the descriptor of ``path``."""
         self._writer.add_directory(name, os.fstat(directory))
-        statuses = dict(self._list(name, path, directory))
+        statuses = dict(self._entries_to_add(name, path, directory))
 
         # Newest first: the node prunes old models meanwhile, but the log needs the latest.
         files = [child for child, status in statuses.items() if stat.S_ISREG(status.st_mode)]
@@ -216,7 +216,7 @@ class _Collector:
                     self._writer.add_file(f"{name}/{child}", fd, status)
 
         children = sorted(statuses)
-        if "models" in children:
+        if "models" in children:  # copied first, because the running node prunes models
             children.remove("models")
             children.insert(0, "models")
         for child in children:
@@ -227,7 +227,7 @@ class _Collector:
             elif stat.S_ISLNK(mode):
                 self.warnings.append(f"{path / child} is a symbolic link, and is not in the backup")
 
-    def _list(self, name: str, path: Path, directory: int) -> Iterator[tuple[str, os.stat_result]]:
+    def _entries_to_add(self, name: str, path: Path, directory: int) -> Iterator[tuple[str, os.stat_result]]:
         """Yield the name and status of each entry of a directory that belongs in the backup, and is not in it yet."""
         is_area = "/" not in name
         for child in os.listdir(directory):

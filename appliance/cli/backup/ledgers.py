@@ -16,6 +16,9 @@ from appliance.trainer.privacy.restore_record import RestoreRecord, cost_at_limi
 MAX_CLOCK_SKEW_S = 600.0
 """A study that started this long after the restore, by its leader's clock, spent nothing before the restore."""
 
+_UNKNOWN_ROUND = 0
+"""The ``last_round`` of a site that took part in a study, but in a round whose number is unknown."""
+
 _Entries = dict[Digest, LedgerEntry]
 _Exhausted = dict[DataName, dict[Digest, float | None]]
 
@@ -52,7 +55,7 @@ def merge_ledgers(restored: Path, surviving: Path, now: float) -> list[DataName]
     write_record(restored, RestoreRecord(restored_at=now, current=current, exhausted=exhausted))
 
     paths = {}
-    with contextlib.suppress(StateError):  # as above
+    with contextlib.suppress(StateError):  # a damaged record of the paths is ignored
         paths = read_paths(surviving)
     add_paths(restored, paths)
     return current
@@ -77,13 +80,13 @@ def recorded_studies(node: NodeName, studies: Iterable[StudyDetails]) -> list[Re
 
         participation = details.view.participation.get(node)
         is_own_program = is_served_by_own_program(details.study, details.fingerprint, is_starter=details.by == node)
-        if is_own_program:  # the built-in trainer's ledger has no part in its rounds
+        if is_own_program:  # the rounds of a site's own program are not charged to the built-in trainer's ledger
             participation = None
 
         rounds = 0
         last_round = None
         if participation is not None and participation.present:
-            last_round = 0  # the site took part, but the round's number is unknown
+            last_round = _UNKNOWN_ROUND
             if participation.trains:
                 rounds = participation.present
         records.append(RecordedStudy.of_study(details.study, rounds=rounds, last_round=last_round))
@@ -122,7 +125,7 @@ def reconcile(
             continue
         for digest, entry in read_entries(path).items():
             costs = exhausted.setdefault(data, {})
-            costs.setdefault(digest, None)
+            costs.setdefault(digest, None)  # with None, the cost follows from the plan in the ledger
             charged[data, digest] = entry.study
 
     charged_studies = sorted((data, name) for (data, _), name in charged.items())

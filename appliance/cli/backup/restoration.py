@@ -45,16 +45,16 @@ class Outcome:
     Attributes:
         kept_configuration: whether the machine's own configuration and keys stayed, which may be newer.
         current_ledgers: the datasets whose ledgers on the machine were newer than the backup's.
-        aside: the directories with the files that were replaced.
-        outside: files that the operator must move, from where they were unpacked to where node.toml expects them.
+        aside_directories: the directories with the files that were replaced.
+        files_to_move: for each file that the operator must move, the path at which node.toml expects it.
     """
 
     state: Path
     trainer: Path
     kept_configuration: bool
     current_ledgers: list[DataName] = field(default_factory=list)
-    aside: list[Path] = field(default_factory=list)
-    outside: dict[Path, Path] = field(default_factory=dict)
+    aside_directories: list[Path] = field(default_factory=list)
+    files_to_move: dict[Path, Path] = field(default_factory=dict)
 
 
 class Restoration:
@@ -180,6 +180,7 @@ class Restoration:
             self._make_directory(state, "state")
             lock_fd = _lock(state)
             stack.callback(os.close, lock_fd)
+            # If the backup has no trainer directory, the new one gets the owner and mode of the state directory.
             trainer_template = "trainer" if "trainer" in self._manifest.items else "state"
             self._make_directory(trainer, trainer_template)
 
@@ -212,14 +213,14 @@ class Restoration:
             return
 
         missing = [resolve(path) for path in paths if not os.path.exists(path)]
-        for aside in self._outcome.aside:
+        for aside in self._outcome.aside_directories:
             target = aside.parent.resolve()
             for path in missing:
                 if not path.is_relative_to(target):
                     continue
                 moved = aside / path.relative_to(target)
                 if moved.exists():
-                    self._outcome.outside[moved] = path
+                    self._outcome.files_to_move[moved] = path
 
     def _install_configuration(self, staged: Path, aside: str) -> None:
         directory = self._file.parent
@@ -242,7 +243,7 @@ class Restoration:
                 (staged / _OUTSIDE_DIR).mkdir(0o700, exist_ok=True)
                 (staged / unpacked).parent.mkdir(parents=True, exist_ok=True)
                 self._write_file(name, staged / unpacked)
-                self._outcome.outside[directory / unpacked] = expected
+                self._outcome.files_to_move[directory / unpacked] = expected
         if outside:
             names.append(_OUTSIDE_DIR)
 
@@ -318,7 +319,7 @@ class Restoration:
 
         if aside.exists():
             _chown_like(aside, target)
-            self._outcome.aside.append(aside)
+            self._outcome.aside_directories.append(aside)
 
 
 def _trainer_install_order(staged: Path) -> list[str]:

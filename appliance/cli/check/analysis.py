@@ -16,7 +16,7 @@ from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 from appliance.trainer.process.analysis_session import find_analysis_data
 
-_ENDED = "the-analysis"
+_FATAL_ERROR_TABLE = "the-analysis"
 """The name of the table that holds the AnalysisError with which the whole analysis has ended."""
 _TEXT_WIDTH = 65
 
@@ -35,7 +35,7 @@ def dry_run_analysis(config: Config, study: Study) -> dict[str, list[str]]:
     sums = len(transcript.sums)
     has_partial_result = bool(tables) and sums > 0
     if error and not has_partial_result:
-        reason = escape_unprintable(tables[_ENDED].error) if _ENDED in tables else error
+        reason = escape_unprintable(tables[_FATAL_ERROR_TABLE].error) if _FATAL_ERROR_TABLE in tables else error
         raise OperatorError(f"the analysis {task.name} fails: {reason}")
 
     row_count = f"{rows.count} rows"
@@ -59,14 +59,14 @@ def _describe_run(sums: int, tables: Mapping[str, ResultTable], *, has_failed: b
     lines += textwrap.wrap("With this site's rows alone, these fail; the totals of all sites decide:", _TEXT_WIDTH)
     for name, table in tables.items():
         if table.error:
-            label = "it ends early" if name == _ENDED else name
+            label = "it ends early" if name == _FATAL_ERROR_TABLE else name
             failure = escape_unprintable(f"- {label}: {table.error}")
             lines += textwrap.wrap(failure, _TEXT_WIDTH, subsequent_indent="  ")
     return lines
 
 
 def _with_error_as_table(analysis: Analysis) -> Analysis:
-    """Wrap an analysis so that an AnalysisError becomes the table ``_ENDED``.
+    """Wrap an analysis so that an AnalysisError becomes the table ``_FATAL_ERROR_TABLE``.
 
     This separates the errors that an analysis raises because of its totals from the faults in its code.
     """
@@ -75,7 +75,7 @@ def _with_error_as_table(analysis: Analysis) -> Analysis:
         try:
             return (yield from sums)
         except AnalysisError as error:
-            return {_ENDED: ResultTable(error=str(error) or "it has raised AnalysisError")}
+            return {_FATAL_ERROR_TABLE: ResultTable(error=str(error) or "it has raised AnalysisError")}
 
     def start(rows: Rows, options: dict[str, Any]) -> Sums[Mapping[str, Any]]:
         sums = analysis(rows, options)

@@ -74,7 +74,7 @@ class _Links:
         return self.bytes_per_s or SLOWEST_LINK_BYTES_PER_S
 
     @property
-    def text(self) -> str:
+    def rate_phrase(self) -> str:
         rate = format_rate(self.assumed_bytes_per_s)
         if self.bytes_per_s:
             return f"at the measured {rate}"
@@ -108,7 +108,7 @@ def compression_hints(
         return
 
     text = (
-        f"Note: {links.text}, a round transfers for {format_duration(exact_s)}. With "
+        f"Note: {links.rate_phrase}, a round transfers for {format_duration(exact_s)}. With "
         f'delivery.compression = "float16" it would be {format_duration(float16_s)}'
     )
     sites = len(study.privacy.sites) if study.privacy.sites else links.sites
@@ -151,14 +151,15 @@ def capacity_warnings(
 
     links = _Links.observe(config, network)
     transfer_s = links.transfer_s(study, model_bytes, exact_bytes)
-    includes = ""
+    download_note = ""
     if study.privacy.exchange == "sum" and study.delivery.compression != "float32":
         # The download is then the longer part, and a site that can't finish it within a round never returns.
         transfer_s += global_bytes / links.assumed_bytes_per_s
-        includes = " if a site must download the model first"
+        download_note = " if a site must download the model first"
     if transfer_s > study.rounds.deadline_s and not study.is_evaluation_only:
         yield format_warning(
-            f"{links.text}, a round with a model of {size} transfers for {format_duration(transfer_s)}{includes}, "
+            f"{links.rate_phrase}, a round with a model of {size} transfers for "
+            f"{format_duration(transfer_s)}{download_note}, "
             f"which exceeds rounds.deadline_s = {study.rounds.deadline_s:g}; "
             f"set it to {suggested_deadline_s(transfer_s)} plus the time of a round's training"
         )

@@ -50,7 +50,7 @@ class DryRunJob(Job[DryRun], frozen=True):
 
     @property
     def needs_site_python(self) -> bool:
-        # A program is started in the site's Python, by a process with the node's libraries.
+        # For a script or an app, the job needs the node's libraries, and starts only the program in the site's Python.
         return not task_type(self.study.task).runs_program
 
     @property
@@ -128,7 +128,7 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
             trainer = site.trainer
             report = trainer.dry_run(model)
             if trainer.account is not None and metadata.columns:
-                trainer.column_sums()  # a site pays for these before its first training round
+                trainer.column_sums()  # these sums spend privacy budget before the first training round
 
             lines = [report]
             if task_type(study.task).has_feature_columns:

@@ -55,7 +55,7 @@ def check_peers(config: Config, wait_s: float) -> None:
         logging.disable(logging.NOTSET)
 
     click.echo("\n".join(check.format_report()))
-    if failed := check.failed:
+    if failed := check.failed_peers:
         raise OperatorError(f"no working path to {format_names(failed)}")
 
 
@@ -111,7 +111,7 @@ class _PeerCheck:
         self._is_listening = False
 
     @property
-    def failed(self) -> list[NodeName]:
+    def failed_peers(self) -> list[NodeName]:
         """The peers that should accept connections, and to which no path is known in either direction."""
         return [peer for peer, report in self._reports.items() if report.failure and not self._other_route(peer)]
 
@@ -128,9 +128,9 @@ class _PeerCheck:
     def _can_dial(self, peer: NodeName) -> bool:
         if self._members[peer].is_outbound_only:
             return False
-        return not self._is_unknown(peer)
+        return not self._lacks_trust_anchor(peer)
 
-    def _is_unknown(self, peer: NodeName) -> bool:
+    def _lacks_trust_anchor(self, peer: NodeName) -> bool:
         """Return whether a peer is a learner, or was admitted after a stopped node's cluster file was written."""
         trust = self._identities[0].peer_trust
         return not trust.authorities and peer not in trust.anchors
@@ -211,7 +211,7 @@ class _PeerCheck:
                 yield wrap(text, prefix=f"  {step:15}")
 
         variable = find_proxy_variable(os.environ)
-        if self.failed and variable and self._config.network.proxy is None:
+        if self.failed_peers and variable and self._config.network.proxy is None:
             hint = 'the node ignores it. To use that proxy, set proxy = "environment" under [network] in node.toml.'
             yield "\n" + wrap(f"{variable} is set, but {hint}")
 

@@ -48,6 +48,10 @@ class StartCheck:
         except OperatorError:
             return cls(config=config, members=list(config.cluster.members))
 
+    @property
+    def is_node_running(self) -> bool:
+        return self.studies is not None
+
     def has_started(self, study: Study) -> bool:
         """Return whether the cluster has this very study, so that a site only checks whether it can take part."""
         return any(details.digest == study.digest for details in self.studies or ())
@@ -69,7 +73,8 @@ class StartCheck:
 
     @property
     def facts(self) -> ClusterFacts:
-        members = None if len(self.members) == 1 else self.members  # see ``size_warning``
+        # With None, the start rules skip the membership. For a single node, ``size_warning`` checks it instead.
+        members = None if len(self.members) == 1 else self.members
         started_by = {name: details.by for name, details in self._by_name.items()}
         return ClusterFacts(
             members=members,
@@ -83,7 +88,7 @@ class StartCheck:
         api = NodeApi(self.config.state)
         if from_file is not None:
             model = from_file
-            origin = None if self.studies is None else find_origin(api, model)
+            origin = find_origin(api, model) if self.is_node_running else None
         elif study.initial is not None and self.studies is not None:
             named = [details for details in self.studies if STUDY_REF_PREFIX + details.study.name == study.initial]
             digest, origin = resolve_reference(study.initial, _known_studies(api, named))

@@ -49,7 +49,7 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
     if not origins:
         if code.is_from_node:
             raise ConsentError("the node no longer lists this study; see p2pfl-node study list")
-        return False  # a draft
+        return False  # no study of the cluster has this code, so it is the user's own draft
 
     if any(_is_allowed(origin, code, site) for origin in origins):
         is_own = any(origin.is_own for origin in origins)
@@ -91,7 +91,7 @@ def _select_origins(origins: list[CodeOrigin], code: Code, site: LocalSite) -> l
     if code.sources is None or code.is_from_node:
         return []
 
-    # Their other files differ, so the approval of one says nothing about another.
+    # Studies with the same Python files differ in their other files, so approving one does not approve another.
     similar = [origin for origin in origins if origin.sources == code.sources and not origin.is_own]
     unapproved = [origin for origin in similar if not _is_allowed(origin, code, site)]
     return unapproved or similar
@@ -128,7 +128,7 @@ def _find_origins(site: LocalSite) -> list[CodeOrigin]:
 
 def _is_allowed(origin: CodeOrigin, code: Code, site: LocalSite) -> bool:
     """Return whether the code may run without a question, because its study is this site's own or is approved."""
-    # A compromised node could call any bundle that it supplies this site's own.
+    # A compromised node could supply any bundle, and claim that this site has started its study.
     if origin.is_own and not code.is_from_node:
         return True
     if origin.is_refused:

@@ -56,7 +56,7 @@ class InputMounts:
         with contextlib.suppress(OSError):  # without SELinux, or without the policy module
             os.setxattr(self._copies, "security.selinux", _SELINUX_LABEL)
 
-        existing = [path for path in inputs.paths if os.path.exists(path)]  # the job reports a missing one
+        existing = [path for path in inputs.paths if os.path.exists(path)]  # the job reports a missing path
         for path in existing:
             is_descriptor = path.is_relative_to("/dev/fd") or path == Path("/dev/stdin")
             if not _is_file_or_directory(path) or is_descriptor:
@@ -90,21 +90,21 @@ class InputMounts:
         return Path(os.path.abspath(path))
 
     def _provide_empty(self, directory: Path) -> None:
-        place = self._replace(directory)
-        if place is not None:
-            self._make_directory(self._copy_of(place))
+        target_path = self._cover_unreachable(directory)
+        if target_path is not None:
+            self._make_directory(self._path_of_copy(target_path))
 
     def _provide_public_entries(self, directory: Path) -> None:
         if directory not in self._hidden:
-            replaced = self._replace(directory)
+            replaced = self._cover_unreachable(directory)
             if replaced is None:
                 return  # the trainer can reach the directory itself
 
         entries = (path for path in sorted(directory.iterdir()) if self._is_public(path))
         for path in itertools.islice(entries, MAX_NEIGHBOURS):
-            place = self._replace(path)
-            if place is not None and not self._copy_of(place).exists():
-                self._mount_original(path, place)
+            target_path = self._cover_unreachable(path)
+            if target_path is not None and not self._path_of_copy(target_path).exists():
+                self._mount_original(path, target_path)
 
     def _is_public(self, path: Path) -> bool:
         """Return whether a path is a visible file or directory that all users can read, and not the trainer's own."""
@@ -116,15 +116,15 @@ class InputMounts:
             return False
         return _is_world_readable(path)
 
-    def _mount_original(self, path: Path, place: Path) -> None:
+    def _mount_original(self, path: Path, target_path: Path) -> None:
         """Provide a path without a copy, so that its own permissions apply."""
-        mount_point = self._copy_of(place)
+        mount_point = self._path_of_copy(target_path)
         if path.is_dir():
             self._make_directory(mount_point)
         else:
             self._make_directory(mount_point.parent)
             mount_point.touch()
-        self._mounts[place] = resolve_trusted(path, self._user)
+        self._mounts[target_path] = resolve_trusted(path, self._user)
 
     def _provide_path(self, path: Path, *, is_code: bool) -> None:
         if path in self._hidden:
@@ -132,12 +132,12 @@ class InputMounts:
                 self._provide_path(child, is_code=is_code)
             return
 
-        place = self._replace(path)
-        if place is None and not self._can_read_all(path):
-            place = path.resolve()
-            self._mounts[place] = self._copy_of(place)
-        if place is not None:
-            self._copy(path, self._copy_of(place), is_code=is_code)
+        target_path = self._cover_unreachable(path)
+        if target_path is None and not self._can_read_all(path):
+            target_path = path.resolve()
+            self._mounts[target_path] = self._path_of_copy(target_path)
+        if target_path is not None:
+            self._copy(path, self._path_of_copy(target_path), is_code=is_code)
 
     def _provide_python(self, python: Path) -> None:
         """Mount a virtual environment and its base installation, which are too large to copy."""
@@ -146,15 +146,15 @@ class InputMounts:
         for prefix in {environment, base_installation}:
             if not any(prefix.glob("lib*/python3*")):
                 continue
-            place = self._replace(prefix)
-            if place is None:
+            target_path = self._cover_unreachable(prefix)
+            if target_path is None:
                 continue
 
             if not prefix.stat().st_mode & stat.S_IXOTH:
                 raise OperatorError(f"--python: the trainer's user can't read it; run chmod -R a+rX {prefix}")
-            self._mount_original(prefix, place)
+            self._mount_original(prefix, target_path)
 
-    def _replace(self, path: Path) -> Path | None:
+    def _cover_unreachable(self, path: Path) -> Path | None:
         """Mount a copy over the first part of a path that the trainer can't reach.
 
         Returns the path without the links before that part, or None if the trainer can reach all of it.
@@ -163,12 +163,12 @@ class InputMounts:
             is_hidden = part.parent in self._hidden
             if part.is_symlink() and not is_hidden:
                 target = part.parent / part.readlink() / path.relative_to(part)
-                return self._replace(Path(os.path.normpath(target)))
+                return self._cover_unreachable(Path(os.path.normpath(target)))
 
             if part in self._hidden:
                 continue
             if is_hidden or self._is_closed_directory(part):
-                self._mounts.setdefault(part, self._copy_of(part))
+                self._mounts.setdefault(part, self._path_of_copy(part))
                 return path
         return None
 
@@ -207,7 +207,7 @@ class InputMounts:
             check=False,
         )
 
-    def _copy_of(self, path: Path) -> Path:
+    def _path_of_copy(self, path: Path) -> Path:
         return self._copies / path.relative_to("/")
 
     def _make_directory(self, path: Path) -> None:

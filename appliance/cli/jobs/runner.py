@@ -44,11 +44,12 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites:
     if job.code is not None:
         is_own_code = True
         for asked_site in sites:
-            is_foreign = _require_consent_of(asked_site, job.code, digest, is_named=bool(other_sites))
+            is_foreign = _require_consent_of(asked_site, job.code, digest, names_site=bool(other_sites))
             if is_foreign:
                 is_own_code = False
 
-        # Another configuration, such as a tutorial's, does not make the code of the installed node's members a draft.
+        # The installed node must consent too. Otherwise, with another configuration such as a tutorial's, the code of
+        # that node's peers would run as if it were the user's own.
         installed = site.find_other_installed()
         if installed is not None:
             local_code = replace(job.code, is_from_node=False)
@@ -78,12 +79,12 @@ def _prefer_installed(sites: Sequence[LocalSite]) -> LocalSite:
     return sites[0]
 
 
-def _require_consent_of(site: LocalSite, code: Code, digest: str, *, is_named: bool) -> bool:
-    """Call ``require_consent``. With ``is_named``, its error begins with the site's configuration file."""
+def _require_consent_of(site: LocalSite, code: Code, digest: str, *, names_site: bool) -> bool:
+    """Call ``require_consent``. With ``names_site``, its error begins with the site's configuration file."""
     try:
         return require_consent(code, site, digest)
     except ConsentError as error:
-        if is_named:
+        if names_site:
             raise ConsentError(f"{site.file}: {error}") from None
         raise
 

@@ -60,7 +60,7 @@ class _RemoteCaller:
 def main() -> NoReturn:
     fork_under_subreaper()
     reader, writer = _take_standard_streams()
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores SIGINT
     threading.Thread(target=_interrupt_on_hangup, args=(reader,), name="hangup", daemon=True).start()
 
     with contextlib.suppress(ConnectionError, KeyboardInterrupt):

@@ -177,6 +177,7 @@ def _request_admission(api: NodeApi, member: MemberFile, fingerprint: str | None
     try:
         api.submit_request(AdmitMember(node=name, record=member.record, replaces=replace))
     except OperatorError:
+        # The other members may have admitted the file while the operator was confirming its fingerprint.
         is_admitted = api.members().fingerprints.get(name) == member.fingerprint
         if not is_admitted:
             raise
@@ -437,7 +438,8 @@ def _has_record(members: MembersView, name: NodeName, record: MemberRecord) -> b
     if record.anchor is not None:
         return members.record == record
 
-    # The view has the address in node.toml until the member has a record, which only its first update gives it.
+    # With a shared CA, a member has no committed record before its first update. Until then, the view shows the
+    # address from node.toml, so an equal address does not prove a commit.
     was_updated = any(change.kind == "updated" and change.node == name for change in members.changes)
     if not was_updated:
         return False

@@ -156,7 +156,7 @@ def _check_existing(file: Path, identity: MemberIdentity, *, makes_certificate: 
 
 
 def _parse_subject(subject: str | None, host: str, name: NodeName) -> x509.Name:
-    """Return the subject that --subject gives. The default is the host, or the member's name if that is too long."""
+    """Return the subject of --subject. The default is the host or, if the host is too long, ``name``."""
     if subject is None:
         common_name = host if len(host) <= _MAX_COMMON_NAME else name
         return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])

@@ -1,6 +1,7 @@
 """``p2pfl-node model export``: writes a committed model to a file."""
 
 import textwrap
+from dataclasses import dataclass
 from pathlib import Path
 
 import click
@@ -19,6 +20,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
+from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
 from appliance.system.files import state_errors, write_atomically
 
@@ -69,17 +71,10 @@ def export(
     The model is verified against its digest. Formats that need the task's network run the study's code, and so
     need this site's consent if that is another member's.
     """
-    if complete and form != "safetensors":
-        raise OperatorError("--complete applies only to --format safetensors")
-    if adapter_config and form != "peft":
-        raise OperatorError("--adapter-config applies only to --format peft")
-
-    if out.name in ("", ".."):
-        out = out.resolve()  # the metadata file is named after it
+    _validate_options(form, complete=complete, adapter_config=adapter_config)
     config = load(file)
-    metadata_file = out.with_name(out.name + ".json")
-    targets = [out / CONFIG_FILE, out / WEIGHTS_FILE] if form == "peft" else [out]
-    check_overwrite(*targets, metadata_file, force=force)
+    output = _Output.for_format(out, form, overwrite=force)
+    check_overwrite(*output.model_files, output.metadata_file, force=force)
 
     api = model_api(config, study)
     entry = api.lineage_entry(version, study)
@@ -87,42 +82,99 @@ def export(
     with show_progress(f"reading {description}"):
         model = api.model(entry)
         details = api.study(entry.study, archived=True)
-    settings = details.study
-    conversion = Export(config=config, study=settings, entry=entry, model=model, form=form, own=own)
 
+    conversion = Export(config=config, study=details.study, entry=entry, model=model, form=form, own=own)
     if conversion.needs_task(complete=complete, adapter_config=adapter_config):
-        bundle = api.bundle(settings.task.bundle) if settings.task.bundle else None
-        job = ExportJob(
-            config=config,
-            study=settings,
-            entry=entry,
-            model=model,
-            form=form,
-            own=own,
-            complete=complete,
-            adapter_config=adapter_config,
-            bundle=bundle,
-        )
+        job = _create_job(conversion, api, complete=complete, adapter_config=adapter_config)
         converted = run_job(job, LocalSite(file=file, config=config), digest=digest)
     else:
-        with show_progress(f"converting {description}"):
-            content = conversion.convert(complete=complete, adapter_config=adapter_config)
-        converted = Converted(content=content, notes=conversion.notes)
+        converted = _convert_without_task(conversion, description, complete=complete, adapter_config=adapter_config)
 
-    files = _assign_paths(converted.content, targets)
-    metadata = conversion.metadata(converted.content, converted.torch_version)
-    require_trusted_output(out)
-    with show_progress(f"writing {out.name}"):
+    size = _write_files(output, conversion, converted)
+    click.echo(f"{output.path}: {description}, {form}, {size} bytes; {output.metadata_file}: metadata")
+    _print_notes(converted.notes)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Output:
+    """The files that an export writes.
+
+    Attributes:
+        path: the file or directory that --out names.
+        model_files: ``path`` itself, or for a PEFT adapter, the files in that directory.
+        overwrite: whether existing files may be replaced.
+    """
+
+    path: Path
+    model_files: list[Path]
+    metadata_file: Path
+    overwrite: bool
+
+    @classmethod
+    def for_format(cls, path: Path, form: str, *, overwrite: bool) -> "_Output":
+        if path.name in ("", ".."):  # "." and ".." have no name from which to derive the metadata file's name
+            path = path.resolve()
+        metadata_file = path.with_name(path.name + ".json")
+
         if form == "peft":
-            with state_errors("create", out):
-                out.mkdir(exist_ok=True)
-        for path, file_content in files.items():
-            _write_verified(path, file_content, overwrite=force)
-        _write_verified(metadata_file, metadata + b"\n", overwrite=force)
+            model_files = [path / CONFIG_FILE, path / WEIGHTS_FILE]
+        else:
+            model_files = [path]
+        return cls(path=path, model_files=model_files, metadata_file=metadata_file, overwrite=overwrite)
 
-    size = sum(len(file_content) for file_content in files.values())
-    click.echo(f"{out}: {description}, {form}, {size} bytes; {metadata_file}: metadata")
-    for note in converted.notes:
+
+def _validate_options(form: str, *, complete: bool, adapter_config: Path | None) -> None:
+    if complete and form != "safetensors":
+        raise OperatorError("--complete applies only to --format safetensors")
+    if adapter_config and form != "peft":
+        raise OperatorError("--adapter-config applies only to --format peft")
+
+
+def _create_job(conversion: Export, api: NodeApi, *, complete: bool, adapter_config: Path | None) -> ExportJob:
+    """Return the job that converts the model with the study's task. Fetches the study's bundle, if it has one."""
+    bundle_digest = conversion.study.task.bundle
+    bundle = api.bundle(bundle_digest) if bundle_digest else None
+
+    return ExportJob(
+        config=conversion.config,
+        study=conversion.study,
+        entry=conversion.entry,
+        model=conversion.model,
+        form=conversion.form,
+        own=conversion.own,
+        complete=complete,
+        adapter_config=adapter_config,
+        bundle=bundle,
+    )
+
+
+def _convert_without_task(
+    conversion: Export, description: str, *, complete: bool, adapter_config: Path | None
+) -> Converted:
+    with show_progress(f"converting {description}"):
+        content = conversion.convert(complete=complete, adapter_config=adapter_config)
+    return Converted(content=content, notes=conversion.notes)
+
+
+def _write_files(output: _Output, conversion: Export, converted: Converted) -> int:
+    """Write the converted model and its metadata. Return the size of the model's files in bytes."""
+    files = _assign_paths(converted.content, output.model_files)
+    metadata = conversion.metadata(converted.content, converted.torch_version)
+
+    require_trusted_output(output.path)
+    with show_progress(f"writing {output.path.name}"):
+        if conversion.form == "peft":
+            with state_errors("create", output.path):
+                output.path.mkdir(exist_ok=True)
+        for path, content in files.items():
+            _write_verified(path, content, overwrite=output.overwrite)
+        _write_verified(output.metadata_file, metadata + b"\n", overwrite=output.overwrite)
+
+    return sum(len(content) for content in files.values())
+
+
+def _print_notes(notes: list[str]) -> None:
+    for note in notes:
         text = textwrap.fill(escape_unprintable(note), width=80, break_on_hyphens=False)
         click.echo(text, err=True)
 

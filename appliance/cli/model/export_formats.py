@@ -65,7 +65,7 @@ class Export:
             return False
         if self.form in PROGRAM_FORMATS:
             return True
-        if self._is_complete:
+        if self._has_all_tensors:
             return False
         if self.form == "peft":
             return self.own or not self._is_program_adapter(adapter_config)
@@ -77,18 +77,18 @@ class Export:
         if self.own and self._is_regression:
             raise OperatorError("a regression has no personalized model; remove --own")
         if self.form in PROGRAM_FORMATS:
-            return self._program()
+            return self._export_program()
         if self.own and not self._can_add_local_layers():
             raise OperatorError(_OWN_NEEDS_PROGRAM)
 
         if self.form == "lightgbm":
-            return self._lightgbm()
+            return self._export_lightgbm()
         if self.form == "peft":
-            return self._adapter(adapter_config)
+            return self._export_adapter(adapter_config)
         if self.form == "committed":
             return self.model
 
-        content = self._weights(complete=complete or self.own)
+        content = self._export_weights(complete=complete or self.own)
         if content is not self.model:
             self.notes.append("For the evidence check, export the signed bytes with --format committed.")
         return content
@@ -104,11 +104,11 @@ class Export:
 
     def _can_add_local_layers(self) -> bool:
         """Return whether the task has local layers, and the format can hold them."""
-        if self.form in ("committed", "lightgbm") or self._is_complete:
+        if self.form in ("committed", "lightgbm") or self._has_all_tensors:
             return False
         return bool(self._task.local_layers)
 
-    def _weights(self, *, complete: bool) -> bytes:
+    def _export_weights(self, *, complete: bool) -> bytes:
         """Return a file for ``load_state_dict``: the committed bytes, if they need no change."""
         arrays = network_arrays(self.model)
         clamped = self._clamped_variances(arrays)
@@ -116,7 +116,7 @@ class Export:
 
         schema = self._schema or Schema()
         metadata = {**schema.to_metadata(), **read_metadata(self.model)}
-        if complete and not self._is_complete:
+        if complete and not self._has_all_tensors:
             return self._complete_weights(arrays, metadata)
 
         tied = self._tied_names()
@@ -129,7 +129,7 @@ class Export:
 
     def _clamped_variances(self, arrays: Arrays) -> Arrays:
         """Return the running variances that have negative values, clamped to 0. A program's model is not clamped."""
-        # As in ``Network.load``, which gave the metrics: quantization may have made a variance negative.
+        # Quantization may have made a variance negative. The metrics were computed after ``Network.load`` clamped it.
         statistics = [tensor.name for tensor in read_layout_with_roles(self.model) if role_of(tensor) == "statistic"]
         variances = [name for name in statistics if name.endswith("running_var")]
         negative = [name for name in variances if (arrays[name] < 0).any()]
@@ -152,10 +152,10 @@ class Export:
         """Return the stored tensor's name for each alias of a tied tensor, and note what else the model lacks."""
         description = read_description(self.model)
         remedy = "Load it with load_state_dict(..., strict=False)"
-        if not self._is_complete:
+        if not self._has_all_tensors:
             remedy += ", or export it with --complete, or with --own if the task has local layers"
 
-        if description is None and not self._is_complete:
+        if description is None and not self._has_all_tensors:
             self.notes.append(f"The file lacks any frozen, tied or local tensors of the network. {remedy}.")
         elif description and description.omitted:
             lacking = f"{description.omitted} of the network's tensors"
@@ -163,7 +163,7 @@ class Export:
 
         return description.tied if description else {}
 
-    def _lightgbm(self) -> bytes:
+    def _export_lightgbm(self) -> bytes:
         assert self._schema is not None, "see validate_export"  # noqa: S101 - otherwise a bug
         forest = parse_forest(self.model)
         if not forest.finished:
@@ -172,12 +172,12 @@ class Export:
 
     def _is_program_adapter(self, config_file: Path | None) -> bool:
         """Return whether the sites' own programs have trained the adapter, rather than the built-in trainer."""
-        if self._is_complete:
+        if self._has_all_tensors:
             return True
         # Programs may also train a study that names a task, at sites without the built-in trainer.
         return config_file is not None or CONFIG_KEY in read_metadata(self.model)
 
-    def _adapter(self, config_file: Path | None) -> dict[str, bytes]:
+    def _export_adapter(self, config_file: Path | None) -> dict[str, bytes]:
         if self._is_program_adapter(config_file):
             config, weights = program_adapter(self.model, config_file)
             return adapter_files(config, weights, self.study.task.options)
@@ -190,7 +190,7 @@ class Export:
         config, weights = export_adapter(task, network)
         return adapter_files(config, weights, self.study.task.options)
 
-    def _program(self) -> bytes:
+    def _export_program(self) -> bytes:
         """Return a ``torch.export`` program or an ONNX model, with the metadata inside."""
         from appliance.trainer.export.onnx_model import export_onnx, require_onnx
         from appliance.trainer.export.program import TORCH_VERSION, export_program, load_predictor
@@ -230,7 +230,7 @@ class Export:
         return bool(schema.label) and not schema.classes
 
     @property
-    def _is_complete(self) -> bool:
+    def _has_all_tensors(self) -> bool:
         return task_type(self.study.task).has_complete_model
 
     @functools.cached_property
@@ -256,7 +256,8 @@ class Export:
     def _metadata(self, **extra: object) -> bytes:
         """Return the metadata as JSON. ``extra`` adds keys such as the task, which names the input columns."""
         entry = self.entry
-        # An export may be passed on, and the sites share their results only with the members.
+        # These fields describe single sites: whether this node stores the model, its own metrics, and each site's
+        # results. An export may be passed on, and the sites share their results only with the members.
         omitted = ("here", "answer", "sites")
         lineage = {name: value for name, value in msgspec.structs.asdict(entry).items() if name not in omitted}
 

@@ -99,7 +99,7 @@ class PredictJob(Job[Predictions], frozen=True):
         lines: list[str] = []
         personalized, predictor = self._load_personalized(lines.append)
         history = SampleHistory(trainer_dir(self.config), self.study)
-        predict = self._find_function()
+        predict = self._select_predict_function()
 
         caller.progress(f"predicting the rows of {self.source.name}")
         with caller.writing(self.target) as target:
@@ -117,7 +117,7 @@ class PredictJob(Job[Predictions], frozen=True):
         report = [ReportLine(text=wrap_warning(line), is_warning=isinstance(line, WarningLine)) for line in lines]
         return Predictions(rows=rows, summary=summary, lines=report, predictor=predictor)
 
-    def _find_function(self) -> _Predict:
+    def _select_predict_function(self) -> _Predict:
         if task_type(self.study.task).source == "images":
             from appliance.trainer.images.predict import predict_images
 

@@ -32,7 +32,7 @@ def infer_columns(tables: Sequence[Table], label: str, *, is_complete: bool, has
         merged = _merge(versions, tables, is_complete=is_complete)
         if has_protocol_3:
             columns.append(replace(merged, is_optional=len(versions) < len(tables)))
-        elif versions[0].table == _THIS_SITE:
+        elif versions[0].table == _THIS_SITE:  # before protocol 3, only this site's columns are used
             if merged.kind == Kind.UNTYPED:
                 columns.append(versions[0])
             else:
@@ -102,7 +102,7 @@ def _merge_varying(versions: Sequence[Column]) -> Column:
 
 def _unlisted_values(column: Column, listed: Sequence[str]) -> list[str]:
     """Return the column's values that ``listed`` has in no spelling."""
-    if _count_cased(column.values) > _count_cased(listed):
+    if _count_case_variants(column.values) > _count_case_variants(listed):
         normalize = normalizer(column.values)
     else:
         normalize = normalizer(listed)
@@ -111,7 +111,7 @@ def _unlisted_values(column: Column, listed: Sequence[str]) -> list[str]:
     return [value for value in column.values if codes.find(normalize(value)) is None]
 
 
-def _count_cased(values: Sequence[str]) -> int:
+def _count_case_variants(values: Sequence[str]) -> int:
     """Count the values that normalization would merge with an earlier value, as it merges Aa with AA."""
     normalized = {normalize_value(value) for value in values}
     return len(values) - len(normalized)

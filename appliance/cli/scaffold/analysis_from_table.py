@@ -152,7 +152,7 @@ class _Columns:
             raise self._error(f"{column.name} can't be a term (over {MAX_LISTED_VALUES} values)")
         raise self._error(f"{column.name} can't be a term ({column.kind})")
 
-    def others(self, named: Sequence[str]) -> list[Column]:
+    def remaining_columns(self, named: Sequence[str]) -> list[Column]:
         """Return the columns that the user has not named, including the unreadable columns."""
         readable = [self.infer(file_name) for file_name in self.table.names]
         others = [column for column in readable if column.name not in named]
@@ -184,7 +184,7 @@ class _Columns:
             )
         return Column(name=column.name, kind=Kind.CATEGORY, distinct=len(counts), values=sort_values([*counts]))
 
-    def settle_codes(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
+    def categorize_codes(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
         """Return the terms, with each numeric column that holds codes as a category. Raises OperatorError."""
         terms_by_name = {column.name: column for column in terms}
         categories, numbers = self._chosen_kinds(set(terms_by_name), choices)
@@ -228,7 +228,7 @@ class _Columns:
         categories = []
         ambiguous = []
         for name in numeric_terms:
-            counts = self._codes(name)
+            counts = self._count_codes(name)
             if not counts:
                 continue
 
@@ -244,7 +244,7 @@ class _Columns:
     def _study_name(self, name: str) -> str:
         return self.table.mapping.study_name(self.table.file_name(name))
 
-    def _codes(self, name: str) -> Counter[str]:
+    def _count_codes(self, name: str) -> Counter[str]:
         """Count a column's values if they are a few whole numbers. For any other column, the result is empty."""
         file_name = self.table.file_name(name)
         summary = self.table.summary(file_name)
@@ -257,7 +257,7 @@ class _Columns:
             return Counter()
         return value_counts(self.table, file_name)
 
-    def settle_references(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
+    def put_references_first(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
         """Return the terms, with each category's reference as its first value. Raises OperatorError."""
         terms_by_name = {column.name: column for column in terms}
         given = dict(self._parse_reference(text, terms_by_name) for text in choices.references)
@@ -364,7 +364,7 @@ class _Columns:
         others = [value for value in values if value != event]
         self.derived[f"{name} {event}"] = {
             "of": name,
-            "merge": [_typed(others), _typed([event])],
+            "merge": [_parse_integers(others), _parse_integers([event])],
             "names": ["no", "yes"],
         }
         self.report.append(("event", f"{name} = {event}; its other values count as no event"))
@@ -389,7 +389,7 @@ class _Columns:
 
         until = _round_up(2 * summary.mean)
         exact_step = until / _TIME_STEPS
-        step = float(f"{exact_step:g}")
+        step = float(f"{exact_step:g}")  # removes the rounding error of the division
         grid: dict[str, Value] = {"step": _int_if_whole(step), "until": _int_if_whole(until)}
         return Column(name=column.name, kind=Kind.NUMBER), grid
 
@@ -412,7 +412,7 @@ def _move_first(values: Sequence[str], first: str) -> list[str]:
     return sorted(values, key=lambda value: value != first)  # False sorts first, and the other values keep their order
 
 
-def _typed(values: Sequence[str]) -> list[Value]:
+def _parse_integers(values: Sequence[str]) -> list[Value]:
     """Return plain whole numbers as numbers, which is how a study's other keys will name them."""
     return [int(value) if _PLAIN_INTEGER.fullmatch(value) else value for value in values]
 
@@ -436,22 +436,22 @@ def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Ta
 
     named = [column.name for column in (outcome, time, *terms) if column]
     _require_distinct(named)
-    others = columns.others(named)
+    others = columns.remaining_columns(named)
     left_out = []
     if not terms:
         usable = [column for column in others if _is_usable(column)]
         terms = usable[:_MAX_COLUMNS]
-        left_out = list(_left_out(others))
+        left_out = list(_describe_left_out(others))
     if not terms and not time:
         raise OperatorError("; ".join([f"{data.path} has no usable column; name one with --term", *left_out]))
-    terms = columns.settle_codes(terms, choices)
-    terms = columns.settle_references(terms, choices)
+    terms = columns.categorize_codes(terms, choices)
+    terms = columns.put_references_first(terms, choices)
 
     by = None
     if choices.terms and terms[0].kind == Kind.CATEGORY:
         by = terms[0].name
     modelled = outcome
-    if outcome and columns.derived:
+    if outcome and columns.derived:  # an event among several values is modelled by its derived yes/no column
         (derived_event,) = columns.derived
         modelled = dataclasses.replace(outcome, name=derived_event)
     analyses = _analyses(modelled, time, terms, by=by, grid=grid, target=target)
@@ -504,7 +504,7 @@ def _report(
         yield "", "to choose them, use --term"
 
 
-def _left_out(columns: Sequence[Column]) -> Iterator[str]:
+def _describe_left_out(columns: Sequence[Column]) -> Iterator[str]:
     """Yield the names of the columns that are not used by default, in one text for each reason."""
     for kind in Kind:
         unusable = [column for column in columns if column.kind == kind and not _is_usable(column)]
@@ -568,7 +568,7 @@ def _render_task(
     if categories:
         note = "The first value is the reference. Add those of other sites: a value that is not listed is an error."
         parts += ["\n", comment(note), "[task.options.categories]\n"]
-        parts += [pair(column.name, _typed(column.values)) for column in categories]
+        parts += [pair(column.name, _parse_integers(column.values)) for column in categories]
 
     if derived:
         parts.append("\n[task.options.derived]\n")

@@ -19,6 +19,7 @@ from appliance.trainer.programs.program import Program, SiteSettings
 
 _ACTIVITY = "running the ServerApp against synthetic replies"
 _RUNS = ("falling", "rising")
+"""The two recorded runs, named after the trend of the metrics in their synthetic replies."""
 
 
 class RecordingJob(Job[list[Recording]], frozen=True):

@@ -50,7 +50,7 @@ def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str]
     """Bundle the files of ``source``, and the files that the draft is about to write there. Raises OperatorError."""
     files: dict[str, str] = {}
     omitted: list[str] = []
-    if source.exists() or not draft.code:
+    if source.exists() or not draft.code:  # the directory for a template's code may not exist yet
         files, omitted = collect_files(source, include, out)
 
     for path, text in draft.code.items():

@@ -173,7 +173,8 @@ def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = No
 
     summed = [details for details in unfinished if _has_summed(details, site)]
     if not only_study:
-        # A removal releases a site from the same-cohort rule only in a study from before protocol 3.
+        # The same-cohort rule requires a second sum on a model to have the same sites. A removal lifts that rule only
+        # in a study from before protocol 3, which has no ``initial_sites``.
         summed = [details for details in summed if not details.view.initial_sites]
     if summed:
         names = [details.study.name for details in summed]
@@ -186,9 +187,10 @@ def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = No
         click.echo(format_warning(text), err=True)
 
     views = [details.view for details in unfinished]
-    short = [view.name for view in views if view.kind.has_model and _is_needed(view, site)]
-    if short:
-        text = f"without {site}, too few sites remain for {format_names(short)}; an approved quorum is never lowered."
+    below_quorum = [view.name for view in views if view.kind.has_model and _is_needed(view, site)]
+    if below_quorum:
+        listed = format_names(below_quorum)
+        text = f"without {site}, too few sites remain for {listed}; an approved quorum is never lowered."
         click.echo(format_warning(text), err=True)
 
     failing = [view.name for view in views if view.sums and view.includes(site)]

@@ -98,7 +98,8 @@ def render_csv(table: ResultTable) -> str:
 def _render_printed(shown: DisplayTable) -> bytes:
     """Return the table as it is printed, in CSV.
 
-    A spreadsheet needs the byte order mark. It takes a cell that begins with a Unicode minus sign for text.
+    A spreadsheet needs the byte order mark to detect UTF-8. Negative numbers get a Unicode minus sign, so that a
+    spreadsheet reads their cells as text, and not as formulas.
     """
     padding = [""] * (len(shown.headings) - 1)
     note_rows = [[note, *padding] for note in (shown.facts, *shown.notes)]

@@ -41,7 +41,8 @@ def code(file: Path, name: str, out: Path | None, other: str | None) -> None:
     details = api.study(name, archived=True)
     study = details.study
     if not study.task.bundle:
-        # That there is no code is a review too, but it shows too little to replace an earlier one.
+        # Seeing that a study has no code counts as viewing it. This shows none of its settings, so it must not replace
+        # the record of an earlier study that this site has viewed under the same name.
         if not has_changed(api, details):
             if warning := record_review(api, name, details):
                 click.echo(format_warning(warning), err=True)

@@ -1,6 +1,6 @@
 """The options of ``study new`` for a study that carries its code."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -48,20 +48,20 @@ class CodeOptions:
     digest: str
 
     @classmethod
-    def take(cls, options: dict[str, Any], *, has_code: bool) -> "CodeOptions":
-        """Remove the values of ``code_options`` from a command's arguments, and return them. Raises UsageError.
+    def parse(cls, values: Mapping[str, Any], *, has_code: bool) -> "CodeOptions":
+        """Return the values of ``code_options`` among a command's arguments. Raises UsageError.
 
         Args:
             has_code: whether the command's other options name any code.
         """
         code = cls(
-            bundle=options.pop("bundle"),
-            flower=options.pop("flower"),
-            include=options.pop("include"),
-            run_config=options.pop("run_config"),
-            accept=options.pop("accept"),
-            python=options.pop("python"),
-            digest=options.pop("digest"),
+            bundle=values["bundle"],
+            flower=values["flower"],
+            include=values["include"],
+            run_config=values["run_config"],
+            accept=values["accept"],
+            python=values["python"],
+            digest=values["digest"],
         )
 
         has_flower_option = any((code.run_config, code.accept, code.python, code.digest))
@@ -114,7 +114,7 @@ class CodeOptions:
             return Path()
         return code_dir
 
-    def attach(self, draft: Draft, out: Path, source: Path | None) -> Draft:
+    def attach_bundle(self, draft: Draft, out: Path, source: Path | None) -> Draft:
         """Give a draft the bundle of ``--bundle``, or else the bundle of the study file ``source``, if any."""
         if self.bundle is not None:
             return bundle_draft(draft, out, self.bundle, self.include)

@@ -109,7 +109,7 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
     with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
         if follows:
-            start_when_ready(api, new_study, submit, skips_first=_first_is_trial(config))
+            start_when_ready(api, new_study, submit, skips_first_study=_first_is_trial(config))
         else:
             submit()
 
@@ -125,7 +125,8 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
         view = api.study(name).view
 
     click.echo(f"started the study {name}; it {view.text}")
-    if view.lacks and view.command:
+    lacks_approvals = view.lacks > 0
+    if lacks_approvals and view.command:
         click.echo(with_config(describe_command(view)))
     for line in _describe_wait(view):
         click.echo(line)
@@ -138,16 +139,17 @@ def _first_is_trial(config: Config) -> bool:
     try:
         return load_study(config.studies.first).is_trial
     except OperatorError:
-        return False  # the node reports it
+        return False  # the node itself reports an invalid study file
 
 
 def _describe_wait(view: StudyView) -> Iterator[str]:
     """Yield the command that ends a study's pause or its wait in the queue, even if it still lacks approvals."""
-    if view.command and not view.lacks:
+    lacks_approvals = view.lacks > 0
+    if view.command and not lacks_approvals:
         yield with_config(describe_command(view))
     if view.has_result:
         yield with_config(describe_result(view))
-    if view.lacks and view.behind:
+    if lacks_approvals and view.behind:
         yield f"once approved, it is queued behind {format_names(view.behind)}"
         command = with_config(pause_command(view.behind))
         yield f"to train {view.name} first: {command}"
@@ -377,7 +379,7 @@ def _describe_site(details: StudyDetails, site: NodeName) -> str:
         if past is None:
             return view.reason
         if is_finished and view.absence in past.absences:
-            return past.text  # which has the reason already
+            return past.text  # the summary of the past rounds already includes the reason
         return f"{view.reason}; {past.text}"
 
     state = _state_texts(details.study, site)[view.state]
@@ -416,7 +418,7 @@ def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDet
         yield "validation only", f"{names}: evaluating each model, never training"
 
     yield "exchange", _EXCHANGE_TEXTS[settings.privacy.exchange]
-    # This concerns a larger cluster too, because it may lose members.
+    # Two members are assumed even in a larger cluster, because that cluster may lose members.
     if not settings.is_evaluation_only and settings.updates_needed(members=2) < MIN_UPDATES:
         yield "", "trusted_sites: in a round with two sites, the other site can compute this site's update"
 
@@ -453,7 +455,9 @@ def approve(file: Path, name: str, digest: str) -> None:
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name)
-    if not details.study.kind.has_model and not digest:  # the digest comes from study show, which has printed this
+    # An operator who gives --digest has run study show, and so has already seen what an analysis reveals.
+    is_analysis = not details.study.kind.has_model
+    if is_analysis and not digest:
         rows = _analysis_rows(details, config.node, api.studies())
         console().print(_render_rows(rows))
     click.echo(escape_invisible(f"this site approved {name}; it {details.view.text}"))

@@ -48,6 +48,73 @@ _STATISTICS_OPTIONS = ("time", "terms", "event", "references", "as_categories", 
 _MAX_SHOWN_VALUES = 20
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Options:
+    """The options of ``study new``. The command's help describes the fields that are not listed here.
+
+    Attributes:
+        source: the study file that --from names.
+        datasets: the values of --data: first this site's data, and then other sites' data.
+        for_statistics, for_images: the values of ``_STATISTICS_OPTIONS`` and ``_IMAGE_OPTIONS``, by name.
+        is_interactive: whether the command may ask the user questions.
+    """
+
+    label: str | None
+    model: str | None
+    template: str | None
+    task: str | None
+    source: Path | None
+    datasets: tuple[str, ...]
+    sheet: str | None
+    sites: tuple[str, ...]
+    classes: tuple[str, ...]
+    is_regression: bool | None
+    hash_categories: bool
+    force: bool
+    code: CodeOptions
+    for_statistics: Mapping[str, Any]
+    for_images: Mapping[str, Any]
+    is_interactive: bool
+
+    @classmethod
+    def parse(cls, values: Mapping[str, Any]) -> "_Options":
+        """Group the values that Click passes to the command. Raises UsageError."""
+        has_code_template = values["template"] not in (None, "statistics")
+        has_code = any((values["source"], values["task"], has_code_template))
+        distinct_sites = tuple(dict.fromkeys(values["sites"]))
+
+        return cls(
+            label=values["label"],
+            model=values["model"],
+            template=values["template"],
+            task=values["task"],
+            source=values["source"],
+            datasets=values["datasets"],
+            sheet=values["sheet"],
+            sites=distinct_sites,
+            classes=values["classes"],
+            is_regression=values["is_regression"],
+            hash_categories=values["hash_categories"],
+            force=values["force"],
+            code=CodeOptions.parse(values, has_code=has_code),
+            for_statistics={key: values[key] for key in _STATISTICS_OPTIONS},
+            for_images={key: values[key] for key in _IMAGE_OPTIONS},
+            is_interactive=not values["yes"] and sys.stdin.isatty(),
+        )
+
+    @property
+    def own_data(self) -> str | None:
+        """The value of --data that names this site's data; None without --data."""
+        return self.datasets[0] if self.datasets else None
+
+    @property
+    def allows_images(self) -> bool:
+        """Whether these options give an image classifier if the dataset consists of images."""
+        if self.label or self.source or self.code.flower:
+            return False
+        return (self.template, self.task) in _FOR_IMAGES
+
+
 @click.command(name="new", short_help="Write a study file from a table, images, code or an app.")
 @config_option
 @click.argument("name")
@@ -97,25 +164,7 @@ _MAX_SHOWN_VALUES = 20
 @click.option("--group", metavar="REGEX", help="Images: split by the patient that this finds in the relative path.")
 @click.option("--yes", "-y", is_flag=True, help="Copy values from the data, or code, without asking.")
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
-def new(
-    *,
-    file: Path,
-    name: str,
-    label: str | None,
-    model: str | None,
-    template: str | None,
-    task: str | None,
-    source: Path | None,
-    datasets: tuple[str, ...],
-    sites: tuple[str, ...],
-    classes: tuple[str, ...],
-    is_regression: bool | None,
-    hash_categories: bool,
-    yes: bool,
-    force: bool,
-    sheet: str | None,
-    **options: Any,
-) -> None:
+def new(*, file: Path, name: str, **values: Any) -> None:
     """Write the study file NAME.toml. Give one of --label, --template, --task, --from and --flower; for images, none.
 
     With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
@@ -134,179 +183,184 @@ def new(
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
     If the event or a term's type is ambiguous, it asks on a terminal, and otherwise names the option.
     """
-    data = datasets[0] if datasets else None
     name = _validate_name(name.removesuffix(".toml"))
-    config = _load_config(file)
-    sites = tuple(dict.fromkeys(sites))
-
-    # What remains in ``options`` afterwards is for images.
-    has_code_template = template not in (None, "statistics")
-    code = CodeOptions.take(options, has_code=any((source, task, has_code_template)))
-    statistics = {key: options.pop(key) for key in _STATISTICS_OPTIONS}
-    asks = not yes and sys.stdin.isatty()
+    site = LocalSite(file=file, config=_load_config(file))
+    options = _Options.parse(values)
 
     images = None
-    excludes_images = any((label, source, code.flower))
-    if not excludes_images and (template, task) in _FOR_IMAGES:
-        images = _find_images(config, name, data)
+    if options.allows_images:
+        images = _find_images(site.config, name, options.own_data)
+    has_images = images is not None
+    _validate_options(options, has_images=has_images)
 
-    if images is None:
-        _validate_options_without_images(datasets, label=label, template=template, task=task)
-    _validate_statistics_options(template, label=label, time=statistics["time"])
-    if images is None:
-        _require_one_source(label=label, template=template, task=task, source=source, flower=code.flower)
-    _validate_options(label=label, task=task, source=source, data=data)
+    out = _output_path(name, options.source, force=options.force)
+    cluster = _observe_cluster(site.config, options.sites)
+    drafter = _Drafter(name=name, out=out, options=options, site=site, cluster=cluster, images=images)
+    draft, other_data = drafter.draft()
 
-    out = _output_path(name, source, force=force)
-    site_code_dir = config.studies.code if config else None
-    code_dir = code.bundle or site_code_dir
-    site = LocalSite(file=file, config=config)
-    drafter = _Drafter(
-        name=name,
-        site=site,
-        cluster=_observe_cluster(config, sites),
-        sites=sites,
-        data=data,
-        other_paths=datasets[1:],
-        sheet=sheet,
-        classes=classes,
-        is_regression=is_regression,
-        code_dir=code_dir,
+    _review_and_write(
+        draft, out, site, has_images=has_images, has_other_data=bool(other_data), is_interactive=options.is_interactive
     )
-
-    others: list[Data] = []
-    if source is not None:
-        draft = draft_from_study(name, source, code_dir or source.absolute().parent)
-    elif images is not None:
-        dataset, own = images
-        draft, others = drafter.from_images(dataset, own, options, has_code=template is not None)
-    elif template == "statistics":
-        draft = drafter.statistics(label, statistics, asks=asks)
-    elif template == "analysis":
-        draft = drafter.analysis_plugin()
-    elif label is not None:
-        draft, others = drafter.from_table(label, hash_categories=hash_categories, has_trees=model == "trees")
-    else:
-        dataset = _find_dataset(config, name, data, task)
-        draft = code.draft(out, site, drafter.target(dataset), template=template, task=str(task), classes=classes)
-
-    draft = code.attach(draft, out, source)
-    draft = choose_sites(draft, sites, out)
-    _review_and_write(draft, out, site, has_images=images is not None, has_others=bool(others), asks=asks)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Drafter:
-    """Drafts a study from this site's data.
+    """Drafts the study that validated options describe. Its methods raise OperatorError.
 
     Attributes:
+        out: the path that the study file will have.
         cluster: the cluster that the study must suit; None without a node's configuration.
-        sites, sheet, classes, is_regression: the values of the command's options.
-        data: the first value of --data, which is this site's data.
-        other_paths: the further values of --data, which are other sites' data.
-        code_dir: the directory of --bundle, or else ``studies.code``.
+        images: the name and the source of this site's dataset of images; None unless the study classifies images.
     """
 
     name: StudyName
+    out: Path
+    options: _Options
     site: LocalSite
     cluster: StartCheck | None
-    sites: tuple[str, ...]
-    data: str | None
-    other_paths: tuple[str, ...]
-    sheet: str | None
-    classes: tuple[str, ...]
-    is_regression: bool | None
-    code_dir: Path | None
+    images: tuple[str, Data] | None
 
-    def from_images(
-        self, dataset: str, own: Data, options: Mapping[str, Any], *, has_code: bool
-    ) -> tuple[Draft, list[Data]]:
-        """Return the draft of an image classifier, and the other sites' data that was read for it."""
+    def draft(self) -> tuple[Draft, list[Data]]:
+        """Return the draft with its bundle and its sites, and the other sites' data that was considered for it."""
+        options = self.options
+        other_data: list[Data] = []
+        if options.source is not None:
+            draft = self._from_study_file(options.source)
+        elif self.images is not None:
+            dataset, own = self.images
+            draft, other_data = self._from_images(dataset, own)
+        elif options.template == "statistics":
+            draft = self._from_statistics_template()
+        elif options.template == "analysis":
+            draft = self._from_analysis_template()
+        elif options.label is not None:
+            draft, other_data = self._from_table(options.label)
+        else:
+            draft = self._from_code()
+
+        draft = options.code.attach_bundle(draft, self.out, options.source)
+        draft = choose_sites(draft, options.sites, self.out)
+        return draft, other_data
+
+    def _from_study_file(self, source: Path) -> Draft:
+        code_dir = self._code_dir or source.absolute().parent
+        return draft_from_study(self.name, source, code_dir)
+
+    def _from_images(self, dataset: str, own: Data) -> tuple[Draft, list[Data]]:
+        """Return the draft of an image classifier, and the other sites' images."""
         from appliance.cli.scaffold.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
 
-        others = self._find_others(dataset, own)
-        code_dir = self.code_dir
+        others = self._find_other_data(dataset, own)
+        code_dir = self._code_dir
         if code_dir is None and self.site.config is None:
             code_dir = Path()
 
-        choices = ImageChoices(classes=self.classes, has_code=has_code, **options)
+        options = self.options
+        choices = ImageChoices(classes=options.classes, has_code=options.template is not None, **options.for_images)
         job = ImageDraftJob(
-            name=self.name, datasets=[own, *others], target=self.target(dataset), choices=choices, code_dir=code_dir
+            name=self.name, datasets=[own, *others], target=self._target(dataset), choices=choices, code_dir=code_dir
         )
-        return _draft(job, self.site), others
+        return _run_draft_job(job, self.site), others
 
-    def from_table(self, label: str, *, hash_categories: bool, has_trees: bool) -> tuple[Draft, list[Data]]:
-        """Return the draft of a tabular model, and the other sites' data that was read for it."""
+    def _from_table(self, label: str) -> tuple[Draft, list[Data]]:
+        """Return the draft of a tabular model, and the other sites' tables."""
         from appliance.cli.scaffold.from_table import TableChoices, TableDraftJob  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = self._find_own_table()
+        others = self._find_other_data(dataset, table)
+
         choices = TableChoices(
             label=label,
-            classes=self.classes,
-            is_regression=self.is_regression,
-            hash_categories=hash_categories,
-            has_trees=has_trees,
+            classes=self.options.classes,
+            is_regression=self.options.is_regression,
+            hash_categories=self.options.hash_categories,
+            has_trees=self.options.model == "trees",
         )
-        others = self._find_others(dataset, table)
-        job = TableDraftJob(name=self.name, datasets=[table, *others], target=self.target(dataset), choices=choices)
-        return _draft(job, self.site), others
+        job = TableDraftJob(name=self.name, datasets=[table, *others], target=self._target(dataset), choices=choices)
+        return _run_draft_job(job, self.site), others
 
-    def statistics(self, label: str | None, options: Mapping[str, Any], *, asks: bool) -> Draft:
+    def _from_statistics_template(self) -> Draft:
         from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, StatisticsDraftJob  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = self._find_own_table()
-        choices = AnalysisChoices(label=label, classes=self.classes, is_regression=self.is_regression, **options)
-        job = StatisticsDraftJob(
-            name=self.name, datasets=[table], target=self.target(dataset), choices=choices, asks=asks
-        )
-        return _draft(job, self.site)
 
-    def analysis_plugin(self) -> Draft:
+        options = self.options
+        choices = AnalysisChoices(
+            label=options.label, classes=options.classes, is_regression=options.is_regression, **options.for_statistics
+        )
+        job = StatisticsDraftJob(
+            name=self.name, datasets=[table], target=self._target(dataset), choices=choices, asks=options.is_interactive
+        )
+        return _run_draft_job(job, self.site)
+
+    def _from_analysis_template(self) -> Draft:
         from appliance.cli.scaffold.analysis_from_table import PluginDraftJob  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = self._find_own_table()
-        code_dir = self.code_dir or Path()
-        job = PluginDraftJob(name=self.name, datasets=[table], target=self.target(dataset), code_dir=code_dir)
-        return _draft(job, self.site)
+        code_dir = self._code_dir or Path()
+        job = PluginDraftJob(name=self.name, datasets=[table], target=self._target(dataset), code_dir=code_dir)
+        return _run_draft_job(job, self.site)
 
-    def target(self, dataset: str) -> Target:
+    def _from_code(self) -> Draft:
+        """Return the draft for a Flower app, a training template or an existing task."""
+        options = self.options
+        dataset = _find_dataset(self.site.config, self.name, options.own_data, options.task)
+        target = self._target(dataset)
+        return options.code.draft(
+            self.out, self.site, target, template=options.template, task=str(options.task), classes=options.classes
+        )
+
+    @property
+    def _code_dir(self) -> Path | None:
+        """The directory of --bundle, or else the node's ``studies.code``; None if neither is set."""
+        if self.options.code.bundle is not None:
+            return self.options.code.bundle
+        if self.site.config is None:
+            return None
+        return self.site.config.studies.code
+
+    def _target(self, dataset: str) -> Target:
+        """Return the dataset, the number of sites and the protocol version that the study is written for."""
         cluster = self.cluster
         if cluster is None:
-            return Target(data=dataset, members=len(self.sites) or MIN_UPDATES)
+            return Target(data=dataset, members=len(self.options.sites) or MIN_UPDATES)
 
-        protocol = cluster.protocol
-        if cluster.studies is None:  # the node is not running
+        if cluster.is_node_running:
+            protocol = cluster.protocol
+        else:
             protocol = cluster.config.cluster.protocol
-        sites = self.sites or cluster.members
+        sites = self.options.sites or cluster.members
         return Target(data=dataset, members=len(sites), protocol=protocol)
 
     def _find_own_table(self) -> tuple[str, Data]:
         """Return the name by which the study refers to its table, and the table with the sheet of --sheet."""
-        dataset, table = _find_table(self.site.config, self.name, self.data)
-        return dataset, _with_sheet(table, self.sheet)
+        dataset, table = _find_table(self.site.config, self.name, self.options.own_data)
+        return dataset, _with_sheet(table, self.options.sheet)
 
-    def _find_others(self, dataset: str, own: Data) -> list[Data]:
-        local = _local_data(self.site, dataset, own, self.sites)
-        return _other_data(own, self.other_paths, local)
+    def _find_other_data(self, dataset: str, own: Data) -> list[Data]:
+        """Return the data of the other sites that --data names, or whose nodes are on this machine."""
+        other_paths = self.options.datasets[1:]
+        local = _local_data(self.site, dataset, own, self.options.sites)
+        return _other_data(own, other_paths, local)
 
 
 def _review_and_write(
-    draft: Draft, out: Path, site: LocalSite, *, has_images: bool, has_others: bool, asks: bool
+    draft: Draft, out: Path, site: LocalSite, *, has_images: bool, has_other_data: bool, is_interactive: bool
 ) -> None:
     study = parse_valid_study(draft.text, out)
     _require_no_other_code(draft.code)
 
     setup_warnings = _setup_warnings(study, site.config, site.file)
     _print_report(draft, [*draft.warnings, *setup_warnings])
-    origin, remedy = _copy_origin(study, has_images=has_images, has_others=has_others)
-    _confirm_copy(out, draft.copied, origin, remedy, asks=asks)
+    origin, remedy = _describe_copied_values(study, has_images=has_images, has_other_data=has_other_data)
+    _confirm_copy(out, draft.copied, origin, remedy, is_interactive=is_interactive)
 
-    _write_draft(draft, study, out, asks=asks)
+    _write_draft(draft, study, out, is_interactive=is_interactive)
     _print_next_steps(study, out, site.config)
 
 
-def _draft(job: DraftJob, site: LocalSite) -> Draft:
-    """Run a job, and take only texts from its result."""
+def _run_draft_job(job: DraftJob, site: LocalSite) -> Draft:
+    """Run a job, and return its draft. A job's result is untrusted, so no path or code is taken from it."""
     result = run_job(job, site)
     return Draft(
         text=result.text,
@@ -317,10 +371,10 @@ def _draft(job: DraftJob, site: LocalSite) -> Draft:
     )
 
 
-def _write_draft(draft: Draft, study: Study, out: Path, *, asks: bool) -> None:
+def _write_draft(draft: Draft, study: Study, out: Path, *, is_interactive: bool) -> None:
     if draft.bundle is not None:
         task_type(study.task).validate_bundle(draft.bundle)
-        if asks and not click.confirm("Put these files into the study?", err=True):
+        if is_interactive and not click.confirm("Put these files into the study?", err=True):
             raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
         replaces = is_given("force") or out.exists()
         directory = write_copy(draft.bundle, draft.source, out, replaces=replaces)
@@ -335,71 +389,76 @@ def _is_any_given(options: Sequence[str]) -> bool:
     return any(is_given(option) for option in options)
 
 
-def _validate_statistics_options(template: str | None, *, label: str | None, time: str | None) -> None:
-    if template != "statistics" and _is_any_given(_STATISTICS_OPTIONS):
+def _validate_options(options: _Options, *, has_images: bool) -> None:
+    """Raise UsageError if an option lacks another option that it needs, or two options exclude each other."""
+    if not has_images:
+        _validate_options_without_images(options)
+    _validate_statistics_options(options)
+    if not has_images:
+        _require_one_source(options)
+    _validate_task_options(options)
+
+
+def _validate_statistics_options(options: _Options) -> None:
+    if options.template != "statistics" and _is_any_given(_STATISTICS_OPTIONS):
         raise click.UsageError(
             "--time, --term, --event, --reference, --category and --number need --template statistics"
         )
     if is_given("event"):
-        if label is None or is_given("classes"):
+        if options.label is None or is_given("classes"):
             raise click.UsageError("--event needs --label, and no --class")
 
-    reads_table = label is not None or template in _ANALYSIS_TEMPLATES
+    reads_table = options.label is not None or options.template in _ANALYSIS_TEMPLATES
     if is_given("sheet") and not reads_table:
         raise click.UsageError("--sheet needs --label, or an analysis")
-    if time is not None and label is None:
+    if options.for_statistics["time"] is not None and options.label is None:
         raise click.UsageError("--time needs the column of the event: add --label COLUMN")
-    if template == "statistics" and is_given("hash_categories"):
+    if options.template == "statistics" and is_given("hash_categories"):
         raise click.UsageError("an analysis lists the values of its categories; remove --hash-categories")
 
 
-def _validate_options_without_images(
-    datasets: Sequence[str], *, label: str | None, template: str | None, task: str | None
-) -> None:
-    is_tabular_model = label is not None and not template
-    if len(datasets) > 1 and not is_tabular_model:
+def _validate_options_without_images(options: _Options) -> None:
+    is_tabular_model = options.label is not None and not options.template
+    if len(options.datasets) > 1 and not is_tabular_model:
         raise click.UsageError("--data can be repeated only for images, or with --label and no --template")
 
-    takes_classes = label is not None or template == "pytorch"
+    takes_classes = options.label is not None or options.template == "pytorch"
     if is_given("classes") and not takes_classes:
         raise click.UsageError("--class needs --label, images, or --template pytorch")
 
-    if task == IMAGE_TASK or _is_any_given(_IMAGE_OPTIONS):
+    if options.task == IMAGE_TASK or _is_any_given(_IMAGE_OPTIONS):
         raise click.UsageError(
             f"--task {IMAGE_TASK}, --architecture, --weights, --freeze, --size and --group are for a new study of "
             "images: give --data images:DIR, or the --config of a node that has images"
         )
 
 
-def _require_one_source(
-    *, label: str | None, template: str | None, task: str | None, source: Path | None, flower: Path | None
-) -> None:
+def _require_one_source(options: _Options) -> None:
     """Raise UsageError unless exactly one option says what the study is made from."""
-    alternatives = [template, task, source, flower]
-    if template != "statistics":  # that template takes --label as its outcome
-        alternatives.append(label)
+    alternatives = [options.template, options.task, options.source, options.code.flower]
+    if options.template != "statistics":  # that template takes --label as its outcome
+        alternatives.append(options.label)
 
     given = [value for value in alternatives if value is not None]
     if len(given) != 1:
         raise click.UsageError("give one of --label COLUMN (for a table), --template, --task, --from and --flower")
 
 
-def _validate_options(*, label: str | None, task: str | None, source: Path | None, data: str | None) -> None:
-    if task == "tabular":
+def _validate_task_options(options: _Options) -> None:
+    if options.task == "tabular":
         raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
-    if label is None and _is_any_given(_TABLE_OPTIONS):
+    if options.label is None and _is_any_given(_TABLE_OPTIONS):
         raise click.UsageError("--regression, --classification and --hash-categories need --label")
 
-    is_tabular_model = label is not None and not is_given("template")
+    is_tabular_model = options.label is not None and not is_given("template")
     if is_given("model") and not is_tabular_model:
         raise click.UsageError("--model needs --label, and no --template")
 
-    is_regression = click.get_current_context().params["is_regression"]
-    if is_given("classes") and is_regression:
+    if is_given("classes") and options.is_regression:
         raise click.UsageError("regression has no classes; remove --class or --regression")
     if is_given("template") and _is_any_given(_NETWORK_OPTIONS):
         raise click.UsageError("a template's code defines its network; remove --architecture, --weights and --freeze")
-    if source and data:
+    if options.source and options.own_data:
         raise click.UsageError("--from keeps the study's dataset; remove --data")
 
 
@@ -447,7 +506,7 @@ def _observe_cluster(config: Config | None, sites: Sequence[str]) -> StartCheck 
     return cluster
 
 
-def _choose(datasets: Mapping[str, Data], study: str) -> str:
+def _choose_dataset(datasets: Mapping[str, Data], study: str) -> str:
     """Return the name of the dataset that is called like the study, or else of the only dataset."""
     if study in datasets:
         return study
@@ -476,7 +535,7 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
     if given is None:
         if not tables:
             raise OperatorError("no table was found; give --data FILE, or the --config of a node that has a table")
-        dataset = _choose(tables, study)
+        dataset = _choose_dataset(tables, study)
         return dataset, tables[dataset]
 
     path = _given_path(given, "table")
@@ -491,7 +550,7 @@ def _find_table(config: Config | None, study: str, given: str | None) -> tuple[s
         dataset = study if config else "table"  # init names its dataset "table"
         return dataset, Data(source="table", path=path)
 
-    dataset = _choose(tables, study)
+    dataset = _choose_dataset(tables, study)
     return dataset, msgspec.structs.replace(tables[dataset], path=path, shards=1)
 
 
@@ -511,13 +570,14 @@ def _find_images(config: Config | None, study: str, given: str | None) -> tuple[
     if not given or given in datasets:
         if not images:
             return None
-        dataset = given or _choose(datasets, study)
+        dataset = given or _choose_dataset(datasets, study)
         if dataset not in images:
             return None
         return dataset, images[dataset]
 
     path = _given_path(given, "images")
     if not given.startswith("images:"):
+        # Without the prefix, a directory means images, except for a template at a site that has no images.
         if not path.is_dir():
             return None
         if is_given("template") and not images:
@@ -528,7 +588,7 @@ def _find_images(config: Config | None, study: str, given: str | None) -> tuple[
         return dataset, images[dataset]
 
     if images:
-        dataset = _choose(images, study)
+        dataset = _choose_dataset(images, study)
     elif config:
         dataset = study
     else:
@@ -583,7 +643,7 @@ def _find_dataset(config: Config | None, study: str, given: str | None, task: st
         datasets = {name: data for name, data in datasets.items() if data.source in {"digits", "mnist"}}
 
     if given is None:
-        return _choose(datasets, study) if datasets else "digits"
+        return _choose_dataset(datasets, study) if datasets else "digits"
     if datasets and given not in datasets:
         names = ", ".join(sorted(datasets))
         raise OperatorError(f"--data must name a dataset of this site that suits the task: {names}")
@@ -642,18 +702,20 @@ def _print_report(draft: Draft, warnings: list[str]) -> None:
         click.echo(format_warning(escape_unprintable(warning)), err=True)
 
 
-def _copy_origin(study: Study, *, has_images: bool, has_others: bool) -> tuple[str, str]:
+def _describe_copied_values(study: Study, *, has_images: bool, has_other_data: bool) -> tuple[str, str]:
     """Return where the copied values come from, and how to copy none."""
     if has_images:
         return "the directories above", "name the classes with --class"
 
-    origin = "the tables above" if has_others else "this site's table"
+    origin = "the tables above" if has_other_data else "this site's table"
     if study.kind.has_model:
         return origin, "use --hash-categories and --class"
     return origin, "choose other columns with --term"
 
 
-def _confirm_copy(out: Path, copied: Mapping[str, list[str]], origin: str, remedy: str, *, asks: bool) -> None:
+def _confirm_copy(
+    out: Path, copied: Mapping[str, list[str]], origin: str, remedy: str, *, is_interactive: bool
+) -> None:
     if not copied:
         return
 
@@ -666,7 +728,7 @@ def _confirm_copy(out: Path, copied: Mapping[str, list[str]], origin: str, remed
             shown += f" and {more} more"
         click.echo(_wrap(f"  {column}:", shown), err=True)
 
-    if asks and not click.confirm("Copy them?", err=True):
+    if is_interactive and not click.confirm("Copy them?", err=True):
         raise OperatorError(f"nothing was written; to copy no values, {remedy}")
 
 

@@ -56,7 +56,7 @@ def wait(file: Path, name: str) -> None:
     api = NodeApi(load(file).state)
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
         deadline = time.monotonic() + READY_TIMEOUT_S
-        _wait_for_node(api, deadline, lambda status: _why_unknown(status, name))
+        _wait_for_node(api, deadline, lambda status: _missing_for_lookup(status, name))
     follow_study(api, name)
 
 
@@ -70,37 +70,37 @@ def explain_interrupt(message: str) -> Iterator[None]:
         raise SystemExit(INTERRUPTED_STATUS) from None
 
 
-def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None], *, skips_first: bool = False) -> None:
+def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None], *, skips_first_study: bool = False) -> None:
     """Call ``start`` once the node can start a study, and again if it failed because the node no longer could.
 
     Args:
-        skips_first: do not wait for the cluster's first study to start.
+        skips_first_study: do not wait for the cluster's first study to start.
     """
-    why_not_ready = _why_no_trainer if skips_first else _why_not_ready
+    find_missing = _missing_leader_or_trainer if skips_first_study else _missing_for_start
     deadline = time.monotonic() + READY_TIMEOUT_S
-    status = _wait_for_node(api, deadline, why_not_ready)
+    status = _wait_for_node(api, deadline, find_missing)
     is_new_name = _find_study(status, study.name) is None
 
     while True:
         try:
             start()
         except OperatorError as error:
-            if not _is_transient(error, api, why_not_ready) or time.monotonic() >= deadline:
+            if not _is_transient(error, api, find_missing) or time.monotonic() >= deadline:
                 raise
         else:
             return
 
-        status = _wait_for_node(api, deadline, why_not_ready)
+        status = _wait_for_node(api, deadline, find_missing)
         has_appeared = is_new_name and _find_study(status, study.name) is not None
         if has_appeared and api.study(study.name).digest == study.digest:
-            return  # only the reply was lost
+            return  # the earlier attempt has started the study, and only its reply was lost
 
 
-def _is_transient(error: OperatorError, api: NodeApi, why_not_ready: Callable[[Status], str]) -> bool:
+def _is_transient(error: OperatorError, api: NodeApi, find_missing: Callable[[Status], str]) -> bool:
     """Return whether a request has failed because the node is gone, or is no longer ready."""
     if isinstance(error, NodeGoneError):
         return True
-    _, missing = _poll(api, why_not_ready)
+    _, missing = _poll(api, find_missing)
     return bool(missing)
 
 
@@ -126,7 +126,7 @@ def run_on_trainer(api: NodeApi, request: Callable[[], None], *, gives_up: bool)
     with show_progress("waiting for the trainer") as progress:
         thread.start()
         while not futures.wait([result], timeout=TRAINER_POLL_INTERVAL_S).done:
-            _, missing = _poll(api, _why_no_trainer)
+            _, missing = _poll(api, _missing_leader_or_trainer)
             if missing != _TRAINER:
                 deadline = None
             elif deadline is None:
@@ -151,7 +151,7 @@ def await_automatic_approvals(api: NodeApi, name: StudyName) -> StudyView:
     return view
 
 
-def _why_no_trainer(status: Status) -> str:
+def _missing_leader_or_trainer(status: Status) -> str:
     """Return what a node lacks to start a study; empty if nothing, or if waiting would not help."""
     if not status.is_member:
         return ""
@@ -164,12 +164,12 @@ def _why_no_trainer(status: Status) -> str:
     return ""
 
 
-def _why_not_ready(status: Status) -> str:
+def _missing_for_start(status: Status) -> str:
     """Return what a node lacks to start a study, which may be the cluster's first study; empty if nothing.
 
     The cluster would skip its first study if another study preceded it.
     """
-    if missing := _why_no_trainer(status):
+    if missing := _missing_leader_or_trainer(status):
         return missing
     if not status.is_member or "study" in status.fault_areas:
         return ""  # waiting would not help
@@ -178,37 +178,37 @@ def _why_not_ready(status: Status) -> str:
     return ""
 
 
-def _why_unknown(status: Status, name: StudyName) -> str:
+def _missing_for_lookup(status: Status, name: StudyName) -> str:
     """Return what a node lacks to tell whether a study exists; empty if it can."""
     if _find_study(status, name) is not None or not status.is_member:
         return ""
     if status.leader is None or status.is_beginning:
-        return _why_not_ready(status)
-    return _why_outdated(status)
+        return _missing_for_start(status)
+    return _missing_catch_up(status)
 
 
-def _why_outdated(status: Status) -> str:
+def _missing_catch_up(status: Status) -> str:
     """Return what to wait for if a node's studies may be outdated; otherwise an empty string."""
     if status.ready and status.leader_since_s >= CATCH_UP_S:
         return ""
     return "the node to catch up"
 
 
-def _poll(api: NodeApi, lacks: Callable[[Status], str]) -> tuple[Status | NodeGoneError, str]:
+def _poll(api: NodeApi, find_missing: Callable[[Status], str]) -> tuple[Status | NodeGoneError, str]:
     """Return the node's status, or the error if it does not respond, and what to wait for, which may be empty."""
     try:
         status = api.status()
     except NodeGoneError as error:
         return error, "the node to start"
-    return status, lacks(status)
+    return status, find_missing(status)
 
 
-def _wait_for_node(api: NodeApi, deadline: float, lacks: Callable[[Status], str]) -> Status:
-    """Return the node's status once it ``lacks`` nothing. Raises OperatorError at the deadline."""
+def _wait_for_node(api: NodeApi, deadline: float, find_missing: Callable[[Status], str]) -> Status:
+    """Return the node's status once ``find_missing`` returns "". Raises OperatorError at the deadline."""
     reported = ""
     with show_progress("contacting the node") as progress:
         while True:
-            status, missing = _poll(api, lacks)
+            status, missing = _poll(api, find_missing)
             if isinstance(status, Status) and not missing:
                 return status
 
@@ -304,7 +304,7 @@ def _is_over(status: Status, view: StudyView) -> bool:
         return False
     if view.server_app != "running":
         return True
-    return _why_no_trainer(status) == _TRAINER  # without a trainer, the ServerApp can't continue
+    return _missing_leader_or_trainer(status) == _TRAINER  # without a trainer, the ServerApp can't continue
 
 
 def _find_study(status: Status, name: StudyName) -> StudyView | None:
@@ -334,7 +334,7 @@ def _require_known_classes(status: Status, name: StudyName) -> None:
 def _require_can_finish(status: Status, name: StudyName, view: StudyView | None) -> None:
     if not status.is_member:
         raise OperatorError(f"{status.node} is not a member of the cluster; follow the study on another node")
-    if _why_outdated(status):
+    if _missing_catch_up(status):
         return
 
     if view is None:
@@ -356,7 +356,7 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
             yield problem.key, _describe_problem(problem)
 
     if view.lacks and view.age_s < APPROVAL_GRACE_S:
-        return  # the bar shows it, and automatic approvals are about to arrive
+        return  # the progress bar shows the missing approvals, and automatic approvals are about to arrive
     if view.command:
         parts = [view.text]
         if view.lacks:
@@ -372,7 +372,7 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
 
 def _needs_notice(problem: ProblemView, status: Status, view: StudyView) -> bool:
     if problem.kind in ("approvals", "queue-blocked"):
-        return False  # the study's state has these
+        return False  # the notice about the study's state already describes these waits
     if problem.kind == "site-stopped" and problem.node == status.node:
         return False  # the leader's round may still list this node as absent after its restart
     return problem.study in (None, view.name) or problem.stops
