@@ -1,97 +1,185 @@
 // The result of an analysis: its tables, survival curves and forest plots. The node formats all numbers.
 
-import { chart, left, legend, rule, shape } from "./charts.js";
+import { band, chart, left, legend, legendEntry, rule, shape } from "./charts.js";
 import { h, memo } from "./elements.js";
 import { capitalize, listed } from "./format.js";
 import { percentScale } from "./scales.js";
 import { tablesOf } from "./store.js";
 import { table } from "./tables.js";
-import { card, command, note, pending } from "./widgets.js";
+import { card, command, note, pending, textList } from "./widgets.js";
 
 const COLORS = 8;
 const VISIBLE_ROWS = 30;
 /** `shape` thins a longer list of points in a way that suits lines, but not bands. */
 const MAX_STEPS = 450;
+const TRIANGLE_LEFT = "M2-5v10l-9-5z";
+const TRIANGLE_RIGHT = "M-2-5v10l9-5z";
 
-const axis = (low, high, ticks) => ({ at: (value) => (value - low) / (high - low), ticks: ticks.map(([value, label]) => ({ value, label })) });
-const color = (index) => `color-${index % COLORS}`;
+/** Return a linear scale with the ticks that the node chose. */
+function axis({ low, high, ticks }) {
+  return {
+    at: (value) => (value - low) / (high - low),
+    ticks: ticks.map(([value, label]) => ({ value, label })),
+  };
+}
 
-/** The corners of a step function, from one column of the points. */
-const steps = (points, column) => points.flatMap((point, index) => [[point[0], points[Math.max(index - 1, 0)][column]], [point[0], point[column]]]);
+function seriesClass(index) {
+  const color = index % COLORS;
+  return `series color-${color}`;
+}
+
+/** Return the corners of the step function that one field of the points follows over time. */
+function stepCorners(points, field) {
+  const corners = [];
+  let previous = points[0];
+  for (const point of points) {
+    corners.push([point.time, previous[field]]);
+    corners.push([point.time, point[field]]);
+    previous = point;
+  }
+  return corners;
+}
+
+/** Keep at most `MAX_STEPS` points at a regular stride, and the last point. */
+function downsample(points) {
+  const stride = Math.ceil(points.length / MAX_STEPS);
+  const lastIndex = points.length - 1;
+  return points.filter((_, index) => index % stride === 0 || index === lastIndex);
+}
+
+function survivalCurve(x, y, curve, kind) {
+  const points = curve.points.map(([time, survival, lower, upper]) => ({ time, survival, lower, upper }));
+  const bandPoints = downsample(points);
+  const interval = band(x, y, stepCorners(bandPoints, "lower"), stepCorners(bandPoints, "upper"));
+  const estimate = shape("polyline", x, y, stepCorners(points, "survival"));
+  return h("g", { class: kind }, interval, estimate);
+}
+
+/** Show a group's number at risk below each tick of the time axis. */
+function atRiskRow(x, curve, kind) {
+  const label = legendEntry(kind, `${curve.group}, at risk`);
+  const numbers = curve.at_risk.map((text, index) => {
+    const time = x.ticks[index].value;
+    return h("text", { x: left(x, time), y: "75%" }, text);
+  });
+  return [legend(label), h("svg", { "aria-hidden": "true" }, numbers)];
+}
 
 function survivalChart({ time, end, ticks, curves, test }) {
-  const [x, y] = [axis(0, end, ticks), percentScale(0, 1, 5)];
-  const marks = curves.map(({ points }, index) => {
-    const band = points.filter((_, at) => at % Math.ceil(points.length / MAX_STEPS) === 0 || at === points.length - 1);
-    return h("g", { class: `series ${color(index)}` }, shape("polygon", x, y, [...steps(band, 2), ...steps(band, 3).reverse()], "area"), shape("polyline", x, y, steps(points, 1)));
-  });
-  const atRisk = ({ group, at_risk }, index) => [
-    legend([[`series ${color(index)}`, `${group}, at risk`]]),
-    h("svg", { "aria-hidden": "true" }, at_risk.map((text, at) => h("text", { x: left(x, ticks[at][0]), y: "75%" }, text))),
-  ];
-  return h(
-    "div",
-    {},
-    chart({ x, y, xTitle: time, yTitle: `Survival with 95 % interval${test && `; ${test}`}`, kind: "survival", attributes: { "aria-label": "Kaplan-Meier curves" } }, marks),
-    h("div", { class: "at-risk" }, curves.map(atRisk)),
+  const x = axis({ low: 0, high: end, ticks });
+  const y = percentScale({ low: 0, high: 1 }, { parts: 5 });
+  const marks = curves.map((curve, index) => survivalCurve(x, y, curve, seriesClass(index)));
+  const atRiskRows = curves.map((curve, index) => atRiskRow(x, curve, seriesClass(index)));
+
+  let yTitle = "Survival with 95 % interval";
+  if (test) yTitle += `; ${test}`;
+
+  const attributes = { "aria-label": "Kaplan-Meier curves" };
+  const plot = chart({ x, y, xTitle: time, yTitle, kind: "survival", attributes }, marks);
+  return h("div", {}, plot, h("div", { class: "at-risk" }, atRiskRows));
+}
+
+function arrowhead(x, value, outline) {
+  return h("svg", { x: left(x, value), y: "50%" }, h("path", { class: "beyond", d: outline }));
+}
+
+function forestRow(x, forest, term) {
+  const isEstimateVisible = term.estimate >= forest.low && term.estimate <= forest.high;
+  const drawing = h(
+    "svg",
+    { "aria-hidden": "true" },
+    rule(x, 0, "reference"),
+    h("line", { class: "interval", x1: left(x, term.lower), x2: left(x, term.upper), y1: "50%", y2: "50%" }),
+    isEstimateVisible && h("circle", { class: "point", cx: left(x, term.estimate), cy: "50%", r: 4 }),
+    term.lower < forest.low && arrowhead(x, forest.low, TRIANGLE_LEFT),
+    term.upper > forest.high && arrowhead(x, forest.high, TRIANGLE_RIGHT),
   );
+  return h("li", {}, h("span", {}, term.name), drawing);
 }
 
-function forestChart({ measure, is_log, low, high, ticks, terms }) {
-  const x = axis(low, high, ticks);
-  const arrow = (value, d) => h("svg", { x: left(x, value), y: "50%" }, h("path", { class: "beyond", d }));
-  const row = ({ name, estimate, lower, upper }) =>
-    h(
-      "li",
-      {},
-      h("span", {}, name),
-      h(
-        "svg",
-        { "aria-hidden": "true" },
-        rule(x, 0, "reference"),
-        h("line", { class: "interval", x1: left(x, lower), x2: left(x, upper), y1: "50%", y2: "50%" }),
-        estimate >= low && estimate <= high && h("circle", { class: "point", cx: left(x, estimate), cy: "50%", r: 4 }),
-        lower < low && arrow(low, "M2-5v10l-9-5z"),
-        upper > high && arrow(high, "M-2-5v10l9-5z"),
-      ),
-    );
-  const xTitle = `${capitalize(measure)} with 95 % interval${is_log ? ", log scale" : ""}`;
-  return h("div", {}, h("ul", { class: "terms" }, terms.map(row)), chart({ x, y: { ticks: [] }, xTitle, kind: "forest", attributes: { "aria-label": "Axis of the forest plot" } }));
+function forestChart(forest) {
+  const x = axis(forest);
+  const rows = forest.terms.map((term) => forestRow(x, forest, term));
+
+  let xTitle = `${capitalize(forest.measure)} with 95 % interval`;
+  if (forest.is_log) xTitle += ", log scale";
+
+  const attributes = { "aria-label": "Axis of the forest plot" };
+  const sharedAxis = chart({ x, y: { ticks: [] }, xTitle, kind: "forest", attributes });
+  return h("div", {}, h("ul", { class: "terms" }, rows), sharedAxis);
 }
 
-const chartOf = ({ survival, forest }) => (survival ? survivalChart(survival) : forest && forestChart(forest));
+function chartOf({ survival, forest }) {
+  if (survival) return survivalChart(survival);
+  if (forest) return forestChart(forest);
+  return null;
+}
 
-function tableCard(shown) {
-  const { name, title, facts, headings, rows, notes, error } = shown;
-  const lines = rows.map((cells) => ({ cells: [cells[0].trim() || "–", ...cells.slice(1)], class: cells[0].startsWith(" ") && "indented" }));
+function resultRow([heading, ...cells]) {
+  const label = heading.trim() || "–";
+  const kind = heading.startsWith(" ") ? "indented" : null;
+  return { cells: [label, ...cells], class: kind };
+}
+
+function tableCard(result) {
+  const headings = result.headings.map((text) => text || "–");
+  const rows = result.rows.map(resultRow);
   const content = h(
     "div",
     { class: "content" },
-    error && h("p", { class: "failed" }, `Failed: ${error}`),
-    headings.length > 0 && table(`Table ${name}`, headings.map((text) => text || "–"), lines, "numbers", VISIBLE_ROWS),
-    notes.map((text) => note(text)),
+    result.error && h("p", { class: "failed" }, `Failed: ${result.error}`),
+    headings.length > 0 && table(`Table ${result.name}`, headings, rows, { visibleRows: VISIBLE_ROWS }),
+    result.notes.map((text) => note(text)),
   );
-  const section = card(`table-${name}`, title, facts, h("div", { class: "pair" }, content, chartOf(shown)));
-  return h("div", { key: name, class: "result" }, section);
+
+  const section = card(
+    { id: `table-${result.name}`, title: result.title, subtitle: result.facts },
+    h("div", { class: "pair" }, content, chartOf(result)),
+  );
+  return h("div", { key: result.name, class: "result" }, section);
+}
+
+function exportNote(study) {
+  if (!study.has_result) return null;
+
+  const tables = tablesOf(study).value ?? [];
+  const hasValidTable = tables.some(({ error }) => !error);
+  if (!hasValidTable) return null;
+  return note("For CSV files and plots: ", command(`p2pfl-node study result ${study.name} --out ${study.name}`));
 }
 
 export function analysisSites(study) {
-  const hasTables = study.has_result && tablesOf(study).value?.some(({ error }) => !error);
-  const files = hasTables && note("For CSV files and plots: ", command(`p2pfl-node study result ${study.name} --out ${study.name}`));
-  return h("div", { class: "steps" }, note(`Sites: ${listed(Object.keys(study.sites))}.`), files);
+  const sites = listed(Object.keys(study.sites));
+  return h("div", { class: "steps" }, note(`Sites: ${sites}.`), exportNote(study));
 }
 
 export function analysisCards(study) {
   if (!study.has_result) return null;
+
   const tables = tablesOf(study);
-  return tables.value ? memo("tables", [tables.value], () => tables.value.map(tableCard)) : card("tables", "Result", null, pending(tables));
+  if (!tables.value) return card({ id: "tables", title: "Result" }, pending(tables));
+  return memo("tables", [tables.value], () => tables.value.map(tableCard));
 }
 
-/** For the front page: the first chart of the result, or else the titles of its tables. */
+function noTablesPlaceholder(study) {
+  const text = study.state === "finished" ? "This analysis has no tables." : "The tables appear after the last sum.";
+  return h("p", { class: "placeholder" }, text);
+}
+
+function drawPreview(tables) {
+  const charted = tables.find(({ survival }) => survival) ?? tables.find(({ forest }) => forest);
+  if (charted) return [h("h2", {}, charted.title), chartOf(charted)];
+
+  const titles = tables.map(({ title }) => title);
+  return textList({}, titles);
+}
+
+/** Show a result on the front page: a survival chart, or else a forest plot, or else the titles of the tables. */
 export function analysisPreview(study) {
-  const tables = study.has_result ? tablesOf(study) : { value: [] };
-  if (tables.value?.length === 0) return h("p", { class: "placeholder" }, study.state === "finished" ? "This analysis has no tables." : "The tables appear after the last sum.");
+  if (!study.has_result) return noTablesPlaceholder(study);
+
+  const tables = tablesOf(study);
   if (!tables.value) return pending(tables);
-  const first = tables.value.find(({ survival }) => survival) ?? tables.value.find(({ forest }) => forest);
-  return memo("preview", [tables.value], () => (first ? [h("h2", {}, first.title), chartOf(first)] : h("ul", {}, tables.value.map(({ title }) => h("li", {}, title)))));
+  if (tables.value.length === 0) return noTablesPlaceholder(study);
+  return memo("preview", [tables.value], () => drawPreview(tables.value));
 }

@@ -1,91 +1,189 @@
 // SVG charts. Positions are percentages of the plot area, so a chart fits any width and its text keeps its size.
+// The parameters `x` and `y` are scales, a point is `[xValue, yValue]`, and `kind` is a CSS class.
 
 import { h } from "./elements.js";
+import { clamp } from "./scales.js";
 
+/** The width and height of a shape's view box. */
 const RESOLUTION = 1000;
+const COLUMN_WIDTH = 2;
+const MAX_SHAPE_POINTS = 2 * RESOLUTION;
 const MAX_DOTS = 40;
-const LONG_LABEL = 6;
+const MAX_SHORT_LABEL_LENGTH = 6;
+const EDGE_TOLERANCE = 1e-6;
+const TRIANGLE_UP = "M-5 2h10l-5-9z";
+const TRIANGLE_DOWN = "M-5-2h10l-5 9z";
 
-const clamp = (position) => Math.min(Math.max(position, 0), 1);
-export const left = (scale, value) => `${(100 * clamp(scale.at(value))).toFixed(2)}%`;
-export const top = (scale, value) => `${(100 * (1 - clamp(scale.at(value)))).toFixed(2)}%`;
-export const isOffScale = (scale, value) => Math.abs(scale.at(value) - 0.5) > 0.5 + 1e-6;
+function clampedPosition(scale, value) {
+  return clamp(scale.at(value), 0, 1);
+}
 
-/** Axes with ticks and a grid around `marks`. `attributes` go to the plot area. */
+/** Return a value's distance from the left edge of the plot area, as a CSS percentage. */
+export function left(scale, value) {
+  const percentage = 100 * clampedPosition(scale, value);
+  return `${percentage.toFixed(2)}%`;
+}
+
+/** Return a value's distance from the top edge of the plot area, as a CSS percentage. */
+export function top(scale, value) {
+  const percentage = 100 * (1 - clampedPosition(scale, value));
+  return `${percentage.toFixed(2)}%`;
+}
+
+export function isOffScale(scale, value) {
+  const distanceFromCenter = Math.abs(scale.at(value) - 0.5);
+  return distanceFromCenter > 0.5 + EDGE_TOLERANCE;
+}
+
+function axes(x, y) {
+  const elements = [];
+  for (const { value, label } of y.ticks) {
+    const position = top(y, value);
+    elements.push(h("line", { x2: "100%", y1: position, y2: position }));
+    elements.push(h("text", { class: "y", x: -8, y: position, dy: 4 }, label));
+  }
+  for (const { value, label } of x.ticks) {
+    const position = left(x, value);
+    elements.push(h("line", { class: "tick", x1: position, x2: position, y1: "100%", y2: "102%" }));
+    elements.push(h("text", { class: "x", x: position, y: "100%", dy: 20 }, label));
+  }
+  return h("g", { class: "axes" }, elements);
+}
+
+/** Draw axes with ticks and a grid around `marks`. `attributes` go to the plot area. */
 export function chart({ x, y, xTitle, yTitle, kind = "", attributes }, ...marks) {
-  const hasLongLabels = y.ticks.some(({ label }) => label.length > LONG_LABEL);
-  const axes = [
-    y.ticks.map(({ value, label }) => [h("line", { x2: "100%", y1: top(y, value), y2: top(y, value) }), h("text", { class: "y", x: -8, y: top(y, value), dy: 4 }, label)]),
-    x.ticks.map(({ value, label }) => [
-      h("line", { class: "tick", x1: left(x, value), x2: left(x, value), y1: "100%", y2: "102%" }),
-      h("text", { class: "x", x: left(x, value), y: "100%", dy: 20 }, label),
-    ]),
-  ];
+  const hasLongLabels = y.ticks.some(({ label }) => label.length > MAX_SHORT_LABEL_LENGTH);
+  const labelClass = hasLongLabels ? "long-labels" : "";
+  const drawing = h("svg", { "aria-hidden": "true" }, axes(x, y), marks);
   return h(
     "div",
-    { class: `chart ${kind} ${hasLongLabels ? "long-labels" : ""}` },
+    { class: `chart ${kind} ${labelClass}` },
     yTitle && h("p", { class: "y-title" }, yTitle),
-    h("div", { class: "plot", role: "img", ...attributes }, h("svg", { "aria-hidden": "true" }, h("g", { class: "axes" }, axes), marks)),
+    h("div", { class: "plot", role: "img", ...attributes }, drawing),
     xTitle && h("p", { class: "x-title" }, xTitle),
   );
 }
 
-/** Keep the first, lowest, highest and last point of each column, which draws the same line as all points. */
+/** Keep the first, lowest, highest and last position of each column, which draws the same line as all positions. */
 function decimate(positions) {
   const columns = new Map();
   for (const position of positions) {
-    const key = Math.round(position[0] / 2);
-    const column = columns.get(key) ?? [position, position, position, position];
-    if (position[1] < column[1][1]) column[1] = position;
-    if (position[1] > column[2][1]) column[2] = position;
-    column[3] = position;
-    columns.set(key, column);
+    const index = Math.round(position.x / COLUMN_WIDTH);
+    const column = columns.get(index) ?? { first: position, min: position, max: position, last: position };
+    if (position.y < column.min.y) column.min = position;
+    if (position.y > column.max.y) column.max = position;
+    column.last = position;
+    columns.set(index, column);
   }
-  return [...columns.values()].flat();
+  return [...columns.values()].flatMap(({ first, min, max, last }) => [first, min, max, last]);
 }
 
-/** A polyline or polygon through `[x, y]` values. */
+/** Draw a "polyline" or a "polygon" through the points. */
 export function shape(tag, x, y, points, kind) {
-  const positions = points.map(([a, b]) => [RESOLUTION * clamp(x.at(a)), RESOLUTION * (1 - clamp(y.at(b)))]);
-  const text = (positions.length > 2 * RESOLUTION ? decimate(positions) : positions).map(([a, b]) => `${a.toFixed(1)},${b.toFixed(1)}`).join(" ");
-  return h("svg", { viewBox: `0 0 ${RESOLUTION} ${RESOLUTION}`, preserveAspectRatio: "none" }, h(tag, { class: kind, points: text }));
+  let positions = points.map(([xValue, yValue]) => ({
+    x: RESOLUTION * clampedPosition(x, xValue),
+    y: RESOLUTION * (1 - clampedPosition(y, yValue)),
+  }));
+  if (positions.length > MAX_SHAPE_POINTS) positions = decimate(positions);
+
+  const coordinates = positions.map((position) => `${position.x.toFixed(1)},${position.y.toFixed(1)}`);
+  const element = h(tag, { class: kind, points: coordinates.join(" ") });
+  return h("svg", { viewBox: `0 0 ${RESOLUTION} ${RESOLUTION}`, preserveAspectRatio: "none" }, element);
 }
 
-export const dot = (x, y, [a, b], kind, r) => h("circle", { class: kind, cx: left(x, a), cy: top(y, b), r });
-export const rule = (x, value, kind) => h("line", { class: kind, x1: left(x, value), x2: left(x, value), y2: "100%" });
+/** Fill the area between two lines. */
+export function band(x, y, lowerPoints, upperPoints) {
+  const outline = [...lowerPoints, ...upperPoints.toReversed()];
+  return shape("polygon", x, y, outline, "area");
+}
 
-/** A line, with a dot for each point if there are few, and a triangle at the edge for each value beyond the scale. */
+export function dot(x, y, [xValue, yValue], { kind, radius }) {
+  return h("circle", { class: kind, cx: left(x, xValue), cy: top(y, yValue), r: radius });
+}
+
+/** Draw a vertical line across the plot area. */
+export function rule(x, value, kind) {
+  const position = left(x, value);
+  return h("line", { class: kind, x1: position, x2: position, y2: "100%" });
+}
+
+/** Draw triangles at the edge for the values beyond the scale, at most one for each percent of the width. */
+function offScaleMarks(x, y, points) {
+  const pointsByColumn = new Map();
+  for (const [xValue, yValue] of points) {
+    if (!isOffScale(y, yValue)) continue;
+    const column = Math.round(100 * x.at(xValue));
+    pointsByColumn.set(column, [xValue, yValue]);
+  }
+
+  return [...pointsByColumn.values()].map(([xValue, yValue]) => {
+    const outline = y.at(yValue) > 1 ? TRIANGLE_UP : TRIANGLE_DOWN;
+    const triangle = h("path", { class: "beyond", d: outline });
+    return h("svg", { x: left(x, xValue), y: top(y, yValue) }, triangle);
+  });
+}
+
+/** Draw a line, with a dot for each point if there are few, and with marks for the values beyond the scale. */
 export function line(x, y, points, kind = "") {
-  const beyond = new Map(points.filter(([, value]) => isOffScale(y, value)).map((point) => [Math.round(100 * x.at(point[0])), point]));
-  return h(
-    "g",
-    { class: `series ${kind}` },
-    shape("polyline", x, y, points),
-    points.length <= MAX_DOTS && points.filter(([, value]) => !isOffScale(y, value)).map((point) => dot(x, y, point, "point", 2.25)),
-    [...beyond.values()].map(([a, b]) => h("svg", { x: left(x, a), y: top(y, b) }, h("path", { class: "beyond", d: y.at(b) > 1 ? "M-5 2h10l-5-9z" : "M-5-2h10l-5 9z" }))),
-  );
+  let dots = [];
+  if (points.length <= MAX_DOTS) {
+    const visiblePoints = points.filter(([, yValue]) => !isOffScale(y, yValue));
+    dots = visiblePoints.map((point) => dot(x, y, point, { kind: "point", radius: 2.25 }));
+  }
+  return h("g", { class: `series ${kind}` }, shape("polyline", x, y, points), dots, offScaleMarks(x, y, points));
 }
 
-/** Legend entries: `[class of the sample, text]`. */
-export const legend = (entries) => h("ul", { class: "legend" }, entries.filter(Boolean).map(([kind, ...text]) => h("li", {}, h("span", { class: `swatch ${kind}` }), h("span", {}, text))));
+export function legendEntry(kind, ...content) {
+  const swatch = h("span", { class: `swatch ${kind}` });
+  return h("li", {}, swatch, h("span", {}, content));
+}
 
-/** Attributes that call `select` with the x value under the pointer, and with null when it leaves. */
+export function legend(...entries) {
+  return h("ul", { class: "legend" }, entries);
+}
+
+/** Return attributes that call `select` with the x value under the pointer, and with null when a mouse leaves. */
 export function pointing(x, select) {
-  const point = ({ clientX, currentTarget }) => {
+  const onPoint = ({ clientX, currentTarget }) => {
     const box = currentTarget.getBoundingClientRect();
-    select(x.invert(clamp((clientX - box.x) / box.width)));
+    const position = clamp((clientX - box.x) / box.width, 0, 1);
+    select(x.invert(position));
   };
-  return { onpointermove: point, onpointerdown: point, onpointerleave: ({ pointerType }) => pointerType === "touch" || select(null) };
+  const onLeave = ({ pointerType }) => {
+    if (pointerType !== "touch") select(null);
+  };
+  return { onpointermove: onPoint, onpointerdown: onPoint, onpointerleave: onLeave };
 }
 
-/** Attributes that make a plot a slider over whole numbers, for the keyboard and screen readers. */
+/** Return attributes that make a plot a slider over whole numbers, for the keyboard and screen readers. */
 export function slider({ label, min, max, now, text }, select) {
-  const onkeydown = (event) => {
-    const to = { ArrowLeft: now - 1, ArrowDown: now - 1, ArrowRight: now + 1, ArrowUp: now + 1, PageUp: now + 10, PageDown: now - 10, Home: min, End: max }[event.key];
-    if (to === undefined || event.altKey || event.metaKey) return;
-    event.preventDefault();
-    select(Math.min(Math.max(to, min), max));
+  const targetsByKey = {
+    ArrowLeft: now - 1,
+    ArrowDown: now - 1,
+    ArrowRight: now + 1,
+    ArrowUp: now + 1,
+    PageUp: now + 10,
+    PageDown: now - 10,
+    Home: min,
+    End: max,
   };
-  const values = { "aria-valuemin": min, "aria-valuemax": max, "aria-valuenow": now, "aria-valuetext": text };
-  return { role: "slider", tabindex: 0, "aria-label": label, ...values, onkeydown, onblur: () => queueMicrotask(() => select(null)) };
+  const onkeydown = (event) => {
+    const target = targetsByKey[event.key];
+    if (target === undefined || event.altKey || event.metaKey) return;
+    event.preventDefault();
+    select(clamp(target, min, max));
+  };
+  const onblur = () => queueMicrotask(() => select(null));
+
+  return {
+    role: "slider",
+    tabindex: 0,
+    "aria-label": label,
+    "aria-valuemin": min,
+    "aria-valuemax": max,
+    "aria-valuenow": now,
+    "aria-valuetext": text,
+    onkeydown,
+    onblur,
+  };
 }

@@ -1,10 +1,18 @@
-// The comparison of several studies.
+// The comparison of several studies. An entry is a compared study with its loaded data; see `loadedEntries`.
 
-import { chart, dot, isOffScale, legend, line, pointing, rule, slider } from "./charts.js";
+import { chart, dot, isOffScale, legend, legendEntry, line, pointing, rule, slider } from "./charts.js";
 import { findVersion, metricScale, plottedMetrics, series, setCursor } from "./curves.js";
 import { h, memo } from "./elements.js";
 import { count, listed } from "./format.js";
-import { availableMetrics, formatMetric, metricLabel, metricValue, studyResult, watchedMetric } from "./metrics.js";
+import {
+  availableMetrics,
+  formatMetricOf,
+  hasMetric,
+  metricLabel,
+  metricValue,
+  studyResult,
+  watchedMetric,
+} from "./metrics.js";
 import { setQuery } from "./routes.js";
 import { extent, roundScale } from "./scales.js";
 import { curvesOf, detailsOf, store } from "./store.js";
@@ -13,147 +21,372 @@ import { card, linkTo, metricChoice, note, pending, roundsText } from "./widgets
 
 const MAX_STUDIES = 8;
 const DEFAULT_STUDIES = 2;
+const IGNORED_SETTINGS = ["name", "description"];
 
-/** What a study predicts. Metrics of studies that differ in this measure different things, so they never share an axis. */
-function target({ study: { task }, classes }) {
-  const label = task.options?.label;
-  return { title: `Dataset “${task.data}”${typeof label === "string" ? `, label “${label}”` : ""}`, key: JSON.stringify([task.data, label, classes]) };
+function distinct(values) {
+  return [...new Set(values)];
 }
 
-function studyChoice(studies, names) {
-  const toggle = (name) => {
-    const chosen = names.includes(name) ? names.filter((each) => each !== name) : [...names, name];
-    setQuery("study", chosen.length ? chosen : [""]);
-    store.render();
+// --- the curves of several studies in one chart ---
+
+function studyCurve({ study, points, color }, metric) {
+  const evaluatedPoints = points.filter((point) => hasMetric(point.metrics, metric));
+  const bestPoint = findVersion(points, study.best?.version);
+  const bestValue = metricValue(bestPoint?.metrics, metric);
+  return {
+    name: study.name,
+    color,
+    pairs: series(points, metric),
+    pointsByRound: new Map(evaluatedPoints.map((point) => [point.round, point])),
+    firstRound: evaluatedPoints[0].round,
+    lastRound: evaluatedPoints.at(-1).round,
+    best: bestValue === null ? null : { round: bestPoint.round, value: bestValue },
   };
-  const box = ({ name }) => h("input", { type: "checkbox", checked: names.includes(name), disabled: !names.includes(name) && names.length >= MAX_STUDIES, onchange: () => toggle(name) });
-  return h("fieldset", { id: "chosen", class: "choices" }, h("legend", { class: "unseen" }, "Studies to compare"), studies.map((study) => h("label", { key: study.name }, box(study), study.name)));
 }
 
-function plot(members, metric) {
-  const lines = members.map(({ study, points, color }) => {
-    const best = findVersion(points, study.best?.version);
-    const value = metricValue(best?.metrics, metric);
-    const pairs = series(points, metric);
-    return { name: study.name, color, pairs, byRound: new Map(points.filter((point) => metricValue(point.metrics, metric) !== null).map((point) => [point.round, point])), best: value === null ? null : [best.round, value] };
-  });
-  const [first, last] = extent(lines.flatMap(({ pairs }) => [pairs[0][0], pairs.at(-1)[0]]));
-  const x = roundScale(first, last, { parts: 8 });
-  const y = metricScale(metric, lines.map(({ pairs }) => pairs), lines.filter(({ best }) => best).map(({ best }) => best[1]), 5);
-  const marks = h("g", {}, lines.map(({ color, pairs, best }) => h("g", { class: color }, line(x, y, pairs), best && dot(x, y, best, "best", 6))));
-  return { x, y, first, last, lines, marks, hasOutliers: lines.some(({ pairs }) => pairs.some(([, value]) => isOffScale(y, value))) };
+function curveMarks(x, y, { color, pairs, best }) {
+  const marks = [line(x, y, pairs)];
+  if (best) marks.push(dot(x, y, [best.round, best.value], { kind: "best", radius: 6 }));
+  return h("g", { class: color }, marks);
 }
 
-function overlay(key, members, metric) {
-  const dependencies = [metric, ...members.flatMap(({ study, points, color }) => [points, color, study.best?.version])];
-  const { x, y, first, last, lines, marks, hasOutliers } = memo(`overlay ${key}`, dependencies, () => plot(members, metric));
-  const round = store.cursor !== null && store.cursor >= first && store.cursor <= last ? store.cursor : null;
-  const valueOf = ({ pairs, byRound }) => {
-    const point = byRound.get(round ?? pairs.at(-1)[0]);
-    return formatMetric(metric, metricValue(point?.metrics, metric), 1, point?.margins);
+function drawPlot(entries, metric) {
+  const curves = entries.map((entry) => studyCurve(entry, metric));
+  const rounds = extent(curves.flatMap((curve) => [curve.firstRound, curve.lastRound]));
+  const x = roundScale(rounds.low, rounds.high, { parts: 8 });
+
+  const allSeries = curves.map((curve) => curve.pairs);
+  const bestValues = curves.filter((curve) => curve.best).map((curve) => curve.best.value);
+  const y = metricScale(metric, allSeries, { required: bestValues, parts: 5 });
+
+  const marks = curves.map((curve) => curveMarks(x, y, curve));
+  const hasOutliers = allSeries.flat().some(([, value]) => isOffScale(y, value));
+  return { x, y, rounds, curves, marks: h("g", {}, marks), hasBest: bestValues.length > 0, hasOutliers };
+}
+
+function overlayTitle(plot, metric) {
+  const title = [h("b", {}, metricLabel(metric))];
+  if (plot.y.isLog) title.push(" log scale");
+
+  const plotLegend = legend(
+    plot.hasBest && legendEntry("best", "best model"),
+    plot.hasOutliers && legendEntry("beyond", "off the scale"),
+  );
+  return h("div", { class: "chart-title" }, h("p", {}, title), plotLegend);
+}
+
+/** Return the round under the cursor, or null if the cursor is not in this range of rounds. */
+function selectedRound({ low, high }) {
+  if (store.cursor === null) return null;
+  const isInRange = store.cursor >= low && store.cursor <= high;
+  return isInRange ? store.cursor : null;
+}
+
+function selectNearestRound(value) {
+  const round = value === null ? null : Math.round(value);
+  setCursor(round);
+}
+
+function overlay(key, entries, metric) {
+  const dependencies = entries.flatMap(({ study, points, color }) => [points, color, study.best?.version]);
+  const plot = memo(`overlay ${key}`, [metric, ...dependencies], () => drawPlot(entries, metric));
+  const { x, y, rounds, marks } = plot;
+
+  const round = selectedRound(rounds);
+  const caption = round === null ? "Latest values" : `Round ${count(round)}`;
+  const spokenValues = [];
+  const shownValues = [];
+  for (const curve of plot.curves) {
+    const point = curve.pointsByRound.get(round ?? curve.lastRound);
+    const value = formatMetricOf(point, metric, { extraDigits: 1 });
+    spokenValues.push(`${curve.name} ${value}`);
+    shownValues.push(legendEntry(`series ${curve.color}`, `${curve.name} `, h("b", {}, value)));
+  }
+
+  const range = {
+    label: `${metricLabel(metric)} by round`,
+    min: rounds.low,
+    max: rounds.high,
+    now: round ?? rounds.high,
+    text: `${caption}: ${spokenValues.join(", ")}`,
   };
-  const moment = round === null ? "Latest values" : `Round ${count(round)}`;
-  const text = `${moment}: ${lines.map((each) => `${each.name} ${valueOf(each)}`).join(", ")}`;
-  const attributes = {
-    ...pointing(x, (value) => setCursor(value === null ? null : Math.round(value))),
-    ...slider({ label: `${metricLabel(metric)} by round`, min: first, max: last, now: round ?? last, text }, setCursor),
-  };
+  const attributes = { ...pointing(x, selectNearestRound), ...slider(range, setCursor) };
   return h(
     "div",
     { class: "overlay" },
-    h("div", { class: "chart-title" }, h("p", {}, h("b", {}, metricLabel(metric)), y.isLog && " log scale"), legend([lines.some(({ best }) => best) && ["best", "best model"], hasOutliers && ["beyond", "off the scale"]])),
+    overlayTitle(plot, metric),
     chart({ x, y, xTitle: "Round", kind: "large", attributes }, marks, round !== null && rule(x, round, "cursor")),
-    h("div", { class: "values" }, note(`${moment}:`), legend(lines.map((each) => [`series ${each.color}`, `${each.name} `, h("b", {}, valueOf(each))]))),
+    h("div", { class: "values" }, note(`${caption}:`), legend(shownValues)),
   );
 }
 
-function resultTable(members, first) {
-  const results = members.map(({ study }) => studyResult(study));
-  const metrics = availableMetrics(results.map((result) => result?.metrics), first);
-  const rows = members.map(({ study, color }, index) => {
-    const result = results[index];
-    const model = !result ? "none" : result.version === null ? "latest" : study.only_judges ? "evaluated" : `version ${result.version}, by ${metricLabel(watchedMetric(study))}`;
-    const values = metrics.map((metric) => formatMetric(metric, metricValue(result?.metrics, metric), 0, result?.margins));
-    const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name), study.epsilon !== null && h("small", {}, " with DP noise")];
-    return { key: study.name, cells: [name, ...values, model, result ? count(result.metrics.samples) : "–", roundsText(study)] };
-  });
-  return [h("h3", {}, "Best models"), table("Metrics of each study's best model", ["Study", ...metrics.map(metricLabel), "Model", "Validation rows", "Progress"], rows)];
+// --- a group of studies that predict the same target ---
+
+function modelText(study, result) {
+  if (!result) return "none";
+  if (result.version === null) return "latest";
+  if (study.only_judges) return "evaluated";
+
+  const criterion = metricLabel(watchedMetric(study));
+  return `version ${result.version}, by ${criterion}`;
 }
 
-function definitionCaveat(members, metric) {
-  const distinct = (select) => [...new Set(members.map(({ details }) => select(details.study.task)))];
-  const names = distinct((task) => task.name);
-  if (names.length > 1) return note(h("b", {}, `The tasks differ (${listed(names)}).`), " Compare only the metrics that they define in the same way.");
-  return metric === "loss" && distinct((task) => JSON.stringify(task)).length > 1 && note(h("b", {}, "The task's settings differ,"), " so the losses may be defined differently.");
+function resultRow({ study, color, result }, metrics) {
+  const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name)];
+  if (study.epsilon !== null) name.push(h("small", {}, " with DP noise"));
+
+  const values = metrics.map((metric) => formatMetricOf(result, metric));
+  const validationRows = result ? count(result.metrics.samples) : "–";
+  return { key: study.name, cells: [name, ...values, modelText(study, result), validationRows, roundsText(study)] };
 }
 
-function groupCard(members, index, wanted) {
-  const { key, title } = members[0].target;
-  const available = members.flatMap(({ metrics }) => metrics);
-  const metric = available.includes(wanted) ? wanted : available[0];
-  const plotted = members.filter(({ metrics }) => metrics.includes(metric));
-  const others = members.filter((member) => !plotted.includes(member)).map(({ study }) => study.name);
-  const sizes = new Set(members.map(({ study }) => studyResult(study)?.metrics.samples).filter(Boolean));
+function resultTable(entries, firstMetric) {
+  const results = entries.map((entry) => entry.result);
+  const metrics = availableMetrics(results, firstMetric);
+  const headings = ["Study", ...metrics.map(metricLabel), "Model", "Validation rows", "Progress"];
+  const rows = entries.map((entry) => resultRow(entry, metrics));
+  return [h("h3", {}, "Best models"), table("Metrics of each study's best model", headings, rows)];
+}
+
+function definitionCaveat(entries, metric) {
+  const tasks = entries.map((entry) => entry.details.study.task);
+  const names = distinct(tasks.map((task) => task.name));
+  if (names.length > 1) {
+    const warning = h("b", {}, `The tasks differ (${listed(names)}).`);
+    return note(warning, " Compare only the metrics that they define in the same way.");
+  }
+  if (metric !== "loss") return null;
+
+  const settings = tasks.map((task) => JSON.stringify(task));
+  if (distinct(settings).length <= 1) return null;
+  return note(h("b", {}, "The task's settings differ,"), " so the losses may be defined differently.");
+}
+
+function validationCaveat(entries) {
+  const sizes = new Set();
+  for (const { result } of entries) {
+    if (result?.metrics.samples) sizes.add(result.metrics.samples);
+  }
+  if (sizes.size <= 1) return null;
+  return note("The numbers of validation rows differ, so these models were not evaluated on the same rows.");
+}
+
+function missingCurvesNote(entries, metric) {
+  const missing = entries.filter((entry) => !entry.metrics.includes(metric));
+  if (missing.length === 0) return null;
+
+  const names = listed(missing.map((entry) => entry.study.name));
+  if (missing.length === entries.length) return note(`No curve for ${names}.`);
+  return note(`No curve of ${metricLabel(metric)} for ${names}.`);
+}
+
+/** Return the wanted metric if it is available, or else the first available metric, or else undefined. */
+function chooseMetric(available, wanted) {
+  return available.includes(wanted) ? wanted : available[0];
+}
+
+function groupCard(entries, index, wantedMetric) {
+  const { key, title } = entries[0].target;
+  const available = entries.flatMap((entry) => entry.metrics);
+  const metric = chooseMetric(available, wantedMetric);
+  const showsOtherMetric = available.length > 0 && metric !== wantedMetric;
+  const subtitle = showsOtherMetric ? `No ${metricLabel(wantedMetric)} here` : null;
+
+  const plottedEntries = entries.filter((entry) => entry.metrics.includes(metric));
   return card(
-    `group-${index}`,
-    title,
-    available.length > 0 && metric !== wanted && `No ${metricLabel(wanted)} here`,
-    definitionCaveat(members, metric),
-    plotted.length > 0 && overlay(key, plotted, metric),
-    others.length > 0 && note(`No curve${plotted.length ? ` of ${metricLabel(metric)}` : ""} for ${listed(others)}.`),
-    resultTable(members, metric ?? watchedMetric(members[0].study)),
-    sizes.size > 1 && note("The numbers of validation rows differ, so these models were not evaluated on the same rows."),
+    { id: `group-${index}`, title, subtitle },
+    definitionCaveat(entries, metric),
+    plottedEntries.length > 0 && overlay(key, plottedEntries, metric),
+    missingCurvesNote(entries, metric),
+    resultTable(entries, metric ?? watchedMetric(entries[0].study)),
+    validationCaveat(entries),
   );
 }
 
-/** A study's settings as `[dotted key, value as text]`. */
+// --- settings ---
+
+/** Return a study's settings as pairs of a dotted key and the value as text. Unset settings are left out. */
 function flatten(settings, prefix = "") {
-  return Object.entries(settings).flatMap(([key, value]) => {
-    if (value === null) return [];
-    return typeof value === "object" && !Array.isArray(value) ? flatten(value, `${prefix}${key}.`) : [[prefix + key, JSON.stringify(value).replaceAll('","', '", "')]];
-  });
+  const pairs = [];
+  for (const [key, value] of Object.entries(settings)) {
+    if (value === null) continue;
+
+    const isSection = typeof value === "object" && !Array.isArray(value);
+    if (isSection) {
+      pairs.push(...flatten(value, `${prefix}${key}.`));
+    } else {
+      const text = JSON.stringify(value).replaceAll('","', '", "'); // a space between the strings of a list
+      pairs.push([prefix + key, text]);
+    }
+  }
+  return pairs;
 }
 
-function differenceCard(members) {
-  const settings = members.map(({ details }) => new Map(flatten(details.study)));
-  const keys = [...new Set(settings.flatMap((each) => [...each.keys()]))].filter((key) => !["name", "description"].includes(key)).sort();
-  const rows = keys.filter((key) => new Set(settings.map((each) => each.get(key))).size > 1).map((key) => ({ key, cells: [key, ...settings.map((each) => each.get(key) ?? "–")] }));
-  const content = rows.length ? table("Values in each study", ["Setting", ...members.map(({ study }) => study.name)], rows, "words settings") : note("The studies have the same settings.");
-  return card("differences", "Settings that differ", null, content);
+function differenceRows(entries) {
+  const allSettings = entries.map((entry) => new Map(flatten(entry.details.study)));
+  const allKeys = allSettings.flatMap((settings) => [...settings.keys()]);
+
+  const rows = [];
+  for (const key of distinct(allKeys).sort()) {
+    if (IGNORED_SETTINGS.includes(key)) continue;
+    const values = allSettings.map((settings) => settings.get(key) ?? "–");
+    if (distinct(values).length > 1) rows.push({ key, cells: [key, ...values] });
+  }
+  return rows;
+}
+
+function differenceCard(entries) {
+  const header = { id: "differences", title: "Settings that differ" };
+  const rows = differenceRows(entries);
+  if (rows.length === 0) return card(header, note("The studies have the same settings."));
+
+  const names = entries.map((entry) => entry.study.name);
+  return card(header, table("Values in each study", ["Setting", ...names], rows, { kind: "words settings" }));
+}
+
+// --- the selection of studies ---
+
+function toggleStudy(name, chosenNames) {
+  const names = chosenNames.filter((other) => other !== name);
+  if (!chosenNames.includes(name)) names.push(name);
+  if (names.length === 0) names.push(""); // without the parameter, the page would select the default studies
+
+  setQuery("study", names);
+  store.render();
+}
+
+function studyChoice(studies, chosen) {
+  const chosenNames = chosen.map((study) => study.name);
+  const choices = studies.map(({ name }) => {
+    const checked = chosenNames.includes(name);
+    const disabled = !checked && chosen.length >= MAX_STUDIES;
+    const onchange = () => toggleStudy(name, chosenNames);
+    const checkbox = h("input", { type: "checkbox", checked, disabled, onchange });
+    return h("label", { key: name }, checkbox, name);
+  });
+
+  const caption = h("legend", { class: "unseen" }, "Studies to compare");
+  return h("fieldset", { id: "chosen", class: "choices" }, caption, choices);
+}
+
+/** Return the names of the studies in the address. An address without the parameter gets the default studies. */
+function requestedNames(query, studies) {
+  if (query.has("study")) {
+    const names = distinct(query.getAll("study"));
+    return names.filter((name) => name !== "");
+  }
+
+  // The default goes into the address, so that a new study does not change what is compared.
+  const defaultNames = studies.slice(0, DEFAULT_STUDIES).map((study) => study.name);
+  if (defaultNames.length > 0) setQuery("study", defaultNames);
+  return defaultNames;
+}
+
+/** Return the `chosen` studies for these names, and the names that cannot be compared. */
+function resolveNames(names) {
+  const chosen = [];
+  const unknownNames = [];
+  const analysisNames = [];
+  for (const name of names) {
+    const study = store.status.studies.find((candidate) => candidate.name === name);
+    if (!study) {
+      unknownNames.push(name);
+    } else if (study.is_analysis) {
+      analysisNames.push(name);
+    } else if (chosen.length < MAX_STUDIES) {
+      chosen.push(study);
+    }
+  }
+  return { chosen, unknownNames, analysisNames };
+}
+
+function selectionNotes(studies, { chosen, unknownNames, analysisNames }, groups) {
+  const texts = [];
+  if (unknownNames.length > 0) texts.push(`There is no study ${listed(unknownNames)}.`);
+  if (analysisNames.length > 0) texts.push(`An analysis has no models to compare: ${listed(analysisNames)}.`);
+
+  if (studies.length < 2) {
+    texts.push("A comparison needs at least two studies that train or evaluate a model.");
+  } else if (chosen.length < 2) {
+    texts.push("Select at least two studies.");
+  } else if (chosen.length === MAX_STUDIES) {
+    texts.push(`At most ${MAX_STUDIES} studies can be compared at once.`);
+  }
+
+  if (groups.length > 1) {
+    texts.push(
+      "These studies differ in their dataset, label or classes. " +
+        "Their metrics are not comparable, so they are shown separately.",
+    );
+  }
+  return texts.map((text) => note(text));
+}
+
+/** Return what a study predicts. Metrics for different targets measure different things, and never share an axis. */
+function predictionTarget(details) {
+  const { task } = details.study;
+  const label = task.options?.label;
+  let title = `Dataset “${task.data}”`;
+  if (typeof label === "string") title += `, label “${label}”`;
+  return { title, key: JSON.stringify([task.data, label, details.classes]) };
+}
+
+/** Return an entry for each study whose curves and details have arrived. */
+function loadedEntries(studies) {
+  const entries = [];
+  for (const [index, study] of studies.entries()) {
+    const points = curvesOf(study).value;
+    const details = detailsOf(study).value;
+    if (!points || !details) continue;
+
+    entries.push({
+      study,
+      points,
+      details,
+      color: `color-${index}`,
+      target: predictionTarget(details),
+      metrics: plottedMetrics(study, points),
+      result: studyResult(study),
+    });
+  }
+  return entries;
+}
+
+function groupByTarget(entries) {
+  const groups = new Map();
+  for (const entry of entries) {
+    const { key } = entry.target;
+    if (!groups.has(key)) groups.set(key, []);
+    groups.get(key).push(entry);
+  }
+  return [...groups.values()];
 }
 
 export function comparePage({ query }) {
-  const studies = store.status.studies.filter(({ is_analysis }) => !is_analysis).reverse();
-  // The default goes into the address, so that a new study does not change what is compared.
-  if (!query.has("study") && studies.length) setQuery("study", studies.slice(0, DEFAULT_STUDIES).map(({ name }) => name));
-  const requested = query.has("study") ? [...new Set(query.getAll("study"))].filter(Boolean) : studies.slice(0, DEFAULT_STUDIES).map(({ name }) => name);
-  const unknown = requested.filter((name) => !studies.some((study) => study.name === name));
-  const analyses = unknown.filter((name) => store.status.studies.some((study) => study.name === name));
-  const names = requested.filter((name) => !unknown.includes(name)).slice(0, MAX_STUDIES);
-  const chosen = names.map((name) => studies.find((study) => study.name === name));
-  const loading = chosen.flatMap((study) => [curvesOf(study), detailsOf(study)]).find(({ value }) => !value);
-  const members = chosen
-    .map((study, index) => ({ study, color: `color-${index}`, points: curvesOf(study).value, details: detailsOf(study).value }))
-    .filter(({ points, details }) => points && details)
-    .map((member) => ({ ...member, target: target(member.details), metrics: member.study.only_judges ? [] : plottedMetrics(member.study, member.points) }));
-  const groups = [...new Set(members.map((member) => member.target.key))].map((key) => members.filter((member) => member.target.key === key));
-  const metrics = [...new Set(members.flatMap((member) => member.metrics))];
-  const wanted = metrics.includes(query.get("metric")) ? query.get("metric") : metrics[0];
+  const studies = store.status.studies.filter((study) => !study.is_analysis).reverse();
+  const names = requestedNames(query, studies);
+  const selection = resolveNames(names);
+
+  const requests = selection.chosen.flatMap((study) => [curvesOf(study), detailsOf(study)]);
+  const pendingRequest = requests.find((request) => !request.value);
+  const entries = loadedEntries(selection.chosen);
+  const groups = groupByTarget(entries);
+
+  const metrics = distinct(entries.flatMap((entry) => entry.metrics));
+  const metric = chooseMetric(metrics, query.get("metric"));
+
+  const selectionCard = h(
+    "section",
+    { id: "selection", class: "card", "aria-label": "Selection" },
+    studies.length > 0 && h("div", { key: "studies" }, note("Studies"), studyChoice(studies, selection.chosen)),
+    metrics.length > 0 && h("div", { key: "metric" }, note("Metric"), metricChoice(metrics, metric)),
+    selectionNotes(studies, selection, groups),
+    pendingRequest && pending(pendingRequest),
+  );
   return [
     h("div", { id: "heading" }, h("h1", {}, "Compare studies")),
-    h(
-      "section",
-      { id: "selection", class: "card", "aria-label": "Selection" },
-      studies.length > 0 && h("div", { key: "studies" }, note("Studies"), studyChoice(studies, names)),
-      metrics.length > 0 && h("div", { key: "metric" }, note("Metric"), metricChoice(metrics, wanted)),
-      unknown.length > analyses.length && note(`There is no study ${listed(unknown.filter((name) => !analyses.includes(name)))}.`),
-      analyses.length > 0 && note(`An analysis has no models to compare: ${listed(analyses)}.`),
-      names.length < 2 && note(studies.length < 2 ? "A comparison needs at least two studies that train or evaluate a model." : "Select at least two studies."),
-      names.length === MAX_STUDIES && note(`At most ${MAX_STUDIES} studies can be compared at once.`),
-      groups.length > 1 && note("These studies differ in their dataset, label or classes. Their metrics are not comparable, so they are shown separately."),
-      loading && pending(loading),
-    ),
-    groups.map((group, index) => groupCard(group, index, wanted)),
-    members.length > 1 && differenceCard(members),
+    selectionCard,
+    groups.map((group, index) => groupCard(group, index, metric)),
+    entries.length > 1 && differenceCard(entries),
   ];
 }

@@ -1,15 +1,19 @@
 // A study's learning curves by round. All charts of a page share one selected version.
 
-import { chart, dot, isOffScale, legend, line, pointing, rule, shape, slider } from "./charts.js";
+import { band, chart, dot, isOffScale, legend, legendEntry, line, pointing, rule, slider } from "./charts.js";
 import { h, memo } from "./elements.js";
 import { count, number, plural } from "./format.js";
-import { availableMetrics, formatMetric, isProportion, metricLabel, metricValue, watchedMetric } from "./metrics.js";
-import { extent, percentScale, robustScale, roundScale } from "./scales.js";
+import { availableMetrics, formatMetricOf, isProportion, metricLabel, metricValue, watchedMetric } from "./metrics.js";
+import { clamp, extent, percentScale, robustScale, roundScale } from "./scales.js";
 import { store } from "./store.js";
 import { table } from "./tables.js";
-import { note, relativeTime } from "./widgets.js";
+import { command, note, relativeTime } from "./widgets.js";
 
 const MAX_TABLE_ROWS = 100;
+/** A chart marks at most one rollback in each of this many columns. */
+const ROLLBACK_COLUMNS = 200;
+const LARGE_CHART = { name: "large", xParts: 8, yParts: 5, bestRadius: 6 };
+const SMALL_CHART = { name: "small", xParts: 4, yParts: 3, bestRadius: 4.5 };
 
 export function setCursor(value) {
   if (store.cursor === value) return;
@@ -17,136 +21,295 @@ export function setCursor(value) {
   store.render();
 }
 
-/** The `[round, value]` pairs of a metric. */
-export const series = (points, metric) => points.map((point) => [point.round, metricValue(point.metrics, metric)]).filter(([, value]) => value !== null);
+/** Return a `[round, value]` pair for each point that has the metric. */
+export function series(points, metric) {
+  const pairs = [];
+  for (const point of points) {
+    const value = metricValue(point.metrics, metric);
+    if (value !== null) pairs.push([point.round, value]);
+  }
+  return pairs;
+}
 
-/** The scale for one metric of several series. `required` values stay on it. */
-export function metricScale(metric, allSeries, required, parts) {
+/** Return the scale for one metric of several series. It includes the `required` values and each series' start. */
+export function metricScale(metric, allSeries, { required, parts }) {
   const values = allSeries.flat().map(([, value]) => value);
-  if (isProportion(metric)) return percentScale(...extent(values), parts);
-  return robustScale(values, [...required, ...allSeries.map((pairs) => pairs[0][1])], parts);
+  if (isProportion(metric)) return percentScale(extent(values), { parts });
+
+  const firstPairs = allSeries.map((pairs) => pairs[0]);
+  const firstValues = firstPairs.map(([, value]) => value);
+  return robustScale(values, { required: [...required, ...firstValues], parts });
 }
 
-export const plottedMetrics = (study, points) => memo(`metrics ${study.name}`, [points, study.watch], () => availableMetrics(points.map((point) => point.metrics), watchedMetric(study)));
-export const findVersion = (points, version) => (version === undefined || version === null ? undefined : points?.[version - points[0]?.version]);
+/** Return the names of the metrics that have a curve, beginning with the monitored metric. */
+export function plottedMetrics(study, points) {
+  if (study.only_judges) return [];
+  return memo(`metrics ${study.name}`, [points, study.watch], () => availableMetrics(points, watchedMetric(study)));
+}
 
-/** The version that the user points at, or else the latest evaluated one. */
-export const selectedPoint = (points) => findVersion(points, store.cursor) ?? points.findLast((point) => point.metrics) ?? points.at(-1);
+/** Return the point of a version, or undefined if there is none. The points' versions are consecutive. */
+export function findVersion(points, version) {
+  if (version === undefined || version === null) return undefined;
+  if (!points || points.length === 0) return undefined;
+  return points[version - points[0].version];
+}
 
-/** Select the version of the nearest round. A rollback shares its round with the model before it, and is to its right. */
+/** Return the point under the cursor, or else the latest evaluated point, or else the latest point. */
+export function selectedPoint(points) {
+  return findVersion(points, store.cursor) ?? points.findLast((point) => point.metrics) ?? points.at(-1);
+}
+
+function nearestRound(points, round) {
+  let nearest = Infinity;
+  for (const point of points) {
+    const isNearer = Math.abs(point.round - round) < Math.abs(nearest - round);
+    if (isNearer) nearest = point.round;
+  }
+  return nearest;
+}
+
+/** Select the version that is nearest to a fractional round. Null clears the selection. */
 export function selectRound(points, round) {
-  if (round === null) return setCursor(null);
-  const nearest = points.reduce((found, point) => (Math.abs(point.round - round) < Math.abs(found - round) ? point.round : found), Infinity);
+  if (round === null) {
+    setCursor(null);
+    return;
+  }
+
+  // A rollback shares its round with the model before it. Pointing to the right of that round selects the rollback.
+  const nearest = nearestRound(points, round);
   const candidates = points.filter((point) => point.round === nearest);
-  return setCursor((nearest > 0 && round <= nearest ? candidates[0] : candidates.at(-1)).version);
+  const selectsTrainedModel = nearest > 0 && round <= nearest;
+  const selected = selectsTrainedModel ? candidates[0] : candidates.at(-1);
+  setCursor(selected.version);
 }
 
-function origin(point) {
-  if (point.rolled_back_to !== undefined) return `rollback to version ${point.rolled_back_to}`;
-  return point.study_round ? `round ${count(point.round)}` : point.version ? "statistics round" : "initial model";
+function isRollback(point) {
+  return point.rolled_back_to !== undefined;
+}
+
+function originText(point) {
+  if (isRollback(point)) return `rollback to version ${point.rolled_back_to}`;
+  if (point.study_round) return `round ${count(point.round)}`;
+  if (point.version) return "statistics round";
+  return "initial model";
+}
+
+function evaluationText(point, metric) {
+  if (!point.metrics) return "not evaluated";
+  const value = formatMetricOf(point, metric, { extraDigits: 1 });
+  return `${metricLabel(metric)}: ${value}`;
+}
+
+function participationText(point) {
+  const absences = Object.entries(point.absent ?? {}).map(([node, reason]) => `${node} (${reason})`);
+  let text = `${point.updates} of ${point.members} sites`;
+  if (absences.length > 0) text += `, absent: ${absences.join(", ")}`;
+  return text;
 }
 
 function describe(study, point, metric) {
-  const absent = Object.entries(point.absent ?? {}).map(([node, reason]) => `${node} (${reason})`);
-  return [
-    point.metrics ? `${metricLabel(metric)}: ${formatMetric(metric, metricValue(point.metrics, metric), 1, point.margins)}` : "not evaluated",
-    origin(point),
-    point.version === study.best?.version && "best model",
-    point.because,
-    `leader: ${point.leader}`,
-    point.updates > 0 && `${point.updates} of ${point.members} sites${absent.length ? `, absent: ${absent.join(", ")}` : ""}`,
-  ].filter(Boolean);
+  const facts = [evaluationText(point, metric), originText(point)];
+  if (point.version === study.best?.version) facts.push("best model");
+  if (point.because) facts.push(point.because);
+  facts.push(`leader: ${point.leader}`);
+  if (point.updates > 0) facts.push(participationText(point));
+  return facts.join(" · ");
 }
 
-/** The lower and the upper edge of the margins of DP noise, as series; none without noise. */
+/** Return the lower and the upper edge of the margins of DP noise, as series. Both are empty without noise. */
 function marginEdges(points, metric) {
-  const noisy = points.filter((point) => Object.hasOwn(point.margins ?? {}, metric));
-  const edge = (sign) =>
-    noisy.map(({ round, metrics, margins }) => {
-      const [lowest, highest] = [metrics[metric] < 0 ? -Infinity : 0, isProportion(metric) ? 1 : Infinity];
-      return [round, Math.min(Math.max(metrics[metric] + sign * margins[metric], lowest), highest)];
-    });
-  return noisy.length ? [edge(-1), edge(1)] : [];
+  const lower = [];
+  const upper = [];
+  for (const { round, metrics, margins } of points) {
+    if (!Object.hasOwn(margins ?? {}, metric)) continue;
+
+    const value = metrics[metric];
+    const min = value < 0 ? -Infinity : 0;
+    const max = isProportion(metric) ? 1 : Infinity;
+    lower.push([round, clamp(value - margins[metric], min, max)]);
+    upper.push([round, clamp(value + margins[metric], min, max)]);
+  }
+  return { lower, upper };
 }
 
-function plot(study, points, metric, isMain) {
-  const best = findVersion(points, study.best?.version);
-  return memo(`plot ${study.name} ${isMain} ${metric}`, [points, best], () => {
-    const pairs = series(points, metric);
-    const bestValue = metricValue(best?.metrics, metric);
-    const x = roundScale(points[0].round, points.at(-1).round, { parts: isMain ? 8 : 4 });
-    const edges = marginEdges(points, metric);
-    const y = metricScale(metric, [pairs, ...edges], bestValue === null ? [] : [bestValue], isMain ? 5 : 3);
-    const rollbacks = new Map(points.filter((point) => point.rolled_back_to !== undefined).map(({ round }) => [Math.round(200 * x.at(round)), round]));
-    const band = edges.length > 0 && shape("polygon", x, y, [...edges[0], ...edges[1].reverse()], "area");
-    const marks = h("g", {}, band, [...rollbacks.values()].map((round) => rule(x, round, "rollback")), line(x, y, pairs), bestValue !== null && dot(x, y, [best.round, bestValue], "best", isMain ? 6 : 4.5));
-    const isSurpassed = pairs.some(([, value]) => (study.better === "higher" ? value > bestValue : value < bestValue));
-    return { x, y, marks, isSurpassed, hasMargins: edges.length > 0, hasBest: bestValue !== null, hasRollbacks: rollbacks.size > 0, offScale: pairs.filter(([, value]) => isOffScale(y, value)).length };
-  });
+function rollbackRules(x, points) {
+  const roundsByColumn = new Map();
+  for (const { round } of points.filter(isRollback)) {
+    const column = Math.round(ROLLBACK_COLUMNS * x.at(round));
+    roundsByColumn.set(column, round);
+  }
+  return [...roundsByColumn.values()].map((round) => rule(x, round, "rollback"));
 }
 
-function cursorMarks({ x, y }, point, metric) {
+function isBetter(study, value, other) {
+  return study.better === "higher" ? value > other : value < other;
+}
+
+/** Return a curve's scales, its marks, and the facts that its legend needs. */
+function drawPlot(study, points, bestPoint, metric, size) {
+  const pairs = series(points, metric);
+  const { lower, upper } = marginEdges(points, metric);
+  const hasMargins = lower.length > 0;
+  const bestValue = metricValue(bestPoint?.metrics, metric);
+  const hasBest = bestValue !== null;
+
+  const x = roundScale(points[0].round, points.at(-1).round, { parts: size.xParts });
+  const allSeries = hasMargins ? [pairs, lower, upper] : [pairs];
+  const required = hasBest ? [bestValue] : [];
+  const y = metricScale(metric, allSeries, { required, parts: size.yParts });
+
+  const rollbacks = rollbackRules(x, points);
+  const marks = h(
+    "g",
+    {},
+    hasMargins && band(x, y, lower, upper),
+    rollbacks,
+    line(x, y, pairs),
+    hasBest && dot(x, y, [bestPoint.round, bestValue], { kind: "best", radius: size.bestRadius }),
+  );
+
+  const isBestSurpassed = pairs.some(([, value]) => isBetter(study, value, bestValue));
+  const offScaleCount = pairs.filter(([, value]) => isOffScale(y, value)).length;
+  return { x, y, marks, isBestSurpassed, hasMargins, hasBest, hasRollbacks: rollbacks.length > 0, offScaleCount };
+}
+
+function cachedPlot(study, points, metric, size) {
+  const bestPoint = findVersion(points, study.best?.version);
+  const name = `plot ${study.name} ${size.name} ${metric}`;
+  return memo(name, [points, bestPoint], () => drawPlot(study, points, bestPoint, metric, size));
+}
+
+function cursorMarks(x, y, point, metric) {
+  if (store.cursor === null) return null;
+
+  const marks = [rule(x, point.round, "cursor")];
   const value = metricValue(point.metrics, metric);
-  return store.cursor !== null && h("g", { key: "cursor" }, rule(x, point.round, "cursor"), value !== null && dot(x, y, [point.round, value], "selected", 4));
+  if (value !== null) marks.push(dot(x, y, [point.round, value], { kind: "selected", radius: 4 }));
+  return h("g", { key: "cursor" }, marks);
 }
 
-/** The large chart, with the values of the selected version below it. */
+function bestModelLabel(study, plot, metric) {
+  const looksSuboptimal = metric === watchedMetric(study) && plot.isBestSurpassed && !plot.hasMargins;
+  const isVoted = Object.keys(study.site_results).length > 1;
+  if (looksSuboptimal && isVoted) return "best model by the sites' vote, not by the pooled value";
+  return "best model";
+}
+
+function mainCurveTitle(study, plot, metric) {
+  const hints = [];
+  if (metric === watchedMetric(study)) hints.push(`${study.better} is better`);
+  if (plot.y.isLog) hints.push("log scale");
+
+  const title = [h("b", {}, metricLabel(metric))];
+  if (hints.length > 0) title.push(` ${hints.join(", ")}`);
+
+  const curveLegend = legend(
+    plot.hasBest && legendEntry("best", bestModelLabel(study, plot, metric)),
+    plot.hasMargins && legendEntry("whisker", "99 % margin of DP noise"),
+    plot.hasRollbacks && legendEntry("rollback", "rollback"),
+    plot.offScaleCount > 0 && legendEntry("beyond", `${plural(plot.offScaleCount, "value")} off the scale`),
+  );
+  return h("div", { class: "chart-title" }, h("p", {}, title), curveLegend);
+}
+
+/** Draw the large chart, with the values of the selected version below it. */
 export function mainCurve(study, points, metric) {
-  const drawn = plot(study, points, metric, true);
+  const plot = cachedPlot(study, points, metric, LARGE_CHART);
+  const { x, y, marks } = plot;
   const point = selectedPoint(points);
-  const parts = describe(study, point, metric).join(" · ");
-  const range = { label: `${metricLabel(metric)} by version`, min: points[0].version, max: points.at(-1).version, now: point.version, text: `Version ${point.version} · ${parts}` };
-  const attributes = { id: "curve", ...pointing(drawn.x, (round) => selectRound(points, round)), ...slider(range, setCursor) };
-  const isVoted = drawn.isSurpassed && metric === watchedMetric(study) && Object.keys(study.site_results).length > 1;
-  const best = isVoted && !drawn.hasMargins ? "best model by the sites' vote, not by the pooled value" : "best model";
-  const hints = [metric === watchedMetric(study) && `${study.better} is better`, drawn.y.isLog && "log scale"].filter(Boolean);
+  const version = `Version ${point.version}`;
+  const description = describe(study, point, metric);
+
+  const range = {
+    label: `${metricLabel(metric)} by version`,
+    min: points[0].version,
+    max: points.at(-1).version,
+    now: point.version,
+    text: `${version} · ${description}`,
+  };
+  const attributes = {
+    id: "curve",
+    ...pointing(x, (round) => selectRound(points, round)),
+    ...slider(range, setCursor),
+  };
+
+  const reading = [h("b", {}, version), ` · ${description} · `, relativeTime(point.committed_at)];
   return h(
     "div",
     { key: "curve" },
-    h(
-      "div",
-      { class: "chart-title" },
-      h("p", {}, h("b", {}, metricLabel(metric)), hints.length > 0 && ` ${hints.join(", ")}`),
-      legend([drawn.hasBest && ["best", best], drawn.hasMargins && ["whisker", "99 % margin of DP noise"], drawn.hasRollbacks && ["rollback", "rollback"], drawn.offScale > 0 && ["beyond", `${plural(drawn.offScale, "value")} off the scale`]]),
-    ),
-    chart({ ...drawn, xTitle: "Round", kind: "large", attributes }, drawn.marks, cursorMarks(drawn, point, metric)),
-    h("p", { id: "reading", class: "note" }, h("b", {}, `Version ${point.version}`), ` · ${parts} · `, relativeTime(point.committed_at)),
+    mainCurveTitle(study, plot, metric),
+    chart({ x, y, xTitle: "Round", kind: "large", attributes }, marks, cursorMarks(x, y, point, metric)),
+    h("p", { id: "reading", class: "note" }, reading),
   );
 }
 
-/** A small chart, with the value of the selected version in its title. */
+/** Draw a small chart, with the value of the selected version in its title. */
 export function smallCurve(study, points, metric) {
-  const drawn = plot(study, points, metric, false);
+  const { x, y, marks, offScaleCount } = cachedPlot(study, points, metric, SMALL_CHART);
   const point = selectedPoint(points);
-  const attributes = { "aria-label": `${metricLabel(metric)} by round`, ...pointing(drawn.x, (round) => selectRound(points, round)) };
+  const value = formatMetricOf(point, metric, { extraDigits: 1 });
+
+  const title = [h("b", {}, metricLabel(metric))];
+  if (y.isLog) title.push(" log scale");
+  if (offScaleCount > 0) title.push(` ${count(offScaleCount)} off the scale`);
+
+  const attributes = {
+    "aria-label": `${metricLabel(metric)} by round`,
+    ...pointing(x, (round) => selectRound(points, round)),
+  };
   return h(
     "div",
     { key: metric },
-    h("div", { class: "chart-title" }, h("p", {}, h("b", {}, metricLabel(metric)), drawn.y.isLog && " log scale", drawn.offScale > 0 && ` ${count(drawn.offScale)} off the scale`), h("p", {}, formatMetric(metric, metricValue(point.metrics, metric), 1, point.margins))),
-    chart({ ...drawn, kind: "small", attributes }, drawn.marks, cursorMarks(drawn, point, metric)),
+    h("div", { class: "chart-title" }, h("p", {}, title), h("p", {}, value)),
+    chart({ x, y, kind: "small", attributes }, marks, cursorMarks(x, y, point, metric)),
   );
 }
 
-/** The latest versions' metrics as a table. */
-export const valueTable = (study, points, metrics) =>
-  memo(`values ${study.name}`, [points, metrics, study.best?.version], () => {
-    const rows = points.slice(-MAX_TABLE_ROWS).reverse().map((point) => {
-      const values = metrics.map((metric) => metricValue(point.metrics, metric)).map((value, index) => (value === null || point.margins ? formatMetric(metrics[index], value, 0, point.margins) : number(value, 6, true)));
-      return { key: point.version, cells: [`${point.version}${point.version === study.best?.version ? " (best)" : ""}`, point.study_round ?? origin(point), ...values] };
-    });
+function valueCell(point, metric) {
+  const value = metricValue(point.metrics, metric);
+  if (value === null) return "–";
+  if (point.margins) return formatMetricOf(point, metric);
+  return number(value, { digits: 6, keepsZeros: true });
+}
+
+function valueRow(study, point, metrics) {
+  let version = String(point.version);
+  if (point.version === study.best?.version) version += " (best)";
+
+  const round = point.study_round ?? originText(point);
+  const values = metrics.map((metric) => valueCell(point, metric));
+  return { key: point.version, cells: [version, round, ...values] };
+}
+
+/** Show the latest versions' metrics as a table. */
+export function valueTable(study, points, metrics) {
+  return memo(`values ${study.name}`, [points, metrics, study.best?.version], () => {
+    const newestFirst = points.slice(-MAX_TABLE_ROWS).reverse();
+    const rows = newestFirst.map((point) => valueRow(study, point, metrics));
+    const headings = ["Version", "Round", ...metrics.map(metricLabel)];
+
+    const isTruncated = points.length > MAX_TABLE_ROWS;
+    const summary = isTruncated ? `Table of the latest ${MAX_TABLE_ROWS} versions` : "Table of all versions";
     return h(
       "details",
       { id: "values" },
-      h("summary", {}, points.length > MAX_TABLE_ROWS ? `Table of the latest ${MAX_TABLE_ROWS} versions` : "Table of all versions"),
-      table("Metrics by version", ["Version", "Round", ...metrics.map(metricLabel)], rows),
-      note("To export all of them: ", h("code", { class: "command" }, `p2pfl-node study metrics ${study.name}`)),
+      h("summary", {}, summary),
+      table("Metrics by version", headings, rows),
+      note("To export all of them: ", command(`p2pfl-node study metrics ${study.name}`)),
     );
   });
+}
 
-/** Why a study has no curve. */
 export function noCurveReason(study) {
   if (study.only_judges) return "This study only evaluates a model, so it has no learning curve.";
-  if (study.state === "finished" && !study.trained_rounds) return "This study ended before its first round.";
-  if (study.trained_rounds < 2 && study.state !== "finished") return "No model has been evaluated yet. The sites evaluate each model in the round after the one that trained it.";
-  return "The sites have reported no metrics. They may have too few validation rows, or their training scripts submit none.";
+
+  const isFinished = study.state === "finished";
+  if (isFinished && !study.trained_rounds) return "This study ended before its first round.";
+  if (!isFinished && study.trained_rounds < 2) {
+    return "No model has been evaluated yet. The sites evaluate each model in the round after the one that trained it.";
+  }
+  return (
+    "The sites have reported no metrics. " +
+    "They may have too few validation rows, or their training scripts submit none."
+  );
 }

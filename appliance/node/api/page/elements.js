@@ -1,71 +1,122 @@
 // Element descriptions, and their application to the DOM. A string always becomes a text node, never markup.
 
-const SVG = "http://www.w3.org/2000/svg";
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+/** The description that each DOM node was last updated with. */
 const descriptions = new WeakMap();
 const memos = new Map();
 
-const isPresent = (value) => value !== null && value !== undefined && value !== false;
-const flatten = (children) => children.flat(Infinity).filter((child) => isPresent(child) && child !== "");
+function isPresent(value) {
+  return value !== null && value !== undefined && value !== false;
+}
 
-/** Describe an element. Children may be nested in arrays; null, undefined and false are left out. */
-export const h = (tag, attributes = {}, ...children) => ({ tag, attributes, children: flatten(children) });
+function flatten(children) {
+  return children.flat(Infinity).filter((child) => isPresent(child) && child !== "");
+}
 
-/** Return the previous result under this name, unless a dependency has changed. */
+/**
+ * Describe an element. Children may be nested in arrays. Null, undefined, false and "" are left out, so
+ * `condition && child` is an optional child, as in JSX. An attribute that is null, undefined or false is not set.
+ */
+export function h(tag, attributes = {}, ...children) {
+  return { tag, attributes, children: flatten(children) };
+}
+
+function haveSameItems(first, second) {
+  return first.length === second.length && first.every((item, index) => item === second[index]);
+}
+
+/** Return the result of `compute`, which is cached under this name until a dependency changes. */
 export function memo(name, dependencies, compute) {
-  const known = memos.get(name);
-  if (known?.dependencies.length === dependencies.length && known.dependencies.every((each, index) => each === dependencies[index])) return known.result;
+  const previous = memos.get(name);
+  if (previous && haveSameItems(previous.dependencies, dependencies)) return previous.result;
+
   const result = compute();
   memos.set(name, { dependencies, result });
   return result;
 }
-export const clearMemos = () => memos.clear();
 
-/** Children are matched by `key` or `id`, or else by their order among the siblings of the same tag. */
+export function clearMemos() {
+  memos.clear();
+}
+
+/** Return an identifier for each child: its tag, its `key` or `id`, and its order among the siblings with the same. */
 function identify(children) {
   const counts = new Map();
-  return children.map((child) => {
-    const kind = `${child.tag ?? "#text"} ${child.attributes?.key ?? child.attributes?.id ?? ""}`;
-    counts.set(kind, (counts.get(kind) ?? 0) + 1);
-    return `${counts.get(kind)} ${kind}`;
-  });
+  const ids = [];
+  for (const child of children) {
+    const tag = child.tag ?? "#text";
+    const key = child.attributes?.key ?? child.attributes?.id ?? "";
+    const kind = `${tag} ${key}`;
+    const occurrence = (counts.get(kind) ?? 0) + 1;
+    counts.set(kind, occurrence);
+    ids.push(`${occurrence} ${kind}`);
+  }
+  return ids;
+}
+
+function childNodesById(parent) {
+  const nodes = [...parent.childNodes];
+  const children = nodes.map((node) => descriptions.get(node) ?? "");
+  const ids = identify(children);
+  return new Map(ids.map((id, index) => [id, nodes[index]]));
 }
 
 /** Update an element's children in place, which preserves focus, text selection and scroll positions. */
 export function patch(parent, ...content) {
   const children = flatten(content);
-  const nodes = [...parent.childNodes];
-  const existing = new Map(identify(nodes.map((node) => descriptions.get(node) ?? "")).map((id, index) => [id, nodes[index]]));
+  const existingNodes = childNodesById(parent);
   const ids = identify(children);
-  const wanted = new Set(ids);
-  for (const [id, node] of existing) if (!wanted.has(id)) node.remove();
-  let next = parent.firstChild;
+
+  const wantedIds = new Set(ids);
+  for (const [id, node] of existingNodes) {
+    if (!wantedIds.has(id)) node.remove();
+  }
+
+  let nextNode = parent.firstChild;
   children.forEach((child, index) => {
-    const node = existing.get(ids[index]) ?? create(parent, child);
-    if (node === next) next = node.nextSibling;
-    else parent.insertBefore(node, next);
+    const node = existingNodes.get(ids[index]) ?? create(parent, child);
+    if (node === nextNode) {
+      nextNode = node.nextSibling;
+    } else {
+      parent.insertBefore(node, nextNode);
+    }
     update(node, child);
   });
 }
 
 function create(parent, { tag }) {
   if (!tag) return document.createTextNode("");
-  return tag === "svg" || parent.namespaceURI === SVG ? document.createElementNS(SVG, tag) : document.createElement(tag);
+  if (tag === "svg" || parent.namespaceURI === SVG_NAMESPACE) return document.createElementNS(SVG_NAMESPACE, tag);
+  return document.createElement(tag);
 }
 
 function update(node, description) {
   const previous = descriptions.get(node);
   if (previous === description) return;
   descriptions.set(node, description);
-  if (!description.tag) {
+
+  if (description.tag) {
+    updateAttributes(node, previous?.attributes ?? {}, description.attributes);
+    patch(node, description.children);
+  } else {
     node.data = description;
-    return;
   }
-  for (const name of Object.keys({ ...previous?.attributes, ...description.attributes })) {
-    const value = description.attributes[name];
-    if (name === "checked" || name.startsWith("on")) node[name] = value ?? null;
-    else if (name === "key" || value === previous?.attributes[name]) continue;
-    else if (isPresent(value)) node.setAttribute(name, value);
-    else node.removeAttribute(name);
+}
+
+function updateAttributes(node, previous, current) {
+  for (const name of Object.keys({ ...previous, ...current })) {
+    const value = current[name];
+    const isProperty = name === "checked" || name.startsWith("on");
+    if (isProperty) {
+      node[name] = value ?? null;
+      continue;
+    }
+
+    if (name === "key" || value === previous[name]) continue;
+    if (isPresent(value)) {
+      node.setAttribute(name, value);
+    } else {
+      node.removeAttribute(name);
+    }
   }
-  patch(node, description.children);
 }

@@ -1,31 +1,79 @@
 // Numbers, durations and names as text.
 
-const formats = new Map();
-const integers = new Intl.NumberFormat("en");
+export const MINUTE_S = 60;
+export const HOUR_S = 3600;
+const DAY_S = 86400;
+/** The trailing zeros and the plus sign in "1.500e+7". */
+const EXPONENT_PADDING = /\.?0*e\+?/;
 
-export const count = (value) => integers.format(value);
-export const plural = (amount, noun) => `${count(amount)} ${noun}${amount === 1 ? "" : "s"}`;
-export const percent = (ratio, decimals = 1) => `${(100 * ratio).toFixed(decimals)} %`;
-export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-export const listed = (names) => (names.length < 2 ? names.join("") : `${names.slice(0, -1).join(", ")} and ${names.at(-1)}`);
+const numberFormats = new Map();
+const integerFormat = new Intl.NumberFormat("en");
 
-/** Format with significant digits. Very large and very small values get an exponent. */
-export function number(value, digits = 4, keepsZeros = false) {
-  const size = Math.abs(value);
-  if (size && (size >= 1e7 || size < 1e-4)) return value.toExponential(digits - 1).replace(/\.?0*e\+?/, "e");
-  const shown = Math.max(digits, Math.floor(Math.log10(size || 1)) + 1);
-  const [least, key] = [keepsZeros && size ? shown : 1, `${shown} ${keepsZeros && size > 0}`];
-  if (!formats.has(key)) formats.set(key, new Intl.NumberFormat("en", { minimumSignificantDigits: least, maximumSignificantDigits: shown }));
-  return formats.get(key).format(value || 0);
+export function count(value) {
+  return integerFormat.format(value);
+}
+
+export function plural(amount, noun) {
+  const suffix = amount === 1 ? "" : "s";
+  return `${count(amount)} ${noun}${suffix}`;
+}
+
+export function percent(ratio, { decimals = 1 } = {}) {
+  const percentage = 100 * ratio;
+  return `${percentage.toFixed(decimals)} %`;
+}
+
+export function capitalize(text) {
+  return text.charAt(0).toUpperCase() + text.slice(1);
+}
+
+/** Join names as "a, b and c". */
+export function listed(names) {
+  if (names.length < 2) return names.join("");
+  const allButLast = names.slice(0, -1).join(", ");
+  return `${allButLast} and ${names.at(-1)}`;
+}
+
+function numberFormat(minimumSignificantDigits, maximumSignificantDigits) {
+  const key = `${minimumSignificantDigits} ${maximumSignificantDigits}`;
+  if (!numberFormats.has(key)) {
+    numberFormats.set(key, new Intl.NumberFormat("en", { minimumSignificantDigits, maximumSignificantDigits }));
+  }
+  return numberFormats.get(key);
+}
+
+/** Format a value with significant digits. Very large and very small values get an exponent. */
+export function number(value, { digits = 4, keepsZeros = false } = {}) {
+  const magnitude = Math.abs(value);
+  if (!magnitude) return "0";
+  if (magnitude >= 1e7 || magnitude < 1e-4) return value.toExponential(digits - 1).replace(EXPONENT_PADDING, "e");
+
+  const integerDigits = Math.floor(Math.log10(magnitude)) + 1;
+  const maxDigits = Math.max(digits, integerDigits);
+  const minDigits = keepsZeros ? maxDigits : 1;
+  return numberFormat(minDigits, maxDigits).format(value);
 }
 
 export function duration(seconds) {
-  const total = Math.max(0, Math.round(seconds));
-  if (total < 120) return `${total} s`;
-  if (total < 7200) return `${Math.floor(total / 60)} min`;
-  if (total < 172800) return `${Math.floor(total / 3600)} h ${Math.floor((total % 3600) / 60)} min`;
-  return `${Math.floor(total / 86400)} days`;
+  const wholeSeconds = Math.max(0, Math.round(seconds));
+  if (wholeSeconds < 2 * MINUTE_S) return `${wholeSeconds} s`;
+
+  const minutes = Math.floor(wholeSeconds / MINUTE_S);
+  if (wholeSeconds < 2 * HOUR_S) return `${minutes} min`;
+
+  const hours = Math.floor(wholeSeconds / HOUR_S);
+  const remainingMinutes = minutes % 60;
+  if (wholeSeconds < 2 * DAY_S) return `${hours} h ${remainingMinutes} min`;
+
+  const days = Math.floor(wholeSeconds / DAY_S);
+  return `${days} days`;
 }
 
-/** A duration that may be a fraction of a second. */
-export const preciseDuration = (seconds) => (seconds < 120 ? `${number(Number(seconds.toFixed(3)), 3)} s` : duration(seconds));
+/** Format a duration that may be a fraction of a second. */
+export function preciseDuration(seconds) {
+  if (seconds < 2 * MINUTE_S) {
+    const rounded = Number(seconds.toFixed(3));
+    return `${number(rounded, { digits: 3 })} s`;
+  }
+  return duration(seconds);
+}

@@ -1,6 +1,7 @@
 // The names, values and formats of metrics.
 
 import { number, percent } from "./format.js";
+import { clamp } from "./scales.js";
 
 const LABELS = new Map([
   ["loss", "Loss"],
@@ -12,48 +13,107 @@ const LABELS = new Map([
   ["specificity", "Specificity"],
   ["calibration_error", "Calibration error"],
 ]);
-/** `rounds.watch` can't select these built-in metrics, so there the name means a custom one. */
+/** `rounds.watch` can't select these built-in metrics, so in that setting their names mean custom metrics. */
 const NEVER_WATCHED = ["sensitivity", "specificity", "calibration_error"];
 const CUSTOM_SUFFIX = " (custom)";
+const MIN_DECIMALS = 1;
+const MAX_DECIMALS = 6;
 
-const customName = (name) => (LABELS.has(name) ? name + CUSTOM_SUFFIX : name);
-
-export const metricLabel = (metric) => LABELS.get(metric) ?? metric;
-export const isProportion = (metric) => LABELS.has(metric) && metric !== "loss";
-export const watchedMetric = ({ watch }) => (NEVER_WATCHED.includes(watch) ? customName(watch) : watch);
-
-/** `margins` are those of DP noise, by metric. They limit the digits. */
-export function formatMetric(metric, value, extraDigits = 0, margins = {}) {
-  if (value === null) return "–";
-  if (Object.hasOwn(margins, metric)) {
-    const [scale, unit] = isProportion(metric) ? [100, " %"] : [1, ""];
-    const decimals = Math.min(Math.max(1 - Math.floor(Math.log10(scale * margins[metric])), 1), 6);
-    return `${(scale * value).toFixed(decimals)} ± ${(scale * margins[metric]).toFixed(decimals)}${unit}`;
-  }
-  return isProportion(metric) ? percent(value, 1 + extraDigits) : number(value, 4 + extraDigits, true);
+/** Return a custom metric's name, with a suffix if a built-in metric has the same name. */
+function customName(name) {
+  return LABELS.has(name) ? name + CUSTOM_SUFFIX : name;
 }
 
-/** A metric's value, or null. A task without an accuracy reports 0 and no majority baseline (`usual`). */
+export function metricLabel(metric) {
+  return LABELS.get(metric) ?? metric;
+}
+
+export function isProportion(metric) {
+  return LABELS.has(metric) && metric !== "loss";
+}
+
+export function watchedMetric({ watch }) {
+  return NEVER_WATCHED.includes(watch) ? customName(watch) : watch;
+}
+
+function formatWithMargin(value, margin) {
+  const exponent = Math.floor(Math.log10(margin));
+  const decimalsForTwoDigits = 1 - exponent;
+  const decimals = clamp(decimalsForTwoDigits, MIN_DECIMALS, MAX_DECIMALS);
+  return `${value.toFixed(decimals)} ± ${margin.toFixed(decimals)}`;
+}
+
+/** Format a metric's value, or null as a dash. `margins` has the margins of DP noise by metric, which limit digits. */
+export function formatMetric(metric, value, { extraDigits = 0, margins = {} } = {}) {
+  if (value === null) return "–";
+
+  if (Object.hasOwn(margins, metric)) {
+    const margin = margins[metric];
+    if (isProportion(metric)) return formatWithMargin(100 * value, 100 * margin) + " %";
+    return formatWithMargin(value, margin);
+  }
+
+  if (isProportion(metric)) return percent(value, { decimals: 1 + extraDigits });
+  return number(value, { digits: 4 + extraDigits, keepsZeros: true });
+}
+
+/** Format one metric of a result or of a curve's point, with its margin. A missing result gives a dash. */
+export function formatMetricOf(result, metric, { extraDigits = 0 } = {}) {
+  const value = metricValue(result?.metrics, metric);
+  return formatMetric(metric, value, { extraDigits, margins: result?.margins });
+}
+
+/** A task without an accuracy reports 0 and no majority baseline (`usual`). */
+function lacksAccuracy(metrics) {
+  return metrics.accuracy === 0 && "samples" in metrics && metrics.usual === undefined;
+}
+
+/** Return a metric's value, or null if it was not reported. */
 export function metricValue(metrics, metric) {
   if (!metrics) return null;
-  if (metric === "accuracy" && metrics.accuracy === 0 && "samples" in metrics && metrics.usual === undefined) return null;
+  if (metric === "accuracy" && lacksAccuracy(metrics)) return null;
   if (LABELS.has(metric)) return metrics[metric] ?? null;
-  const name = Object.keys(metrics.own ?? {}).find((each) => customName(each) === metric);
-  return name === undefined ? null : metrics.own[name];
+
+  for (const name in metrics.own) {
+    if (customName(name) === metric) return metrics.own[name];
+  }
+  return null;
 }
 
-/** The metrics that have a value in any of the results, beginning with `first`. */
-export function availableMetrics(results, first) {
-  const custom = new Set();
-  // A training program's F1 or AUROC is both a custom and a built-in metric.
-  for (const metrics of results) for (const name in metrics?.own) if (metrics[name] !== metrics.own[name]) custom.add(customName(name));
-  return [...new Set([first, ...custom, ...LABELS.keys()])].filter((metric) => results.some((metrics) => metricValue(metrics, metric) !== null));
+export function hasMetric(metrics, metric) {
+  return metricValue(metrics, metric) !== null;
 }
 
-/** The model that stands for a study: its best one, or else the latest evaluated one, whose `version` is null. */
+/** Return the names of the metrics that have a value in any of the results, beginning with `firstMetric`. */
+export function availableMetrics(results, firstMetric) {
+  const allMetrics = results.map((result) => result?.metrics);
+  const customNames = new Set();
+  for (const metrics of allMetrics) {
+    for (const name in metrics?.own) {
+      // A training program's F1 or AUROC is both a custom and a built-in metric.
+      if (metrics[name] !== metrics.own[name]) customNames.add(customName(name));
+    }
+  }
+
+  const candidates = new Set([firstMetric, ...customNames, ...LABELS.keys()]);
+  const isReported = (metric) => allMetrics.some((metrics) => hasMetric(metrics, metric));
+  return [...candidates].filter(isReported);
+}
+
+function latestResult({ metrics, margins }) {
+  if (!metrics) return null;
+  return { version: null, metrics, margins };
+}
+
+/**
+ * Return the result of a study's best model, or else of its latest evaluated model, whose `version` is null.
+ * `names` lists the result's metrics, and `metric` is the first name. Return null if the study has no metrics.
+ */
 export function studyResult(study) {
-  const result = study.best ?? (study.metrics && { version: null, metrics: study.metrics, margins: study.margins });
+  const result = study.best ?? latestResult(study);
   if (!result) return null;
-  const names = availableMetrics([result.metrics], watchedMetric(study));
-  return names.length ? { ...result, names, metric: names[0], value: metricValue(result.metrics, names[0]) } : null;
+
+  const names = availableMetrics([result], watchedMetric(study));
+  if (names.length === 0) return null;
+  return { ...result, names, metric: names[0] };
 }

@@ -1,8 +1,18 @@
 // The pages' addresses. They are in the URL's fragment, so they work through any tunnel or proxy.
 
-export const studyLink = (name) => `#/study/${encodeURIComponent(name)}`;
-export const compareLink = (names) => `#/compare?${new URLSearchParams(names.map((name) => ["study", name]))}`;
+/** Matches "#/path?query", in which every part is optional. */
+const FRAGMENT = /^#?\/?(?<path>[^?]*)\??(?<query>.*)$/s;
 
+export function studyLink(name) {
+  return `#/study/${encodeURIComponent(name)}`;
+}
+
+export function compareLink(names) {
+  const query = new URLSearchParams(names.map((name) => ["study", name]));
+  return `#/compare?${query}`;
+}
+
+/** Decode percent escapes. Malformed text is returned unchanged. */
 function decode(text) {
   try {
     return decodeURIComponent(text);
@@ -12,7 +22,7 @@ function decode(text) {
 }
 
 export function currentRoute() {
-  const [, path, query] = /^#?\/?([^?]*)\??(.*)$/s.exec(location.hash);
+  const { path, query } = FRAGMENT.exec(location.hash).groups;
   const [page, name = ""] = path.split("/");
   return { path, page, name: decode(name), query: new URLSearchParams(query) };
 }

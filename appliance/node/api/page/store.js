@@ -5,6 +5,8 @@ const REQUEST_TIMEOUT_MS = 60000;
 const RETRY_MS = 1000;
 const HIDDEN_POLL_MS = 5000;
 const MIN_REQUEST_INTERVAL_MS = 250;
+// Without the s flag, a dot does not match U+2028 and U+2029, which JSON may contain.
+const SERVER_SENT_EVENT = /^event: (?<name>\w+)\ndata: (?<data>.*)$/s;
 
 export const store = {
   status: null,
@@ -19,28 +21,45 @@ export const store = {
   render: () => {},
 };
 
-/** The time on the node's clock, because the browser's may differ. */
-export const nodeTime = () => store.status.at + (performance.now() - store.receivedAt) / 1000;
+/** Return the Unix time in seconds on the node's clock, because the browser's clock may differ. */
+export function nodeTime() {
+  const elapsedMs = performance.now() - store.receivedAt;
+  return store.status.at + elapsedMs / 1000;
+}
 
-const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+function sleep(ms) {
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+async function errorMessage(response) {
+  const body = await response.text();
+  return body.trim();
+}
 
 // --- a study's curves, details and result, requested when a page shows them ---
 
 const caches = { curves: new Map(), details: new Map(), importance: new Map(), tables: new Map() };
 
-async function getJson(path, query) {
-  const response = await fetch(`${path}?${new URLSearchParams(query)}`, { cache: "no-store", signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
-  if (!response.ok) throw new Error((await response.text()).trim());
+async function getJson(path, parameters) {
+  const query = new URLSearchParams(parameters);
+  const signal = AbortSignal.timeout(REQUEST_TIMEOUT_MS);
+  const response = await fetch(`${path}?${query}`, { cache: "no-store", signal });
+  if (!response.ok) throw new Error(await errorMessage(response));
   return response.json();
 }
 
-/** Return the cached `value` and the last `error`, and reload in the background if the study or `dependencies` changed. */
-function cached(cache, study, dependencies, load) {
+/**
+ * Return a study's cache entry: its `value`, which is null until loaded, and the last request's `error` or "".
+ * If the study or `dependencies` changed, `load` runs in the background, and receives the previous value.
+ */
+function cached(cache, study, { dependencies = null, load }) {
   if (!cache.has(study.name)) cache.set(study.name, { value: null, error: "", key: null, isPending: false });
   const entry = cache.get(study.name);
+
   const startedAt = Math.round(store.status.at - study.age_s);
   const key = JSON.stringify([startedAt, study.state, dependencies]);
   if (entry.key === key || store.disconnected) return entry;
+
   store.isLoading = true;
   if (!entry.isPending) refresh(entry, key, load);
   return entry;
@@ -49,81 +68,147 @@ function cached(cache, study, dependencies, load) {
 async function refresh(entry, key, load) {
   entry.isPending = true;
   try {
-    Object.assign(entry, { value: await load(entry.value), error: "", key });
+    entry.value = await load(entry.value);
+    entry.error = "";
+    entry.key = key;
   } catch (error) {
     entry.error = error.message;
   }
   store.render();
-  await sleep(entry.error ? RETRY_MS : MIN_REQUEST_INTERVAL_MS);
+
+  const delayMs = entry.error ? RETRY_MS : MIN_REQUEST_INTERVAL_MS;
+  await sleep(delayMs);
   entry.isPending = false;
   store.render();
 }
 
-/** Set each point's `round`. The initial model, the result of a statistics round and a rollback keep the previous one. */
+/** Set each point's `round`. The initial model, a statistics round's result and a rollback keep the previous round. */
 function withRounds(points) {
-  let round = (points.find((point) => point.study_round)?.study_round ?? 1) - 1;
-  for (const point of points) point.round = round = point.study_round ?? round;
+  const firstTrained = points.find((point) => point.study_round);
+  let round = firstTrained ? firstTrained.study_round - 1 : 0;
+  for (const point of points) {
+    round = point.study_round ?? round;
+    point.round = round;
+  }
   return points;
 }
 
-async function loadCurves(study, known) {
-  const last = known?.at(-1);
-  if (last) {
+async function loadCurves(name, knownPoints) {
+  const lastKnown = knownPoints?.at(-1);
+  if (lastKnown) {
     // The last known version is requested again: it gets its metrics later, and shows whether the name was reused.
-    const added = await getJson("v1/curves", { study, since: last.version });
-    if (added[0]?.committed_at === last.committed_at) return withRounds([...known.slice(0, -1), ...added]);
+    const newPoints = await getJson("v1/curves", { study: name, since: lastKnown.version });
+    const isSameStudy = newPoints[0]?.committed_at === lastKnown.committed_at;
+    if (isSameStudy) return withRounds([...knownPoints.slice(0, -1), ...newPoints]);
   }
-  return withRounds(await getJson("v1/curves", { study }));
+
+  const points = await getJson("v1/curves", { study: name });
+  return withRounds(points);
 }
 
-const lineageKey = ({ model, metrics, best }) => [model?.version, model?.digest, metrics?.loss, best?.version];
-const loadDetails = async (study) => (await getJson("v1/studies", { study }))[0] ?? null;
+async function loadDetails(name) {
+  const studies = await getJson("v1/studies", { study: name });
+  return studies[0] ?? null;
+}
 
-export const curvesOf = (study) => cached(caches.curves, study, lineageKey(study), (known) => loadCurves(study.name, known));
-/** Of a study's details, only the residuals of a regression change with its lineage. */
-export const detailsOf = (study) => cached(caches.details, study, study.metrics?.own?.RMSE !== undefined && lineageKey(study), () => loadDetails(study.name));
-export const importanceOf = (study) => cached(caches.importance, study, study.best?.version ?? study.model?.version, () => getJson("v1/importance", { study: study.name }));
-/** The result of an analysis, as text and as the points of its charts. */
-export const tablesOf = (study) => cached(caches.tables, study, null, () => getJson("v1/tables", { study: study.name }));
+/** Return a value that changes whenever the study's lineage does. */
+function lineageKey({ model, metrics, best }) {
+  return [model?.version, model?.digest, metrics?.loss, best?.version];
+}
+
+/** Return the cache entry of a study's curves. Its value has one point for each version, in order. */
+export function curvesOf(study) {
+  return cached(caches.curves, study, {
+    dependencies: lineageKey(study),
+    load: (knownPoints) => loadCurves(study.name, knownPoints),
+  });
+}
+
+export function detailsOf(study) {
+  // Of a study's details, only the residuals of a regression change with its lineage.
+  const isRegression = study.metrics?.own?.RMSE !== undefined;
+  return cached(caches.details, study, {
+    dependencies: isRegression ? lineageKey(study) : null,
+    load: () => loadDetails(study.name),
+  });
+}
+
+export function importanceOf(study) {
+  return cached(caches.importance, study, {
+    dependencies: study.best?.version ?? study.model?.version,
+    load: () => getJson("v1/importance", { study: study.name }),
+  });
+}
+
+/** Return the cache entry of an analysis's result. Its value has the tables as text, with the points of the charts. */
+export function tablesOf(study) {
+  return cached(caches.tables, study, { load: () => getJson("v1/tables", { study: study.name }) });
+}
 
 // --- the event stream ---
 
-/** Apply an event, and return its name. */
-function handleEvent(event) {
-  // Without the s flag, a dot does not match U+2028 and U+2029, which JSON may contain.
-  const [, name, data] = /^event: (\w+)\ndata: (.*)$/s.exec(event) || [];
-  if (name === "history") store.events = JSON.parse(data);
-  if (name !== "status") return name;
-  Object.assign(store, { status: JSON.parse(data), receivedAt: performance.now(), disconnected: null });
-  const names = new Set(store.status.studies.map((study) => study.name));
-  for (const cache of Object.values(caches)) for (const study of cache.keys()) if (!names.has(study)) cache.delete(study);
-  return name;
+function evictDeletedStudies() {
+  const existingNames = new Set(store.status.studies.map((study) => study.name));
+  for (const cache of Object.values(caches)) {
+    for (const name of cache.keys()) {
+      if (!existingNames.has(name)) cache.delete(name);
+    }
+  }
 }
 
-/** Read the event stream. Return null if the tab is hidden; otherwise, once it fails, the node's error message or "". */
+/** Apply events to the store, and return whether they included a status. */
+function handleEvents(events) {
+  let hasStatus = false;
+  for (const event of events) {
+    const match = SERVER_SENT_EVENT.exec(event);
+    if (!match) continue;
+
+    const { name, data } = match.groups;
+    if (name === "history") {
+      store.events = JSON.parse(data);
+    } else if (name === "status") {
+      store.status = JSON.parse(data);
+      store.receivedAt = performance.now();
+      store.disconnected = null;
+      evictDeletedStudies();
+      hasStatus = true;
+    }
+  }
+  return hasStatus;
+}
+
+/**
+ * Read the event stream until it fails, and return the node's error message, or "" if there is no message.
+ * If the tab is hidden, stop after the next status and return null.
+ */
 async function streamEvents() {
   const controller = new AbortController();
-  let timer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
+  let idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
   try {
     const response = await fetch("v1/events?lineage=false", { signal: controller.signal, cache: "no-store" });
-    if (!response.ok) return (await response.text()).trim();
+    if (!response.ok) return await errorMessage(response);
+
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let text = ""; ; ) {
-      const { value, done } = await reader.read();
+    let incompleteEvent = "";
+    while (true) {
+      const { value: chunk, done } = await reader.read();
       if (done) return "";
-      clearTimeout(timer);
-      timer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
-      const events = (text + value).split("\n\n");
-      text = events.pop();
-      if (!events.map(handleEvent).includes("status")) continue;
-      queueMicrotask(store.render); // an error in it must not pass for a lost connection
+      clearTimeout(idleTimer);
+      idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
+
+      const events = (incompleteEvent + chunk).split("\n\n");
+      incompleteEvent = events.pop();
+      const hasStatus = handleEvents(events);
+      if (!hasStatus) continue;
+
+      queueMicrotask(store.render); // a rendering error must not pass for a lost connection
       // Browsers open six connections to a host, so the streams of background tabs would block all other requests.
       if (document.hidden) return null;
     }
   } catch {
     return "";
   } finally {
-    clearTimeout(timer);
+    clearTimeout(idleTimer);
     controller.abort();
   }
 }
@@ -131,12 +216,19 @@ async function streamEvents() {
 export async function connectForever() {
   let wake = () => {};
   document.addEventListener("visibilitychange", () => wake());
-  for (;;) {
+
+  while (true) {
     const reason = await streamEvents();
-    if (reason !== null) {
+    const hasFailed = reason !== null;
+    if (hasFailed) {
       store.disconnected = { reason };
       store.render();
     }
-    await Promise.race([sleep(reason === null ? HIDDEN_POLL_MS : RETRY_MS), new Promise((resolve) => (wake = resolve))]);
+
+    const delayMs = hasFailed ? RETRY_MS : HIDDEN_POLL_MS;
+    const visibilityChange = new Promise((resolve) => {
+      wake = resolve;
+    });
+    await Promise.race([sleep(delayMs), visibilityChange]);
   }
 }

@@ -4,13 +4,27 @@ import { analysisCards, analysisSites } from "./analysis.js";
 import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valueTable } from "./curves.js";
 import { h } from "./elements.js";
 import { capitalize, count, number, percent, plural } from "./format.js";
-import { formatMetric, metricLabel, metricValue, studyResult } from "./metrics.js";
+import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
 import { classCard, importanceCard, residualCard, rocCard, siteCard } from "./results.js";
 import { compareLink } from "./routes.js";
 import { curvesOf, detailsOf, store } from "./store.js";
-import { timingCard } from "./timing.js";
 import { table } from "./tables.js";
-import { card, command, figures, note, pending, problemList, progress, relativeTime, stateBadge } from "./widgets.js";
+import { timingCard } from "./timing.js";
+import {
+  card,
+  command,
+  figure,
+  figures,
+  note,
+  pending,
+  problemList,
+  progress,
+  relativeTime,
+  siteName,
+  stateBadge,
+  textList,
+  wrapMatches,
+} from "./widgets.js";
 
 /** The absences in `StudyView.sites` that stand for a decision (appliance/common/absence_reasons.py). */
 const DECISIONS = new Map([
@@ -19,141 +33,265 @@ const DECISIONS = new Map([
 ]);
 const SHORT_DIGEST_LENGTH = 40; // as SHORT_DIGEST_DIGITS in common/ids.py
 const MAX_HEADLINE_METRICS = 5;
+const TOML_COMMENT_LINE = /^# .*\n/gm;
+const TOML_TABLE_HEADER = /^(\[.*\])$/m;
 
-const formatEpsilon = (epsilon) => number(Math.ceil(100 * epsilon) / 100);
-const withNote = (text, qualification) => [text, qualification].filter(Boolean).join(", ");
+// --- the result ---
 
-function guaranteeFigure({ kind, epsilon, delta, reason }, initial) {
-  if (kind !== "private") return ["Privacy guarantee", capitalize(kind), "for this model"];
-  return ["Model's epsilon", formatEpsilon(epsilon), withNote(`delta ${number(delta)}${initial ? ", with earlier studies" : ""}`, reason)];
+function formatEpsilon(epsilon) {
+  const roundedUp = Math.ceil(100 * epsilon) / 100;
+  return number(roundedUp);
 }
 
-/** The metrics of the study's best model, its privacy guarantee, and the study's own budget. */
-export function resultFigures(study, points, details, limit) {
-  const result = studyResult(study);
+function guaranteeFigure({ guarantee }, details) {
+  if (!guarantee) return null;
+  if (guarantee.kind !== "private") return figure("Privacy guarantee", capitalize(guarantee.kind), "for this model");
+
+  const remarks = [`delta ${number(guarantee.delta)}`];
+  if (details?.study.initial) remarks.push("with earlier studies");
+  if (guarantee.reason) remarks.push(guarantee.reason);
+  return figure("Model's epsilon", formatEpsilon(guarantee.epsilon), remarks.join(", "));
+}
+
+function spentEpsilonFigure(study, details) {
+  if (study.epsilon === null) return null;
+
   const budget = details?.study.privacy.epsilon;
-  const epsilon = study.epsilon !== null && ["Epsilon spent", formatEpsilon(study.epsilon), withNote(budget && `of ${number(budget)}, by this study alone`, study.epsilon_note)];
-  const guarantee = study.guarantee && guaranteeFigure(study.guarantee, details?.study.initial);
-  if (!result) return (guarantee || epsilon) && h("div", { id: "result" }, figures([guarantee, epsilon]));
-  const round = findVersion(points, result.version)?.study_round;
-  const model = study.only_judges ? "Evaluated model" : result.version === null ? "Latest evaluated model" : `Best model: version ${result.version}${round ? `, round ${count(round)}` : ""}`;
-  const baseline = (metric) => metric === "accuracy" && result.metrics.usual !== undefined && `majority class: ${percent(result.metrics.usual)}`;
+  const remarks = [];
+  if (budget) remarks.push(`of ${number(budget)}, by this study alone`);
+  if (study.epsilon_note) remarks.push(study.epsilon_note);
+  return figure("Epsilon spent", formatEpsilon(study.epsilon), remarks.join(", "));
+}
+
+function metricFigure(result, metric) {
+  const hasBaseline = metric === "accuracy" && result.metrics.usual !== undefined;
+  const baseline = hasBaseline ? `majority class: ${percent(result.metrics.usual)}` : null;
+  return figure(metricLabel(metric), formatMetricOf(result, metric), baseline);
+}
+
+function modelTitle(study, points, version) {
+  if (study.only_judges) return "Evaluated model";
+  if (version === null) return "Latest evaluated model";
+
+  const round = findVersion(points, version)?.study_round;
+  if (round) return `Best model: version ${version}, round ${count(round)}`;
+  return `Best model: version ${version}`;
+}
+
+/** Show the metrics of the study's best model, the model's privacy guarantee, and the study's own budget. */
+export function resultFigures(study, points, details, maxMetrics) {
+  const guarantee = guaranteeFigure(study, details);
+  const spentEpsilon = spentEpsilonFigure(study, details);
+  const result = studyResult(study);
+  if (!result) {
+    if (!guarantee && !spentEpsilon) return null;
+    return h("div", { id: "result" }, figures(guarantee, spentEpsilon));
+  }
+
+  const model = h("b", {}, modelTitle(study, points, result.version));
+  let evaluation = `, on ${plural(result.metrics.samples, "validation row")}`;
+  if (study.epsilon !== null) evaluation += ", with DP noise and its 99 % margin";
+
+  const metricFigures = result.names.slice(0, maxMetrics).map((metric) => metricFigure(result, metric));
+  return h("div", { id: "result" }, note(model, evaluation), figures(metricFigures, guarantee, spentEpsilon));
+}
+
+function summaryCard(study, points, details) {
+  const { status } = store;
+  const notes = [...study.notes];
+  if (status.study === study.name && status.quality?.here) {
+    notes.unshift(`${status.quality.name} at ${status.node}: ${status.quality.here}.`);
+  }
+
+  const maxMetrics = study.only_judges ? Infinity : MAX_HEADLINE_METRICS;
   return h(
-    "div",
-    { id: "result" },
-    note(h("b", {}, model), `, on ${plural(result.metrics.samples, "validation row")}${study.epsilon === null ? "" : ", with DP noise and its 99 % margin"}`),
-    figures([
-      ...result.names.slice(0, limit).map((metric) => [metricLabel(metric), formatMetric(metric, metricValue(result.metrics, metric), 0, result.margins), baseline(metric)]),
-      guarantee,
-      epsilon,
-    ]),
+    "section",
+    { id: "summary", class: "card", "aria-label": "Progress and result" },
+    progress(study),
+    resultFigures(study, points, details, maxMetrics),
+    notes.length > 0 && textList({ id: "notes" }, notes),
   );
 }
 
 function curveCard(study, curves) {
+  const header = { id: "curves", title: "Learning curves" };
+  if (study.only_judges) return card(header, note(noCurveReason(study)));
+
   const points = curves.value;
-  if (study.only_judges) return card("curves", "Learning curves", null, note(noCurveReason(study)));
-  if (!points) return card("curves", "Learning curves", null, pending(curves));
+  if (!points) return card(header, pending(curves));
+
   const metrics = plottedMetrics(study, points);
-  if (!metrics.length) return card("curves", "Learning curves", null, note(noCurveReason(study)));
+  if (metrics.length === 0) return card(header, note(noCurveReason(study)));
+
+  const [mainMetric, ...otherMetrics] = metrics;
+  const largeCurve = mainCurve(study, points, mainMetric);
+  const smallCurves = otherMetrics.map((metric) => smallCurve(study, points, metric));
   return card(
-    "curves",
-    "Learning curves",
-    "On the pooled validation sets of the sites",
+    { ...header, subtitle: "On the pooled validation sets of the sites" },
     curves.error && pending(curves),
-    mainCurve(study, points, metrics[0]),
-    metrics.length > 1 && h("div", { class: "multiples" }, metrics.slice(1).map((metric) => smallCurve(study, points, metric))),
+    largeCurve,
+    smallCurves.length > 0 && h("div", { class: "multiples" }, smallCurves),
     valueTable(study, points, metrics),
   );
 }
 
-function approvalCard(study, details) {
-  const sites = Object.entries(study.sites).map(([site, { absence }]) => ({ site, decision: DECISIONS.get(absence) ?? "approved" }));
-  const open = sites.filter(({ decision }) => decision !== "approved");
-  const rows = [...open, ...sites.filter(({ decision }) => decision === "approved")].map(({ site, decision }) => ({
-    key: site,
-    cells: [[site, site === store.status.node && h("small", {}, " this site")], [h(decision === "approved" ? "span" : "b", {}, decision), study.validation_only.includes(site) && ", validation only"]],
-  }));
+// --- approvals, participation and settings ---
+
+function decisionOf(study, site) {
+  return DECISIONS.get(study.sites[site].absence) ?? "approved";
+}
+
+function approvalRow(study, site) {
+  const decision = decisionOf(study, site);
+  const tag = decision === "approved" ? "span" : "b";
+  const decisionCell = [h(tag, {}, decision)];
+  if (study.validation_only.includes(site)) decisionCell.push(", validation only");
+  return { key: site, cells: [siteName(site), decisionCell] };
+}
+
+function approvalSteps(study, details) {
   const digest = details?.digest.replace("sha256:", "").slice(0, SHORT_DIGEST_LENGTH);
+  if (!digest || study.state === "finished") return null;
+
+  return h(
+    "div",
+    { class: "steps" },
+    note("To approve, a site's operator first reviews the study on that site's node:"),
+    command(`p2pfl-node study show ${study.name}`),
+    note("The digest binds the approval to the settings on this page:"),
+    command(`p2pfl-node study approve ${study.name} --digest ${digest}`),
+  );
+}
+
+function approvalCard(study, details) {
+  const sites = Object.keys(study.sites);
+  const approved = sites.filter((site) => decisionOf(study, site) === "approved");
+  const notApproved = sites.filter((site) => decisionOf(study, site) !== "approved");
+  const rows = [...notApproved, ...approved].map((site) => approvalRow(study, site));
+
+  const requirement = study.is_analysis ? "an analysis needs all" : `a round needs ${study.needs}`;
+  const subtitle = `${approved.length} of ${plural(sites.length, "site")}; ${requirement}`;
   return card(
-    "approvals",
-    "Approvals",
-    `${sites.length - open.length} of ${plural(sites.length, "site")}; ${study.is_analysis ? "an analysis needs all" : `a round needs ${study.needs}`}`,
-    table("Decision of each site", ["Site", "Decision"], rows, "words"),
-    open.length > 0 && study.state !== "finished" && digest &&
-      h(
-        "div",
-        { class: "steps" },
-        note("To approve, a site's operator first reviews the study on that site's node:"),
-        command(`p2pfl-node study show ${study.name}`),
-        note("The digest binds the approval to the settings on this page:"),
-        command(`p2pfl-node study approve ${study.name} --digest ${digest}`),
-      ),
+    { id: "approvals", title: "Approvals", subtitle },
+    table("Decision of each site", ["Site", "Decision"], rows, { kind: "words" }),
+    notApproved.length > 0 && approvalSteps(study, details),
   );
 }
 
-function participationCard(study) {
-  const sites = Object.entries(study.participation ?? {}).sort(([, a], [, b]) => a.present / a.rounds - b.present / b.rounds);
-  const rows = sites.map(([site, { text, present, rounds }]) => ({ key: site, cells: [site, h(present < rounds ? "b" : "span", {}, text)] }));
-  return rows.length > 0 && card("participation", "Participation", "In the training rounds, according to the lineage", table("Participation of each site", ["Site", "Rounds"], rows, "words"));
+function participationCard({ participation }) {
+  const sites = Object.keys(participation ?? {});
+  if (sites.length === 0) return null;
+
+  const rateOf = (site) => participation[site].present / participation[site].rounds;
+  sites.sort((a, b) => rateOf(a) - rateOf(b));
+
+  const rows = sites.map((site) => {
+    const { text, present, rounds } = participation[site];
+    const tag = present < rounds ? "b" : "span";
+    return { key: site, cells: [site, h(tag, {}, text)] };
+  });
+  return card(
+    { id: "participation", title: "Participation", subtitle: "In the training rounds, according to the lineage" },
+    table("Participation of each site", ["Site", "Rounds"], rows, { kind: "words" }),
+  );
 }
 
-const settingsCard = (details) =>
-  card(
-    "settings",
-    "Settings",
-    "The study file; most defaults are omitted",
-    details.value ? h("pre", { tabindex: 0, role: "group", "aria-label": "Study file" }, details.value.file.replace(/^# .*\n/gm, "").split(/^(\[.*\])$/m).map((part, index) => (index % 2 ? h("b", {}, part) : part))) : pending(details),
-  );
+function settingsCard(detailsEntry) {
+  const header = { id: "settings", title: "Settings", subtitle: "The study file; most defaults are omitted" };
+  if (!detailsEntry.value) return card(header, pending(detailsEntry));
 
-const unknownStudy = (name) =>
-  h(
+  const settings = detailsEntry.value.file.replace(TOML_COMMENT_LINE, "");
+  const highlighted = wrapMatches(settings, TOML_TABLE_HEADER, "b");
+  return card(header, h("pre", { tabindex: 0, role: "group", "aria-label": "Study file" }, highlighted));
+}
+
+// --- the page ---
+
+function unknownStudy(name) {
+  return h(
     "section",
     { class: "card empty" },
     h("h1", {}, `There is no study ${name}`),
     note(`It was deleted, or ${store.status.node} has not heard of it yet. This page opens it as soon as it exists.`),
     h("p", {}, h("a", { href: "#/" }, "All studies")),
   );
+}
 
-const pair = (key, ...cards) => cards.some(Boolean) && h("div", { key, class: "pair" }, cards);
+function taskNote(study, details) {
+  const kind = study.is_analysis ? "Analysis" : "Task";
+  const { task } = details.study;
+  return note(`${kind} ${task.name} on ${task.data} · started by ${details.by}, `, relativeTime(details.at));
+}
 
-export function studyPage({ name }) {
-  const { status } = store;
-  const study = status.studies.find((each) => each.name === name);
-  if (!study) return unknownStudy(name);
-  const loaded = detailsOf(study);
-  const details = loaded.value;
-  const concernsSite = ({ kind, node }) => study.state === "training" && kind.startsWith("site-") && (!study.is_analysis || Object.hasOwn(study.sites, node));
-  const problems = status.problems.filter((problem) => problem.study === name || problem.stops || concernsSite(problem));
-  const heading = [
-    h(
-      "div",
-      { id: "heading" },
-      h("div", { class: "name" }, h("h1", {}, name), stateBadge(study), !study.is_analysis && status.studies.length > 1 && h("a", { class: "button", href: compareLink([name]) }, "Compare")),
-      details?.study.description && h("p", { class: "description" }, details.study.description),
-      details && note(`${study.is_analysis ? "Analysis" : "Task"} ${details.study.task.name} on ${details.study.task.data} · started by ${details.by}, `, relativeTime(details.at)),
-    ),
-    !store.disconnected && problemList(problems),
-  ];
-  if (study.is_analysis) {
-    const summary = h("section", { id: "summary", class: "card", "aria-label": "Progress" }, progress(study), analysisSites(study));
-    return [heading, summary, analysisCards(study), pair("setup", approvalCard(study, details), settingsCard(loaded))];
-  }
-  const [curves, result] = [curvesOf(study), studyResult(study)];
-  const here = status.study === name && status.quality?.here;
+function studyHeading(study, details) {
+  const title = [h("h1", {}, study.name), stateBadge(study)];
+  const isComparable = !study.is_analysis && store.status.studies.length > 1;
+  if (isComparable) title.push(h("a", { class: "button", href: compareLink([study.name]) }, "Compare"));
+
+  const description = details?.study.description;
+  return h(
+    "div",
+    { id: "heading" },
+    h("div", { class: "name" }, title),
+    description && h("p", { class: "description" }, description),
+    details && taskNote(study, details),
+  );
+}
+
+function concernsStudy(problem, study) {
+  if (problem.study === study.name || problem.stops) return true;
+  if (study.state !== "training") return false;
+  if (!problem.kind.startsWith("site-")) return false;
+  if (study.is_analysis) return Object.hasOwn(study.sites, problem.node);
+  return true;
+}
+
+/** Put cards side by side. Return null if every card is null. */
+function pair(key, ...cards) {
+  if (!cards.some(Boolean)) return null;
+  return h("div", { key, class: "pair" }, cards);
+}
+
+function analysisSections(study, detailsEntry) {
   return [
-    heading,
-    h(
-      "section",
-      { id: "summary", class: "card", "aria-label": "Progress and result" },
-      progress(study),
-      resultFigures(study, curves.value, details, study.only_judges ? Infinity : MAX_HEADLINE_METRICS),
-      (here || study.notes.length > 0) && h("ul", { id: "notes" }, here && h("li", {}, `${status.quality.name} at ${status.node}: ${here}.`), study.notes.map((text) => h("li", {}, text))),
-    ),
+    h("section", { id: "summary", class: "card", "aria-label": "Progress" }, progress(study), analysisSites(study)),
+    analysisCards(study),
+    pair("setup", approvalCard(study, detailsEntry.value), settingsCard(detailsEntry)),
+  ];
+}
+
+function trainingSections(study, detailsEntry) {
+  const details = detailsEntry.value;
+  const curves = curvesOf(study);
+  const points = curves.value;
+  const result = studyResult(study);
+
+  const stackedCards = h(
+    "div",
+    { class: "stack" },
+    importanceCard(study, details),
+    points && timingCard(study, points),
+    approvalCard(study, details),
+  );
+  return [
+    summaryCard(study, points, details),
     curveCard(study, curves),
     pair("evaluation", rocCard(study, result), residualCard(study, result, details), classCard(study, result, details)),
     participationCard(study),
     siteCard(study, details),
-    pair("setup", h("div", { class: "stack" }, importanceCard(study, details), curves.value && timingCard(study, curves.value), approvalCard(study, details)), settingsCard(loaded)),
+    pair("setup", stackedCards, settingsCard(detailsEntry)),
   ];
+}
+
+export function studyPage({ name }) {
+  const study = store.status.studies.find((candidate) => candidate.name === name);
+  if (!study) return unknownStudy(name);
+
+  const detailsEntry = detailsOf(study);
+  const problems = store.status.problems.filter((problem) => concernsStudy(problem, study));
+  const heading = [studyHeading(study, detailsEntry.value)];
+  if (!store.disconnected) heading.push(problemList(problems));
+
+  if (study.is_analysis) return [heading, analysisSections(study, detailsEntry)];
+  return [heading, trainingSections(study, detailsEntry)];
 }

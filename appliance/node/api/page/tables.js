@@ -5,43 +5,73 @@ import { store } from "./store.js";
 
 /** With more rows, a table scrolls (`.scroll` in console.css). */
 const VISIBLE_ROWS = 11;
-/** For each table's label: the sorted `column`, and the `sign` of its order. */
+/** For each table's label: the sorted `column`, and the `direction`, which is "ascending" or "descending". */
 const orders = new Map();
 
+function compare(a, b) {
+  if (typeof a === "string") return a.localeCompare(b, "en", { numeric: true });
+  return a - b;
+}
+
+/** Return the rows in the given order, if there is an order. Rows without a value come last in both directions. */
 function sorted(rows, order) {
   if (!order) return rows;
-  const value = (row) => row.values[order.column] ?? null;
-  const compare = (a, b) => (typeof a === "string" ? a.localeCompare(b, "en", { numeric: true }) : a - b);
-  return [...rows.filter((row) => value(row) !== null).sort((a, b) => order.sign * compare(value(a), value(b))), ...rows.filter((row) => value(row) === null)];
+
+  const valueOf = (row) => row.values[order.column] ?? null;
+  const withValue = rows.filter((row) => valueOf(row) !== null);
+  const withoutValue = rows.filter((row) => valueOf(row) === null);
+  const sign = order.direction === "ascending" ? 1 : -1;
+  withValue.sort((a, b) => sign * compare(valueOf(a), valueOf(b)));
+  return [...withValue, ...withoutValue];
 }
 
 function sortingHeading(label, text, column) {
   const order = orders.get(label);
-  const sign = order?.column === column ? order.sign : 0;
+  const direction = order?.column === column ? order.direction : null;
+  const nextDirection = direction === "ascending" ? "descending" : "ascending";
   const onclick = () => {
-    orders.set(label, { column, sign: -sign || 1 });
+    orders.set(label, { column, direction: nextDirection });
     store.render();
   };
-  return h("th", { scope: "col", "aria-sort": sign !== 0 && (sign > 0 ? "ascending" : "descending") }, h("button", { type: "button", onclick }, text));
+
+  const button = h("button", { type: "button", onclick }, text);
+  return h("th", { scope: "col", "aria-sort": direction }, button);
 }
 
-/** A row has `cells`, of which the first is its heading, and attributes. Rows with `values` can be sorted by them. */
-export function table(label, headings, rows, kind = "numbers", visibleRows = VISIBLE_ROWS) {
+function tableRow(row) {
+  const [heading, ...contents] = row.cells;
+  const cells = contents.map((content) => h("td", {}, content));
+  return h("tr", { key: row.key, class: row.class }, h("th", { scope: "row" }, heading), cells);
+}
+
+function scrollHint(rows, isSortable) {
+  let text = `${rows.length} rows; scroll for more.`;
+  if (isSortable) text += " Select a heading to sort.";
+  return h("p", { class: "note" }, text);
+}
+
+/**
+ * Return a table. A row has `cells`, of which the first is its heading, and may have a `key` and a `class`.
+ * If the rows have `values`, one for each cell, the user can sort by these values.
+ */
+export function table(label, headings, rows, { kind = "numbers", visibleRows = VISIBLE_ROWS } = {}) {
   const isSortable = rows.length > 2 && rows.every((row) => row.values);
-  const row = ({ cells: [first, ...others], values, ...attributes }) => h("tr", attributes, h("th", { scope: "row" }, first), others.map((cell) => h("td", {}, cell)));
-  return [
-    h(
-      "div",
-      { class: `scroll ${kind} ${rows.length > visibleRows ? "long" : ""}`, tabindex: 0, role: "group", "aria-label": label },
-      h(
-        "table",
-        {},
-        h("thead", {}, h("tr", {}, headings.map((text, column) => (isSortable ? sortingHeading(label, text, column) : h("th", { scope: "col" }, text))))),
-        h("tbody", {}, sorted(rows, isSortable && orders.get(label)).map(row)),
-      ),
-    ),
-    rows.length > visibleRows && h("p", { class: "note" }, `${rows.length} rows; scroll for more.${isSortable ? " Select a heading to sort." : ""}`),
-  ];
+  const headingCells = headings.map((text, column) => {
+    if (isSortable) return sortingHeading(label, text, column);
+    return h("th", { scope: "col" }, text);
+  });
+  const head = h("thead", {}, h("tr", {}, headingCells));
+
+  const order = isSortable ? orders.get(label) : null;
+  const body = h("tbody", {}, sorted(rows, order).map(tableRow));
+
+  const isLong = rows.length > visibleRows;
+  const lengthClass = isLong ? "long" : "";
+  const attributes = { class: `scroll ${kind} ${lengthClass}`, tabindex: 0, role: "group", "aria-label": label };
+  const scrollArea = h("div", attributes, h("table", {}, head, body));
+  return [scrollArea, isLong && scrollHint(rows, isSortable)];
 }
 
-export const clearOrders = () => orders.clear();
+export function clearOrders() {
+  orders.clear();
+}

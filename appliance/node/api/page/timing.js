@@ -1,62 +1,141 @@
 // Where each round's time went.
 
-import { chart, left, legend, pointing, rule, top } from "./charts.js";
-import { selectRound, findVersion } from "./curves.js";
+import { chart, left, legend, legendEntry, pointing, rule, top } from "./charts.js";
+import { findVersion, selectRound } from "./curves.js";
 import { h, memo } from "./elements.js";
-import { count, number, percent, preciseDuration } from "./format.js";
+import { count, HOUR_S, MINUTE_S, number, percent, preciseDuration } from "./format.js";
 import { extent, linearScale, roundScale } from "./scales.js";
 import { store } from "./store.js";
 import { card, note } from "./widgets.js";
 
 const MAX_BARS = 60;
+/** The axis has room for at least this many rounds. */
 const MIN_SLOTS = 8;
+/** The gap on each side of a bar, as a fraction of the bar's slot. */
+const GAP_FRACTION = 0.12;
 const PARTS = [
-  ["training", "Training"],
-  ["transfer", "Transfer and aggregation"],
-  ["waiting", "Waiting"],
-  ["unrecorded", "Not broken down"],
+  { kind: "training", label: "Training" },
+  { kind: "transfer", label: "Transfer and aggregation" },
+  { kind: "waiting", label: "Waiting" },
+  { kind: "unrecorded", label: "Not broken down" },
 ];
 
-const sum = (values) => values.reduce((total, value) => total + value, 0);
-const partsOf = ({ times, duration_s }) => (times ? [...times, 0] : [0, 0, 0, duration_s]);
-const meanParts = (points) => PARTS.map((_, index) => sum(points.map((point) => partsOf(point)[index])) / points.length);
+function sum(values) {
+  return values.reduce((total, value) => total + value, 0);
+}
 
-function plot(rounds) {
-  const size = Math.ceil(rounds.length / MAX_BARS);
-  const bars = Array.from({ length: Math.ceil(rounds.length / size) }, (_, index) => rounds.slice(index * size, (index + 1) * size)).map((group) => ({
-    from: group[0].round - 0.5,
-    to: group.at(-1).round + 0.5,
-    parts: meanParts(group),
-  }));
-  const longest = extent(bars.map(({ parts }) => sum(parts)))[1];
-  const [unit, unitName] = longest > 3 * 3600 ? [3600, "h"] : longest > 300 ? [60, "min"] : [1, "s"];
-  const x = roundScale(rounds[0].round, Math.max(rounds.at(-1).round, rounds[0].round + MIN_SLOTS - 1), { parts: 8, margin: 0.5 });
-  const y = linearScale(0, longest / unit, { format: (value) => `${number(value)} ${unitName}` });
-  const marks = bars.map(({ from, to, parts }) =>
-    parts.map((seconds, index) => {
-      const gap = 0.12 * (to - from);
-      const box = { x: left(x, from + gap), width: left(x, x.invert(0) + to - from - 2 * gap), y: top(y, sum(parts.slice(0, index + 1)) / unit), height: left(y, seconds / unit) };
-      return seconds > 0 && h("rect", { class: `part ${PARTS[index][0]}`, ...box });
-    }),
-  );
-  return { x, y, size, marks: h("g", {}, marks), means: meanParts(rounds) };
+/** Return the seconds that a round spent in each of `PARTS`. Without `times`, its whole duration is unrecorded. */
+function partsOf(point) {
+  if (point.times) return [...point.times, 0];
+  return [0, 0, 0, point.duration_s];
+}
+
+/** Return the mean seconds that the rounds spent in each of `PARTS`. */
+function meanParts(rounds) {
+  const partsByRound = rounds.map(partsOf);
+  return PARTS.map((_, index) => {
+    const durations = partsByRound.map((parts) => parts[index]);
+    return sum(durations) / rounds.length;
+  });
+}
+
+function groupIntoBars(rounds, roundsPerBar) {
+  const bars = [];
+  for (let start = 0; start < rounds.length; start += roundsPerBar) {
+    const group = rounds.slice(start, start + roundsPerBar);
+    bars.push({ from: group[0].round - 0.5, to: group.at(-1).round + 0.5, parts: meanParts(group) });
+  }
+  return bars;
+}
+
+function timeUnit(longestSeconds) {
+  if (longestSeconds > 3 * HOUR_S) return { seconds: HOUR_S, name: "h" };
+  if (longestSeconds > 5 * MINUTE_S) return { seconds: MINUTE_S, name: "min" };
+  return { seconds: 1, name: "s" };
+}
+
+function stackedBar(x, y, unit, { from, to, parts }) {
+  const gap = GAP_FRACTION * (to - from);
+  // `left` measures from the start of an axis, so it also converts a length that is added to that start.
+  const axisStart = x.invert(0);
+  const width = left(x, axisStart + to - from - 2 * gap);
+
+  const rectangles = [];
+  let stackedSeconds = 0;
+  for (const [index, seconds] of parts.entries()) {
+    stackedSeconds += seconds;
+    if (seconds > 0) {
+      const rectangle = h("rect", {
+        class: `part ${PARTS[index].kind}`,
+        x: left(x, from + gap),
+        width,
+        y: top(y, stackedSeconds / unit.seconds),
+        height: left(y, seconds / unit.seconds),
+      });
+      rectangles.push(rectangle);
+    }
+  }
+  return rectangles;
+}
+
+function drawPlot(rounds) {
+  const roundsPerBar = Math.ceil(rounds.length / MAX_BARS);
+  const bars = groupIntoBars(rounds, roundsPerBar);
+
+  const firstRound = rounds[0].round;
+  const lastRound = Math.max(rounds.at(-1).round, firstRound + MIN_SLOTS - 1);
+  const x = roundScale(firstRound, lastRound, { parts: 8, margin: 0.5 });
+
+  const totals = bars.map((bar) => sum(bar.parts));
+  const longestSeconds = extent(totals).high;
+  const unit = timeUnit(longestSeconds);
+  const format = (value) => `${number(value)} ${unit.name}`;
+  const y = linearScale({ low: 0, high: longestSeconds / unit.seconds }, { format });
+
+  const marks = bars.map((bar) => stackedBar(x, y, unit, bar));
+  return { x, y, roundsPerBar, marks: h("g", {}, marks), means: meanParts(rounds) };
+}
+
+/** Show the duration and the percentage of each part. A part that took no time in any round is left out. */
+function partLegend(parts, means) {
+  const total = sum(parts) || 1; // avoids a division by zero
+  const entries = [];
+  for (const [index, { kind, label }] of PARTS.entries()) {
+    if (means[index] > 0) {
+      const time = h("b", {}, preciseDuration(parts[index]));
+      const percentage = percent(parts[index] / total, { decimals: 0 });
+      entries.push(legendEntry(`part ${kind}`, `${label} `, time, ` ${percentage}`));
+    }
+  }
+  return legend(entries);
+}
+
+function unrecordedReason() {
+  if (store.status.protocol < 2) return "The parts of a round are recorded after p2pfl-node member finalize.";
+  return "A round is not broken down if its leader changed, or if it preceded the upgrade.";
 }
 
 export function timingCard(study, points) {
   const rounds = memo(`rounds ${study.name}`, [points], () => points.filter((point) => point.study_round));
-  if (!rounds.length) return null;
-  const { x, y, size, marks, means } = memo(`timing ${study.name}`, [rounds], () => plot(rounds));
-  const pointed = findVersion(points, store.cursor);
-  const selected = pointed?.study_round ? pointed : null;
+  if (rounds.length === 0) return null;
+  const { x, y, roundsPerBar, marks, means } = memo(`timing ${study.name}`, [rounds], () => drawPlot(rounds));
+
+  const cursorPoint = findVersion(points, store.cursor);
+  const selected = cursorPoint?.study_round ? cursorPoint : null;
   const parts = selected ? partsOf(selected) : means;
-  const entries = PARTS.map(([kind, label], index) => means[index] > 0 && [`part ${kind}`, `${label} `, h("b", {}, preciseDuration(parts[index])), ` ${percent(parts[index] / (sum(parts) || 1), 0)}`]);
-  const attributes = { "aria-label": "The duration of each round", ...pointing(x, (round) => selectRound(points, round)) };
+  const total = preciseDuration(sum(parts));
+  const subtitle = selected ? `Round ${count(selected.round)} took ${total}` : `${total} on average`;
+
+  const xTitle = roundsPerBar > 1 ? `Round (each bar is the mean of ${roundsPerBar})` : "Round";
+  const attributes = {
+    "aria-label": "The duration of each round",
+    ...pointing(x, (round) => selectRound(points, round)),
+  };
+  const hasUnrecordedTime = means.at(-1) > 0;
   return card(
-    "timing",
-    "Time per round",
-    selected ? `Round ${count(selected.round)} took ${preciseDuration(sum(parts))}` : `${preciseDuration(sum(means))} on average`,
-    chart({ x, y, xTitle: size > 1 ? `Round (each bar is the mean of ${size})` : "Round", kind: "medium", attributes }, marks, selected && rule(x, selected.round, "cursor")),
-    legend(entries),
-    means.at(-1) > 0 && note(store.status.protocol < 2 ? "The parts of a round are recorded after p2pfl-node member finalize." : "A round is not broken down if its leader changed, or if it preceded the upgrade."),
+    { id: "timing", title: "Time per round", subtitle },
+    chart({ x, y, xTitle, kind: "medium", attributes }, marks, selected && rule(x, selected.round, "cursor")),
+    partLegend(parts, means),
+    hasUnrecordedTime && note(unrecordedReason()),
   );
 }

@@ -4,113 +4,251 @@ import { h } from "./elements.js";
 import { capitalize, count, duration, plural } from "./format.js";
 import { metricLabel } from "./metrics.js";
 import { setQuery, studyLink } from "./routes.js";
+import { clamp } from "./scales.js";
 import { nodeTime, store } from "./store.js";
+
+const FINAL_PUNCTUATION = /[.!?]$/;
+/** A word that may be a study's name, without the punctuation after it. */
+const WORD = /([\w.-]*\w)/;
+/** A command with one argument, without the punctuation after it. */
+const STUDY_COMMAND = /(p2pfl-node study \w+ \S*[^\s.,;)])/;
 
 const absoluteTime = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 
-/** A relative time. Its tooltip shows the absolute time in the browser's time zone. */
-export function relativeTime(at, before = "", after = " ago") {
+/** Show how long ago a Unix time was. The tooltip shows the absolute time in the browser's time zone. */
+export function relativeTime(at, { before = "", after = " ago" } = {}) {
   const date = new Date(Math.round(at) * 1000);
-  const attributes = Number.isNaN(date.getTime()) ? {} : { datetime: date.toISOString(), title: absoluteTime.format(date) };
-  return h("time", attributes, before + duration(nodeTime() - at) + after);
+  const attributes = {};
+  if (!Number.isNaN(date.getTime())) {
+    attributes.datetime = date.toISOString();
+    attributes.title = absoluteTime.format(date);
+  }
+
+  const age = duration(nodeTime() - at);
+  return h("time", attributes, before + age + after);
 }
 
-export const note = (...content) => h("p", { class: "note" }, content);
-export const command = (text) => h("code", { class: "command" }, text);
-export const linkTo = (name) => h("a", { href: studyLink(name) }, name);
+export function note(...content) {
+  return h("p", { class: "note" }, content);
+}
 
-export const card = (id, title, subtitle, ...content) =>
-  h("section", { id, class: "card", "aria-labelledby": `${id}-title` }, h("div", { class: "title" }, h("h2", { id: `${id}-title` }, title), subtitle && note(subtitle)), content);
+export function command(text) {
+  return h("code", { class: "command" }, text);
+}
 
-/** A row of labelled values: `[label, value, detail]`. */
-export const figures = (items, attributes = {}) =>
-  h("dl", { class: "figures", ...attributes }, items.filter(Boolean).map(([label, value, detail]) => h("div", { key: label }, h("dt", {}, label), h("dd", {}, h("strong", {}, value), detail && note(detail)))));
+export function linkTo(name) {
+  return h("a", { href: studyLink(name) }, name);
+}
 
-/** A horizontal bar beside a text that states the same value. */
-export const bar = (ratio) => h("svg", { class: "bar", "aria-hidden": "true" }, h("rect", { width: `${100 * Math.min(Math.max(ratio, 0), 1)}%`, height: "100%" }));
+export function textList(attributes, texts) {
+  const items = texts.map((text) => h("li", {}, text));
+  return h("ul", attributes, items);
+}
 
-/** The placeholder for data that `curvesOf`, `detailsOf` or `tablesOf` has not received. */
-export const pending = ({ error }) => note(error ? `Loading failed: ${error}. Retrying.` : store.disconnected ? "Not loaded: the node does not respond." : "Loading…");
+export function siteName(site) {
+  if (site === store.status.node) return [site, h("small", {}, " this site")];
+  return site;
+}
 
-/** Radio buttons that set the address's `metric`. */
+export function card({ id, title, subtitle }, ...content) {
+  const titleId = `${id}-title`;
+  const heading = h("div", { class: "title" }, h("h2", { id: titleId }, title), subtitle && note(subtitle));
+  return h("section", { id, class: "card", "aria-labelledby": titleId }, heading, content);
+}
+
+/** Return a labelled value for a row of `figures`. The detail is optional. */
+export function figure(label, value, detail) {
+  const definition = h("dd", {}, h("strong", {}, value), detail && note(detail));
+  return h("div", { key: label }, h("dt", {}, label), definition);
+}
+
+export function figures(...items) {
+  return h("dl", { class: "figures" }, items);
+}
+
+/** Return a horizontal bar. Screen readers skip it, so a text beside it must state the same value. */
+export function bar(ratio) {
+  const percentage = 100 * clamp(ratio, 0, 1);
+  const fill = h("rect", { width: `${percentage}%`, height: "100%" });
+  return h("svg", { class: "bar", "aria-hidden": "true" }, fill);
+}
+
+/** Return the placeholder for data that `curvesOf`, `detailsOf` or `tablesOf` has not received. */
+export function pending({ error }) {
+  if (error) return note(`Loading failed: ${error}. Retrying.`);
+  if (store.disconnected) return note("Not loaded: the node does not respond.");
+  return note("Loading…");
+}
+
+/** Return radio buttons that set the address's `metric`. */
 export function metricChoice(metrics, selected) {
-  const choose = (metric) => (setQuery("metric", [metric]), store.render());
-  return h(
-    "fieldset",
-    { id: "metrics", class: "choices" },
-    h("legend", { class: "unseen" }, "Metric to plot"),
-    metrics.map((metric) => h("label", { key: metric }, h("input", { type: "radio", name: "metric", checked: metric === selected, onchange: () => choose(metric) }), metricLabel(metric))),
-  );
+  const choose = (metric) => {
+    setQuery("metric", [metric]);
+    store.render();
+  };
+  const choices = metrics.map((metric) => {
+    const checked = metric === selected;
+    const button = h("input", { type: "radio", name: "metric", checked, onchange: () => choose(metric) });
+    return h("label", { key: metric }, button, metricLabel(metric));
+  });
+
+  const caption = h("legend", { class: "unseen" }, "Metric to plot");
+  return h("fieldset", { id: "metrics", class: "choices" }, caption, choices);
+}
+
+/** Wrap each match in an element with this tag. The pattern must have one group, which captures the whole match. */
+export function wrapMatches(text, pattern, tag) {
+  return text.split(pattern).map((part, index) => {
+    const isMatch = index % 2 === 1;
+    return isMatch ? h(tag, {}, part) : part;
+  });
+}
+
+/** Mark the commands in a sentence from the node. */
+export function withCommands(text) {
+  return wrapMatches(text, STUDY_COMMAND, "code");
 }
 
 // --- a study's state ---
 
-export function stateBadge(study) {
+function isBlocked(study) {
   const { leader, problems } = store.status;
-  const isBlocked = !leader || study.stall || problems.some((problem) => problem.stops && [null, study.name].includes(problem.study));
-  if (study.state === "training" && isBlocked) return h("span", { class: "badge blocked" }, "blocked");
+  if (!leader || study.stall) return true;
+
+  const concernsStudy = (problem) => problem.study === null || problem.study === study.name;
+  return problems.some((problem) => problem.stops && concernsStudy(problem));
+}
+
+/** Return whether a study has enough approvals, and other studies ahead of it. */
+function isQueued(study) {
+  return !study.lacks && study.behind.length > 0;
+}
+
+function stateLabel(study) {
+  if (study.state === "training" && study.is_analysis) return "running";
+  if (study.state === "training" && study.only_judges) return "evaluating";
+  if (study.state === "waiting" && isQueued(study)) return "queued";
+  return study.state;
+}
+
+export function stateBadge(study) {
+  if (study.state === "training" && isBlocked(study)) return h("span", { class: "badge blocked" }, "blocked");
   if (study.has_failed) return h("span", { class: "badge blocked" }, "failed");
-  const text = study.state === "training" && study.is_analysis ? "running" : study.state === "training" && study.only_judges ? "evaluating" : study.state === "waiting" && study.behind.length && !study.lacks ? "queued" : study.state;
-  return h("span", { class: `badge ${study.state}` }, text);
+  return h("span", { class: `badge ${study.state}` }, stateLabel(study));
 }
 
-export function roundsText({ state, only_judges, study_round, trained_rounds, max_rounds, is_analysis, sums }) {
-  if (is_analysis) return `Analysis: ${plural(sums, "sum")}${state === "finished" ? "" : " so far"}`;
-  if (only_judges) return "Evaluation only";
-  if (state === "training" && study_round) return `Round ${count(study_round)}${max_rounds ? ` of ${count(max_rounds)}` : ""}`;
-  return max_rounds ? `${count(trained_rounds)} of ${plural(max_rounds, "round")}` : plural(trained_rounds, "round");
+export function roundsText(study) {
+  if (study.is_analysis) {
+    const text = `Analysis: ${plural(study.sums, "sum")}`;
+    return study.state === "finished" ? text : `${text} so far`;
+  }
+  if (study.only_judges) return "Evaluation only";
+
+  if (study.state === "training" && study.study_round) {
+    const text = `Round ${count(study.study_round)}`;
+    return study.max_rounds ? `${text} of ${count(study.max_rounds)}` : text;
+  }
+  if (study.max_rounds) return `${count(study.trained_rounds)} of ${plural(study.max_rounds, "round")}`;
+  return plural(study.trained_rounds, "round");
 }
 
-export function timeLeft({ left_s, max_rounds, patience, state, is_analysis }) {
-  if (is_analysis) return false;
-  if (left_s !== null) return `${patience ? "at most" : "about"} ${duration(Math.max(1, left_s))} left`;
-  return max_rounds === null && state === "training" && (patience ? "until it stops improving" : "no round limit");
+/** Return a text that says how long a study will still train, or null if that is unknown. */
+export function timeLeft(study) {
+  if (study.is_analysis) return null;
+
+  if (study.left_s !== null) {
+    const qualifier = study.patience ? "at most" : "about";
+    const seconds = Math.max(1, study.left_s);
+    return `${qualifier} ${duration(seconds)} left`;
+  }
+  if (study.state === "training" && study.max_rounds === null) {
+    return study.patience ? "until it stops improving" : "no round limit";
+  }
+  return null;
 }
 
-/** The node's description of a study's state, as a sentence with links to the studies ahead of it. */
-export function stateSentence({ phrase, privacy, behind, lacks }) {
-  const text = privacy ? `${phrase}; privacy: ${privacy}` : phrase;
-  const sentence = `${capitalize(text)}${/[.!?]$/.test(text) ? "" : "."}`;
-  if (lacks || !behind.length) return sentence;
-  return sentence.split(/([\w.-]*\w)/).map((word) => (behind.includes(word) ? linkTo(word) : word));
+/** Return the node's description of a study's state, as a sentence with links to the studies ahead in the queue. */
+export function stateSentence(study) {
+  let text = study.phrase;
+  if (study.privacy) text += `; privacy: ${study.privacy}`;
+  if (!FINAL_PUNCTUATION.test(text)) text += ".";
+  const sentence = capitalize(text);
+  if (!isQueued(study)) return sentence;
+
+  const parts = sentence.split(WORD);
+  return parts.map((part) => (study.behind.includes(part) ? linkTo(part) : part));
 }
 
-/** Mark the commands in a sentence from the node. */
-export const withCommands = (text) => text.split(/(p2pfl-node study \w+ \S*[^\s.,;)])/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
-
-export function nextStep({ name, state, lacks, is_analysis, awaits_approval, command: text }) {
-  if (awaits_approval) return ["To review and approve it, at each site: ", command(`p2pfl-node study show ${name}`)];
-  return [state === "paused" ? "To resume it: " : lacks ? "Too few sites can approve it: " : is_analysis ? "To end the wait: " : "To train it now: ", command(text)];
+export function nextStep(study) {
+  if (study.awaits_approval) {
+    return ["To review and approve it, at each site: ", command(`p2pfl-node study show ${study.name}`)];
+  }
+  if (study.state === "paused") return ["To resume it: ", command(study.command)];
+  if (study.lacks) return ["Too few sites can approve it: ", command(study.command)];
+  if (study.is_analysis) return ["To end the wait: ", command(study.command)];
+  return ["To train it now: ", command(study.command)];
 }
 
-/** A study's rounds, its time left, and what it waits for. */
+function activityNote(study) {
+  const isInRound = study.state === "training" && !study.stall && !study.is_analysis;
+  if (!isInRound) return note(stateSentence(study));
+
+  const activity = store.status.round_progress || store.status.underway;
+  return note(capitalize(activity));
+}
+
+function queueNote(study) {
+  const willBeQueued = study.behind.length > 0 && study.lacks > 0;
+  if (!willBeQueued) return null;
+
+  const links = [];
+  for (const name of study.behind) {
+    if (links.length > 0) links.push(", ");
+    links.push(linkTo(name));
+  }
+  return note("Once approved, it is queued behind ", links, ".");
+}
+
+/** Show a study's rounds, its time left, and what it waits for. */
 export function progress(study) {
-  const { status } = store;
-  const isTraining = study.state === "training";
-  const left = timeLeft(study);
+  const rounds = h("b", {}, roundsText(study));
+  const remaining = timeLeft(study);
   return h(
     "div",
     { class: `progress ${study.state}` },
-    h("p", { class: "rounds" }, h("b", {}, roundsText(study)), left && h("span", {}, left)),
+    h("p", { class: "rounds" }, rounds, remaining && h("span", {}, remaining)),
     study.max_rounds > 0 && bar(study.trained_rounds / study.max_rounds),
-    note(isTraining && !study.stall && !study.is_analysis ? capitalize(status.round_progress || status.underway) : stateSentence(study)),
-    study.behind.length > 0 && study.lacks > 0 && note("Once approved, it is queued behind ", study.behind.map((name, index) => [index > 0 && ", ", linkTo(name)]), "."),
+    activityNote(study),
+    queueNote(study),
     study.command && note(nextStep(study)),
   );
 }
 
-/** Problems with their remedies. `action` may return a button that replaces a remedy. */
-export const problemList = (problems, action = () => null) =>
-  problems.length > 0 &&
-  h(
-    "ul",
-    { id: "problems", "aria-label": "Problems and remedies" },
-    problems.map((problem) =>
-      h(
-        "li",
-        { key: `${problem.kind} ${problem.node} ${problem.study}`, class: problem.stops && "stops" },
-        h("h2", {}, problem.what, problem.since_s !== null && [" ", relativeTime(store.status.at - problem.since_s, "For ", ".")]),
-        action(problem) ?? [h("p", {}, problem.todo), problem.command && h("p", {}, problem.on && `On ${problem.on}: `, command(problem.command))],
-      ),
-    ),
-  );
+// --- problems ---
+
+function problemHeading(problem) {
+  if (problem.since_s === null) return h("h2", {}, problem.what);
+
+  const age = relativeTime(store.status.at - problem.since_s, { before: "For ", after: "." });
+  return h("h2", {}, problem.what, " ", age);
+}
+
+function remedy(problem) {
+  const advice = h("p", {}, problem.todo);
+  if (!problem.command) return advice;
+
+  const place = problem.on ? `On ${problem.on}: ` : "";
+  return [advice, h("p", {}, place, command(problem.command))];
+}
+
+/** List problems with their remedies. `remedyButton` may return a button that replaces a problem's remedy. */
+export function problemList(problems, remedyButton = () => null) {
+  if (problems.length === 0) return null;
+
+  const items = problems.map((problem) => {
+    const key = `${problem.kind} ${problem.node} ${problem.study}`;
+    const kind = problem.stops ? "stops" : null;
+    return h("li", { key, class: kind }, problemHeading(problem), remedyButton(problem) ?? remedy(problem));
+  });
+  return h("ul", { id: "problems", "aria-label": "Problems and remedies" }, items);
+}
