@@ -1,6 +1,7 @@
 """The web console: its static files, and the server-sent event stream that keeps it up to date."""
 
 import asyncio
+import re
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,6 +14,8 @@ from appliance.sdk.views.status import Status
 
 PAGE_DIR = Path(__file__).parent / "page"
 _CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+_INDENTATION = re.compile(rb"^ +", re.MULTILINE)
+_LEADING_COMMENT = re.compile(rb"^(//[^\n]*|/\*.*?\*/)", re.MULTILINE | re.DOTALL)
 
 DEMO_META_TAG = b'<meta name="p2pfl-demo">'
 
@@ -205,6 +208,8 @@ def page_routes(*, is_demo: bool = False) -> list[web.RouteDef]:
             continue
 
         content = file.read_bytes()
+        if file.suffix == ".js":
+            content = _minify(content)
         if is_demo and file.name == "index.html":
             content = content.replace(b"</title>", b"</title>" + DEMO_META_TAG, 1)
 
@@ -212,6 +217,12 @@ def page_routes(*, is_demo: bool = False) -> list[web.RouteDef]:
         handler = _static_handler(content, _CONTENT_TYPES[file.suffix])
         routes.append(web.get(path, handler))
     return routes
+
+
+def _minify(script: bytes) -> bytes:
+    """Remove a script's indentation, and the comments that begin a line. No string in the script may span lines."""
+    unindented = _INDENTATION.sub(b"", script)
+    return _LEADING_COMMENT.sub(b"", unindented)
 
 
 def _static_handler(content: bytes, content_type: str) -> Handler:

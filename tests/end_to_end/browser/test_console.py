@@ -204,7 +204,8 @@ async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser:
         assert "north south east" in await view.text()
 
 
-async def test_page_load_transfers_at_most_100_kilobytes(browser: Browser) -> None:
+async def test_page_load_transfers_at_most_100_kilobytes(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("appliance.node.api.console.KEEPALIVE_INTERVAL_S", 60)  # a slow machine would count keepalives
     async with open_console(browser, healthy(), models=1000) as view:
         network = await view.page.context.new_cdp_session(view.page)
         await network.send("Network.enable")

@@ -116,6 +116,14 @@ async def test_client_that_does_not_read_is_disconnected(tmp_path: Path, monkeyp
         slow.close()
 
 
+def test_no_string_in_a_script_spans_lines() -> None:
+    """Minification would change such a string."""
+    for script in console.PAGE_DIR.glob("*.js"):
+        for line in script.read_text().splitlines():
+            assert line.count("`") % 2 == 0, script
+            assert not line.endswith("\\"), script
+
+
 async def test_content_security_policy_forbids_external_resources(tmp_path: Path) -> None:
     async with served(FakeNode(), tmp_path) as port, aiohttp.ClientSession() as session:
         for path in (file.name.removesuffix("index.html") for file in console.PAGE_DIR.iterdir()):
