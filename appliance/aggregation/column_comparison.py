@@ -45,7 +45,7 @@ class ColumnComparison:
     def is_shifted(self) -> bool:
         """Whether the means are more than three standard deviations apart.
 
-        The larger of the two deviations counts, unless this site's deviation is so wide that it is itself the symptom.
+        The larger of the two deviations counts, unless this site's is over ten times wider, which suggests an error.
         A wide deviation is normal for an indicator, and for an event that occurs only at this site.
         """
         is_wide = self.std > _WIDE_SPREAD_RATIO * self.other_std
@@ -101,7 +101,7 @@ def compare_column(
     error_from_terms = 2 * relative_error * (pooled_term + between_term)
     error_from_mean = 2 * leverage * abs(offset) * mean_error
     variance_error = error_from_terms + error_from_mean
-    if variance < -variance_error:  # the total can't contain these sums
+    if variance < -variance_error:  # impossible if the pooled statistics included this site
         return compare_column(own, pooled, is_included=False, is_binary=is_binary)
 
     estimated_mean = pooled_mean - removed_ratio * offset
@@ -135,7 +135,8 @@ def is_outlying(values: ColumnComparison, logarithms: ColumnComparison | None = 
     if abs(values.other_mean) < _SCALE_RATIO * magnitude:
         return False
 
-    # One other site with too small a unit also inflates that mean, but it inflates their deviation even more.
+    # The others' mean is also far larger if one of them has too small a unit. In that case, their standard deviation
+    # grows even more than their mean, so compare the coefficients of variation.
     variation = values.std / abs(values.mean)
     other_variation = values.other_std / abs(values.other_mean)
     is_similar = other_variation < _VARIATION_TOLERANCE * min(variation, _MAX_VARIATION)

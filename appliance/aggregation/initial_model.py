@@ -1,4 +1,4 @@
-"""Turns a trainer's first result into a study's initial model, for a start, ``check`` and ``simulate`` alike."""
+"""Turns a trainer's first result into a study's initial model. A node, ``check`` and ``simulate`` all use this."""
 
 from collections.abc import Iterator
 
@@ -16,7 +16,8 @@ def initial_model_chunks(study: Study, base: Buffer | None, submitted: Buffer) -
     """Yield the initial model. ``base`` is the model that ``study.initial`` names."""
     if base is None or study.kind.sums_histograms:
         return read_chunks(submitted)
-    return with_weights_of(base, submitted)  # a program may submit its untrained model
+    # A site's own program may ignore ``base`` and submit untrained weights, so take the values from ``base``.
+    return with_weights_of(base, submitted)
 
 
 def describe_initial_model(model: Buffer, digest: Digest, fingerprint: str, outputs: TaskOutputs) -> InitialModel:

@@ -94,7 +94,8 @@ def read_layout_with_roles(model: Buffer) -> ModelLayout:
 def with_weights_of(base: Buffer, model: Buffer) -> Iterator[bytes | memoryview]:
     """Yield ``model`` in chunks, taking each tensor's values from ``base`` if it has the tensor. Raises RemoteError.
 
-    A model without a description must have the tensors of ``base``, and gets the description of ``base``.
+    ``base`` is the model that ``study.initial`` names. If ``model`` has no description, it gets the description of
+    ``base``. This function does not check that the description fits; ``read_description`` does.
     """
     layout = read_layout(model)
     base_layout = read_layout(base)

@@ -88,7 +88,9 @@ def _differences(model: Schema, study: Schema) -> Iterator[str]:
         if isinstance(model_values, tuple) and isinstance(study_values, tuple):
             yield from _name_differences(f"values of {column}", model_values, study_values, key)
         elif model_values != study_values:
-            yield f"the model encodes {column} by {_encoding(model_values)}, but the study by {_encoding(study_values)}"
+            model_encoding = _describe_encoding(model_values)
+            study_encoding = _describe_encoding(study_values)
+            yield f"the model encodes {column} by {model_encoding}, but the study by {study_encoding}"
 
     if are_tabular and model.unlisted_buckets != study.unlisted_buckets:
         if model.unlisted_buckets == 1:
@@ -114,9 +116,9 @@ def _name_differences(
     shared_keys = set(model_keys) & set(study_keys)
     problems = []
     if only_model := [name for name in model if key(name) not in shared_keys]:
-        problems.append(f"only the model has {_format(only_model)}")
+        problems.append(f"only the model has {_format_names(only_model)}")
     if only_study := [name for name in study if key(name) not in shared_keys]:
-        problems.append(f"only the study has {_format(only_study)}")
+        problems.append(f"only the study has {_format_names(only_study)}")
     if not problems and len(model) != len(study):
         problems.append("a name is repeated")
     if problems:
@@ -130,18 +132,18 @@ def _name_differences(
             start += 1
     position = f"from position {start + 1}, " if start else ""
     yield (
-        f"the {subject} are in another order: {position}the model has {_format(model[start:])}, but the study has "
-        f"{_format(study[start:])}; use the model's order"
+        f"the {subject} are in another order: {position}the model has {_format_names(model[start:])}, "
+        f"but the study has {_format_names(study[start:])}; use the model's order"
     )
 
 
-def _encoding(vocabulary: tuple[str, ...] | int) -> str:
+def _describe_encoding(vocabulary: tuple[str, ...] | int) -> str:
     if isinstance(vocabulary, int):
         return f"{vocabulary} hash buckets"
-    return f"the values {_format(vocabulary)}"
+    return f"the values {_format_names(vocabulary)}"
 
 
-def _format(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     shown = [name[:_MAX_NAME_CHARACTERS] for name in names[:_MAX_LISTED]]
     if len(names) > _MAX_LISTED:
         shown.append("...")

@@ -42,17 +42,17 @@ def site_weights(reports: Mapping[NodeName, SiteReport], settings: Aggregation) 
     return {site: min(report.samples, settings.most_samples) for site, report in reports.items()}
 
 
-def _reference(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> Norms:
-    """Return the norms of rank ``settings.attackers`` + 1, which do not exceed the largest honest norms."""
+def _reference_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> Norms:
+    """Return the largest norms after ignoring possible attackers. They do not exceed the largest honest norms."""
     parameter_norms = [report.norms.parameters for report in reports.values()]
     statistic_norms = [report.norms.batch_norm for report in reports.values()]
     return Norms(parameters=_robust_max(parameter_norms, settings), batch_norm=_robust_max(statistic_norms, settings))
 
 
-def _limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
+def _site_limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
     """Return each site's limits. The largest sites take more steps per round, so their limits grow with the weight."""
     weights = site_weights(reports, settings)
-    reference = _reference(reports, settings)
+    reference = _reference_norms(reports, settings)
     reference_weight = _robust_max(weights.values(), settings)
 
     limits = {}
@@ -69,9 +69,9 @@ def _limits(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> di
 
 def allowed_norms(reports: Mapping[NodeName, SiteReport], settings: Aggregation) -> dict[NodeName, Norms]:
     """Return the norms that each site's update may have: the reported norms, unless they exceed the site's limits."""
-    reference = _reference(reports, settings)
+    reference = _reference_norms(reports, settings)
     allowed = {}
-    for site, limits in _limits(reports, settings).items():
+    for site, limits in _site_limits(reports, settings).items():
         reported = reports[site].norms
         allowed[site] = Norms(
             parameters=_allowed_norm(reported.parameters, reference.parameters, limits.parameters),
@@ -105,7 +105,7 @@ def with_min_limits(
     retained: dict[NodeName, Norms] = {}
     for round_reports in earlier:
         allowed = allowed_norms(round_reports, settings)
-        for site, limits in _limits(round_reports, settings).items():
+        for site, limits in _site_limits(round_reports, settings).items():
             retained[site] = Norms(
                 parameters=min(limits.parameters, RETAINED_SLACK * allowed[site].parameters, MAX_NORM),
                 batch_norm=min(limits.batch_norm, RETAINED_SLACK * allowed[site].batch_norm, MAX_NORM),

@@ -18,13 +18,13 @@ class ColumnMapping:
     Attributes:
         decimal, date_format: the site's settings for ambiguous numbers and dates; empty if not set.
         sheet: the name of a workbook's sheet; empty for the first sheet.
-        is_legacy: whether to read as version 0.3 does, for a study that has recorded no later rules.
+        is_legacy: whether to read values as release 0.3 does. A study keeps the reading rules that it started with.
     """
 
     def __init__(self, data: Data | None = None) -> None:
         self.has_dataset = data is not None
         self.is_legacy = False
-        self._optional = frozenset[str]()
+        self._optional_columns = frozenset[str]()
 
         self.sheet = ""
         self.decimal = ""
@@ -41,11 +41,13 @@ class ColumnMapping:
         self._site_names = {normalize_value(name): local for name, local in columns.items()}
         self._study_names = {normalize_value(str(local)): name for name, local in columns.items() if local}
 
-        self._exact = {normalize_value(name): codes for name, codes in values.items()}
-        self._values: dict[str, dict[str, str]] = {}
-        for name, codes in self._exact.items():
-            self._values[name] = {normalize_value(code): str(study_value) for code, study_value in codes.items()}
-        self._codes = {name: CodeList(codes) for name, codes in self._values.items()}
+        self._values_by_spelling = {normalize_value(name): codes for name, codes in values.items()}
+        self._values_by_code: dict[str, dict[str, str]] = {}
+        for name, codes in self._values_by_spelling.items():
+            self._values_by_code[name] = {
+                normalize_value(code): str(study_value) for code, study_value in codes.items()
+            }
+        self._codes = {name: CodeList(codes) for name, codes in self._values_by_code.items()}
 
     def with_rules(self, *, is_legacy: bool) -> "ColumnMapping":
         """Return a copy with the reading rules of a study."""
@@ -56,12 +58,12 @@ class ColumnMapping:
     def with_optional(self, columns: Iterable[str]) -> "ColumnMapping":
         """Return a copy for a study that lets a file lack these columns."""
         result = copy.copy(self)
-        result._optional = frozenset(columns)
+        result._optional_columns = frozenset(columns)
         return result
 
     def may_lack(self, column: str) -> bool:
         """Return whether a file may lack a study column: the column is optional, and node.toml does not map it."""
-        return column in self._optional and normalize_value(column) not in self._site_names
+        return column in self._optional_columns and normalize_value(column) not in self._site_names
 
     def site_name(self, column: str) -> str | None:
         """Return this site's name for a study column, or None if node.toml declares the column absent."""
@@ -74,21 +76,21 @@ class ColumnMapping:
 
     def value_map(self, column: str) -> Mapping[str, str]:
         """Return the mapping from this site's normalized codes in a column to the study's values."""
-        return self._values.get(normalize_value(column), {})
+        return self._values_by_code.get(normalize_value(column), {})
 
     def translate(self, column: str, cells: list[str]) -> list[str | None]:
         """Return the study's value for each cell of a column; None for a cell that is not mapped."""
         key = normalize_value(column)
-        if key not in self._values:
+        if key not in self._values_by_code:
             return [None] * len(cells)
 
-        exact = {} if self.is_legacy else self._exact[key]
+        exact = {} if self.is_legacy else self._values_by_spelling[key]
         translated: list[str | None] = [None] * len(cells)
         for index, cell in enumerate(cells):
             code = self._codes[key].find(normalize_value(cell))
             if code is not None:
                 # An entry with the cell's exact spelling takes precedence.
-                value = exact.get(cell.strip(), self._values[key][code])
+                value = exact.get(cell.strip(), self._values_by_code[key][code])
                 translated[index] = str(value)
         return translated
 
@@ -99,7 +101,7 @@ class ColumnMapping:
             if local and name != skipped and not has_column(str(local)):
                 yield escape_unprintable(f"columns.{name} in node.toml has no effect: the table has no column {local}")
 
-        for name in self._values:
+        for name in self._values_by_code:
             if name == skipped or name in self._site_names:
                 continue
             if name in self._study_names:

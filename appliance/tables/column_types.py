@@ -28,7 +28,7 @@ def is_number(dtype: pa.DataType) -> bool:
     return bool(pa.types.is_integer(dtype) or pa.types.is_floating(dtype) or pa.types.is_decimal(dtype))
 
 
-def decoded(column: pa.ChunkedArray) -> pa.ChunkedArray:
+def decode_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Return a column without dictionary encoding."""
     if pa.types.is_dictionary(column.type):
         return column.cast(column.type.value_type)
@@ -44,7 +44,7 @@ def as_text(column: pa.ChunkedArray) -> pa.ChunkedArray | None:
         return pa.chunked_array([texts], pa.string())
 
     try:
-        return decoded(column).cast(pa.string())
+        return decode_dictionary(column).cast(pa.string())
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
         return None
 

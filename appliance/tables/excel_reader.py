@@ -24,7 +24,12 @@ class ExcelFile(TableFile):
     """
 
     def __init__(self, path: Path, mapping: ColumnMapping, expected: Collection[str] | None = None) -> None:
-        """See ``open_table``. With ``expected``, ``read`` gives only text: a column's type depends on all its cells."""
+        """Load the sheet that ``mapping`` names.
+
+        Args:
+            expected: column names that identify the header. If they are given, no row may affect how another row is
+                read. ``read`` then returns only text, because an inferred type depends on all cells of a column.
+        """
         super().__init__(path)
         self._infers_types = expected is None
         sheet = load_sheet(path, mapping.sheet)
@@ -47,11 +52,11 @@ class ExcelFile(TableFile):
         self.rows = rows[header + 1 :]
         self._row_numbers = sheet.row_numbers[header + 1 :]
         # With ``expected``, no row may affect how another is read.
-        self._unmerge(sheet, header, fills=expected is None and not mapping.is_legacy)
+        self._unmerge(sheet, header, fill_down=expected is None and not mapping.is_legacy)
         self.likely_numeric = numeric_positions(texts[header + 1 :])
 
-    def _unmerge(self, sheet: Sheet, header: int, *, fills: bool) -> None:
-        """With ``fills``, copy a value that is merged down a column to its rows. Warn of all other merged cells."""
+    def _unmerge(self, sheet: Sheet, header: int, *, fill_down: bool) -> None:
+        """With ``fill_down``, copy each vertically merged value to its rows. Warn of all other merged cells."""
         unfilled = []
         for rows, columns in sheet.merged:
             top = rows[0]
@@ -60,7 +65,7 @@ class ExcelFile(TableFile):
             if top <= header or value == "":
                 continue
 
-            if fills and len(columns) == 1:
+            if fill_down and len(columns) == 1:
                 for index in rows:
                     row = sheet.rows[index]
                     if any(cell != "" for cell in row):
@@ -117,7 +122,7 @@ def _to_array(cells: Sequence[object], to_text: Callable[[object], str]) -> pa.A
         integers = [int(value) if isinstance(value, float) else value for value in values]
         return pa.array(integers, pa.int64())
 
-    if types == {datetime.date, datetime.datetime}:  # the reader gives a date for midnight
+    if types == {datetime.date, datetime.datetime}:  # calamine returns a timestamp at midnight as a date
         midnight = datetime.time()
         for row, value in enumerate(values):
             if type(value) is datetime.date:

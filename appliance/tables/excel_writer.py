@@ -26,6 +26,7 @@ _MAX_SHEET_ROWS = 2**20
 _MAX_SHEET_COLUMNS = 2**14
 _MAX_CELL_CHARS = 2**15 - 1
 _MAX_CELL_DIGITS = 15
+_SCIENTIFIC_NOTATION = -1
 _DATE_FORMATS = {
     datetime.date: "yyyy-mm-dd",
     datetime.datetime: "yyyy-mm-dd hh:mm:ss",
@@ -34,8 +35,8 @@ _DATE_FORMATS = {
 }
 
 
-class _Form(NamedTuple):
-    """How a number is written. ``decimals`` is -1 if it has an exponent."""
+class _NumberForm(NamedTuple):
+    """How a number is written. ``decimals`` is ``_SCIENTIFIC_NOTATION`` if it has an exponent."""
 
     decimals: int
     ends_in_zero: bool
@@ -116,10 +117,10 @@ def _number_columns(file: CsvFile) -> dict[int, int]:
 
     Codes such as 007 or 250.10 next to 250.1 stay text, and so does 38.000 if its mark may separate thousands.
     """
-    forms_by_column = {index: set[_Form | None]() for index in file.likely_numeric}
+    forms_by_column = {index: set[_NumberForm | None]() for index in file.likely_numeric}
     for batch in file.batches():
         for index, forms in forms_by_column.items():
-            if None in forms:
+            if None in forms:  # a cell is not a plain number, so the column stays text
                 continue
             for cell in batch.column(index).unique().to_pylist():
                 if re.search(r"\d", cell):
@@ -133,7 +134,7 @@ def _number_columns(file: CsvFile) -> dict[int, int]:
     return decimals_by_column
 
 
-def _fixed_decimals(forms: Collection[_Form | None], *, is_default_mark: bool) -> int | None:
+def _fixed_decimals(forms: Collection[_NumberForm | None], *, is_default_mark: bool) -> int | None:
     """Return the decimals to show in a column with these forms; 0 for no fixed number, None if it must stay text."""
     if None in forms:
         return None
@@ -155,7 +156,7 @@ def _fixed_decimals(forms: Collection[_Form | None], *, is_default_mark: bool) -
     return None
 
 
-def _number_form(cell: str, mark: str) -> _Form | None:
+def _number_form(cell: str, mark: str) -> _NumberForm | None:
     """Return how a number is written; None unless it is a plain number whose digits a sheet holds."""
     plain_number = rf"-?(0|[1-9]\d{{0,14}})(?:[{mark}](\d+))?([eE]-\d\d?|e\+\d\d)?"
     match = re.fullmatch(plain_number, cell, re.ASCII)
@@ -169,8 +170,8 @@ def _number_form(cell: str, mark: str) -> _Form | None:
 
     whole, fraction, exponent = match.groups(default="")
     if exponent:
-        return _Form(decimals=-1, ends_in_zero=False, may_be_thousands=False)
-    return _Form(
+        return _NumberForm(decimals=_SCIENTIFIC_NOTATION, ends_in_zero=False, may_be_thousands=False)
+    return _NumberForm(
         decimals=len(fraction),
         ends_in_zero=fraction.endswith("0"),
         may_be_thousands=len(fraction) == 3 and len(whole) <= 3 and whole != "0",
@@ -185,7 +186,7 @@ def _write_cell(sheet: "Worksheet", position: tuple[int, int], cell: object, for
         return
 
     row, column = position
-    is_early_date = isinstance(cell, datetime.date) and cell.year <= 1900
+    is_early_date = isinstance(cell, datetime.date) and cell.year <= 1900  # Excel's calendar starts in 1900
     if isinstance(cell, bool):
         sheet.write_boolean(row, column, cell)
     elif isinstance(cell, float) and math.isfinite(cell):

@@ -62,6 +62,7 @@ def open_table(path: Path, mapping: ColumnMapping, expected: Collection[str] | N
     Args:
         expected: column names that identify the header. If given, the format is not inferred from the rows below it.
     """
+    # An empty unit is inferred from the file's timestamps, which would let one row affect the others.
     int96_unit = "" if expected is None else "us"
     if path.is_dir():
         return ParquetFolder(path, int96_unit)

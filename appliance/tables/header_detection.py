@@ -25,7 +25,8 @@ def find_header(records: Sequence[Sequence[str]]) -> int:
 
     width, _ = widths.most_common(1)[0]
     last_width = len(records[-1])
-    if last_width > width and widths[last_width] > 1:  # more lines of "key,value" than rows
+    if last_width > width and widths[last_width] > 1:
+        # Narrow lines above the table, such as "key,value", outnumber the table's own rows.
         width = last_width
 
     if width == 2 and len(records[0]) == 2:
@@ -35,6 +36,7 @@ def find_header(records: Sequence[Sequence[str]]) -> int:
 
     filled = [len(_filled_cells(values)) for values in records]
     for index, values in enumerate(records):
+        # The candidate is the first record of full width with over half as many values as the fullest record.
         if len(values) == width and 2 * filled[index] > max(filled):
             if index > 0 and _is_header(records, index):
                 return index
@@ -71,7 +73,8 @@ def _is_header(records: Sequence[Sequence[str]], index: int) -> bool:
     if follows_gap:
         return 2 * len(values) < len(cells)
 
-    # A first line that names every numeric column is a header with unnamed columns, and this record has codes there.
+    # If the first line names every numeric column, it is the header, although it leaves other columns unnamed. This
+    # record is then a row of data that has text codes in the numeric columns.
     numeric = _numeric_below(records, index)
     words = [cell for cell in _filled_cells(above) if not _is_number_or_date(cell) and not cell.endswith(":")]
     is_header_above = len(words) > 1 and all(above[column] in words for column in numeric)

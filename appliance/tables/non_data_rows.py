@@ -147,7 +147,7 @@ def _leave_out_notes(file: TableFile, first: pa.ChunkedArray, others_blank: list
     if not rows or rows[0] == 0:
         return
 
-    # In a table of two columns, such a row is more likely a name with a missing value, unless a gap precedes it.
+    # With two columns, a lone first cell is more likely data with a missing value, unless a gap precedes its row.
     follows_gap = not is_data[rows[0] - 1]
     if len(file.names) > 2 or follows_gap:
         _leave_out(file, "below the table", rows, cells, is_data)

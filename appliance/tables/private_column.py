@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping
-from appliance.tables.column_types import decoded, is_number, is_text, matches
+from appliance.tables.column_types import decode_dictionary, is_number, is_text, matches
 from appliance.tables.date_parsing import has_format, is_numeric_format, looks_like_date, parse_day
 from appliance.tables.number_parsing import TRAILING_PLUS, NotANumberError, number_readings
 from appliance.tables.numeric_column import THOUSANDS, NumericColumn, require_text
@@ -49,14 +49,14 @@ class PrivateColumn(NumericColumn):
 
     def __init__(self, name: str, column: pa.ChunkedArray, mapping: ColumnMapping, default: str, typed: Mask) -> None:
         """``default`` is the file format's decimal mark, if any. ``typed`` marks text made from a number or a date."""
-        column = decoded(column)
+        column = decode_dictionary(column)
         has_text = is_text(column.type)
         # The base class would infer the format of text from all rows, so it gets neither text nor the mapping.
         typed_column = pa.chunked_array([], pa.null()) if has_text else column
         super().__init__(name, typed_column, ColumnMapping())
 
         self._mapping = mapping
-        self._default = default
+        self._default_decimal = default
         self._numeric_format = mapping.date_format if is_numeric_format(mapping.date_format) else ""
         self.problems: list[tuple[Mask, _Cell]] = []
 
@@ -79,16 +79,16 @@ class PrivateColumn(NumericColumn):
         """Read a column of dates, durations or booleans, of which node.toml maps some to other values."""
         self._set_aside_mapped(column)
         stored = self._convert(pa.float64()).cast(pa.string())
-        text = pc.coalesce(self._mapped, stored, "")
+        text = pc.coalesce(self._mapped_cells, stored, "")
 
         # The text has the mapped values, so no setting must apply to it again.
-        self._mapped = None
+        self._mapped_cells = None
         self._codes = {}
         self._number_codes = {}
         self._numeric_format = ""
         self._read_cells(text, typed=np.ones(len(column), bool))
 
-        # Stored dates are bare numbers in the text, so drop the comparison of units.
+        # Keep only the invalid cells. A conflict of units would be false, because dates are bare numbers in the text.
         del self.problems[1:]
 
     def _read_cells(self, text: pa.ChunkedArray, typed: Mask) -> None:
@@ -116,7 +116,7 @@ class PrivateColumn(NumericColumn):
         if has_missing and dash_may_be_zero and matches(text, _UNPADDED_DASH).any():
             self.warnings.append(f"has dashes, which are read as missing; {self._dash_remedy}")
 
-        if self._default and not self._mapping.decimal:
+        if self._default_decimal and not self._mapping.decimal:
             is_number_unit = ~np.isin(units, (_DAYS, _ANY_UNIT))
             is_number_cell = is_number_unit[unit_codes]
             is_marked = matches(text, r"\d\.\d") & ~is_invalid & is_number_cell[indices]
@@ -155,7 +155,7 @@ class PrivateColumn(NumericColumn):
         if self._codes or self._numeric_format:
             return np.zeros(len(text), bool)
 
-        known_mark = self._mapping.decimal or self._default
+        known_mark = self._mapping.decimal or self._default_decimal
         mark = known_mark or "."
         is_plain = matches(text, rf"^-?\d+([{mark}]\d+)?([eE][+-]?\d\d?)?$")
         if known_mark:
@@ -166,7 +166,7 @@ class PrivateColumn(NumericColumn):
         """Read one cell. A code in node.toml applies if it matches the cell's text, or else the cell's number."""
         text = cell.strip()
         if self._codes:
-            may_be_code = text in self._codes or not THOUSANDS.fullmatch(text)  # 9.000 need not be the code 9
+            may_be_code = text in self._codes or not THOUSANDS.fullmatch(text)  # 9.000 may mean 9000, not the code 9
             if may_be_code:
                 (mapped,) = self._mapping.translate(self._name, [cell])
                 if mapped is not None:
@@ -207,7 +207,7 @@ class PrivateColumn(NumericColumn):
                 return self._choose_reading(text, readings, unit, decimal)
 
         if not (is_date or looks_like_date(text)):
-            remedy = f"if that is a code, {_SETTING}, set {self._as_missing(text)}"
+            remedy = f"if that is a code, {_SETTING}, set {self._missing_value_setting(text)}"
             return _Cell(problem=f"is not a number: {text[:40]!r}; {remedy}")
 
         try:
@@ -224,14 +224,14 @@ class PrivateColumn(NumericColumn):
     def _choose_reading(self, text: str, readings: dict[str, str], unit: str, decimal: str) -> _Cell:
         """Choose among a number's readings by the declared decimal mark, or else by the file format's default."""
         is_ambiguous = not decimal and len(set(readings.values())) > 1
-        default_applies = self._default != "" and self._default in text and unit in {"", "%"}
+        default_applies = self._default_decimal != "" and self._default_decimal in text and unit in {"", "%"}
         if is_ambiguous and not default_applies:
             choices = ", or ".join(f'decimal = "{mark}" for {float(number):g}' for mark, number in readings.items())
             problem = f"has {text[:40]!r}, which needs a declared decimal mark; {_SETTING}, set {choices}"
             return _Cell(problem=problem, needs_format=True)
 
         fitting_mark = next(iter(readings))
-        mark = decimal or self._default or fitting_mark
+        mark = decimal or self._default_decimal or fitting_mark
         if mark not in readings:
             remedy = f'correct the value, or {_SETTING}, set decimal = "{fitting_mark}"'
             return _Cell(problem=f'has {text[:40]!r}, but the decimal mark is "{mark}"; {remedy}', needs_format=True)
@@ -271,17 +271,17 @@ class PrivateColumn(NumericColumn):
         first_row = int(rows.argmax())
         value = text[first_row].as_py().strip()[:40]
         if self.is_days:
-            problem = f"has {value!r} among dates; correct it, or {_SETTING}, set {self._as_missing(value)}"
+            problem = f"has {value!r} among dates; correct it, or {_SETTING}, set {self._missing_value_setting(value)}"
         elif self._numeric_format and has_format(value, self._numeric_format):
             problem = f"has {value!r}, which date_format makes a date; write dates as 2024-03-17, and remove that key"
         else:
             problem = f"has {value!r} among values in another unit; write all values in one unit"
         return rows, _Cell(problem=problem)
 
-    def _as_missing(self, code: str) -> str:
+    def _missing_value_setting(self, code: str) -> str:
         """Return the line of node.toml that maps a code to a missing value."""
         return escape_unprintable(f'values."{self._name}" = {{ "{code[:40]}" = "" }}')
 
     @property
     def _dash_remedy(self) -> str:
-        return f'{_SETTING}, set {self._as_missing("-")} or {{ "-" = 0 }}'
+        return f'{_SETTING}, set {self._missing_value_setting("-")} or {{ "-" = 0 }}'

@@ -52,14 +52,14 @@ class PrivateCsvFile(CsvFile):
         has_bom = head.startswith("\ufeff".encode(self._codec))
         self.encoding = TextEncoding(name=self._codec, has_quotes=True, has_bom=has_bom)
 
-        self._legacy_lines = set[int]()
-        self._positions = array("q")
+        self._cp1252_lines = set[int]()
+        self._line_numbers = array("q")
         self._block_bytes = BLOCK_BYTES
         header_line = self._read_header(expected)
         self._content = self._copy_rows(header_line)
 
-        # What the first rows show serves only warnings and the output of predictions.
-        sample_rows = range(min(SAMPLE_RECORDS, len(self._positions)))
+        # These two guesses depend on the first rows. They affect only warnings and how predictions are written.
+        sample_rows = range(min(SAMPLE_RECORDS, len(self._line_numbers)))
         first_rows = list(self.cells(sample_rows).values())
         self.likely_numeric = numeric_positions(first_rows)
         self.decimal_mark = self._guess_decimal_mark(first_rows)
@@ -79,7 +79,7 @@ class PrivateCsvFile(CsvFile):
     def _decode_cp1252(self, line: int, text: str) -> str:
         """Decode a line's bytes again as Windows-1252, and record that the line needed it."""
         text = text.encode(errors="surrogateescape").decode("cp1252", "replace")
-        self._legacy_lines.add(line)
+        self._cp1252_lines.add(line)
         if self.encoding.ambiguous_line is None and not self.encoding.has_bom:
             ambiguous_line = line if is_ambiguous_in_cp1252(text) else None
             self.encoding = TextEncoding(name="cp1252", has_quotes=True, ambiguous_line=ambiguous_line)
@@ -131,10 +131,11 @@ class PrivateCsvFile(CsvFile):
             if "\0" in text:
                 self.invalid_lines[_NOT_UTF_8].append(line)
             elif num_values == width and text.strip("\r\n"):
-                if self._legacy_lines and self._legacy_lines.intersection(range(line, last_line + 1)):
-                    self.legacy_rows.append(len(self._positions))
-                self._positions.append(line)
+                if self._cp1252_lines and self._cp1252_lines.intersection(range(line, last_line + 1)):
+                    self.legacy_rows.append(len(self._line_numbers))
+                self._line_numbers.append(line)
                 row_bytes = sink.write(text.encode())
+                # PyArrow reads the copy in blocks, and a row must fit into a block.
                 self._block_bytes = max(self._block_bytes, 2 * row_bytes)
             elif text.strip():
                 values = next(csv.reader([text], delimiter=self.separator))
@@ -175,7 +176,7 @@ class PrivateCsvFile(CsvFile):
                 yield line, line, text, text.count(self.separator) + 1
             else:
                 following_lines = iter(take, "")
-                values = self._parse(chain([text], following_lines))
+                values = self._parse_record(chain([text], following_lines))
                 if values is None:
                     # Only the first line is invalid. The lines that its quote has consumed are read again.
                     self.invalid_lines[_UNCLOSED_QUOTE].append(line)
@@ -197,9 +198,9 @@ class PrivateCsvFile(CsvFile):
         spaced_quote = rf'(^|[{self.separator}]) +"'
         if not re.search(spaced_quote, lines[0]):
             return False
-        return values != self._parse(iter(lines), skip_spaces=True)
+        return values != self._parse_record(iter(lines), skip_spaces=True)
 
-    def _parse(self, lines: Iterator[str], *, skip_spaces: bool = False) -> list[str] | None:
+    def _parse_record(self, lines: Iterator[str], *, skip_spaces: bool = False) -> list[str] | None:
         """Return the values of the first record in ``lines``, or None if its quotes are invalid."""
         try:
             reader = csv.reader(lines, delimiter=self.separator, strict=True, skipinitialspace=skip_spaces)
@@ -241,4 +242,4 @@ class PrivateCsvFile(CsvFile):
 
     def positions(self, rows: Sequence[int]) -> list[int]:
         """See ``TableFile.positions``."""
-        return [self._positions[row] for row in rows]
+        return [self._line_numbers[row] for row in rows]

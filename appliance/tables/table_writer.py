@@ -26,7 +26,7 @@ from appliance.tables.text_encoding import encoding_error
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 _BINARY_SUFFIXES = (".parquet", ".xlsx")
 _TAB_SUFFIXES = (".tsv", ".tab")
-_UNWRITTEN_SUFFIXES = re.compile(
+_UNSUPPORTED_SUFFIXES = re.compile(
     r"\.(xls[bm]?|ods|jsonl?|ndjson|xml|html?|feather|arrow|ipc|orc|avro|pq|parq|h5|hdf5|pkl|pickle|npy|npz|sav|dta|xpt"
     r"|sas7bdat|rds|rda|rdata|db|sqlite3?|zip|xz|lzma|lz4|br|7z|tar|tgz|rar)"
 )
@@ -46,9 +46,9 @@ def check_target(source: Path, target: Path) -> None:
         if is_inside_source or target.samefile(source):
             raise OperatorError(f"{target} would change the input {source}; choose another --out")
 
-    suffix, compression = _suffixes(target)
+    suffix, compression = _format_and_compression(target)
     is_compressed_binary = compression is not None and suffix in _BINARY_SUFFIXES
-    if _UNWRITTEN_SUFFIXES.fullmatch(suffix) or is_compressed_binary:
+    if _UNSUPPORTED_SUFFIXES.fullmatch(suffix) or is_compressed_binary:
         raise OperatorError(f"{target}: the name must end in .csv, .tsv, .csv.gz, .parquet or .xlsx")
 
 
@@ -62,7 +62,7 @@ def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array
     extra = pa.table({name: column.take(rows) for name, column in extra_columns.items()})
 
     file = table.file
-    suffix, _ = _suffixes(target)
+    suffix, _ = _format_and_compression(target)
     if suffix in _BINARY_SUFFIXES and file.encoding.ambiguous_line is not None:
         raise encoding_error(f"{file.path}: line {file.encoding.ambiguous_line}")
     if suffix != ".parquet" and isinstance(file, ParquetFile | ParquetFolder):
@@ -105,7 +105,7 @@ def _reject_periods(file: TableFile) -> None:
             )
 
 
-def _suffixes(path: Path) -> tuple[str, str | None]:
+def _format_and_compression(path: Path) -> tuple[str, str | None]:
     """Return the suffix that names a file's format, and its compression or None: (".csv", "gzip") for a.csv.gz."""
     compression = _COMPRESSIONS.get(path.suffix.lower())
     uncompressed = Path(path.stem) if compression else path
@@ -125,7 +125,7 @@ def _choose_separator(file: TableFile, suffix: str) -> str:
     if suffix in _TAB_SUFFIXES:
         return "\t"
 
-    input_suffix, _ = _suffixes(file.path)
+    input_suffix, _ = _format_and_compression(file.path)
     if suffix == ".csv" and input_suffix in _TAB_SUFFIXES:
         return ","
     if not isinstance(file, CsvFile):
@@ -137,7 +137,7 @@ def _choose_separator(file: TableFile, suffix: str) -> str:
 
 def _write_csv(file: TableFile, extra: pa.Table, path: Path, target: Path) -> None:
     """Write to ``path``, in the input's dialect and with the format and compression that the name ``target`` gives."""
-    suffix, compression = _suffixes(target)
+    suffix, compression = _format_and_compression(target)
     separator = _choose_separator(file, suffix)
     line_end = "\n"
     mark = "."

@@ -34,7 +34,7 @@ _MAX_FOOTER_ROWS = 20
 _MANY_TERMS = 5
 """Fewer different numbers may add up by chance."""
 _MIN_CONFIRMED = 0.8
-"""Unless this fraction of the labelled rows add up, the labels are values, and any row that adds up does by chance."""
+"""The fraction of the labelled rows that must add up. If fewer do, the labels are taken to be ordinary values."""
 Mask = NDArray[np.bool_]
 Floats = NDArray[np.float64]
 
@@ -88,7 +88,7 @@ def find_totals(
         probed_columns = [column for index, column in probe.items() if index in file.likely_numeric]
         probed = _Sums(file, probed_columns, is_data, candidates, mapping)
         last = len(candidates.rows) - 1
-        match = probed.compare(last, [probed.before[last]], or_mean=False)
+        match = probed.compare(last, [probed.ranges_above[last]], or_mean=False)
         if match.terms < 2:
             return [], []
 
@@ -240,8 +240,8 @@ class _Sums:
     terms: the non-zero values that differ from the previous one. A multiple of a fixed price thus is a sum of one term.
 
     Attributes:
-        own: [candidates, 3, columns]: each candidate as a range of one row.
-        before: [candidates + 1, 3, columns]: the range above each candidate, and finally the range of all rows.
+        row_ranges: [candidates, 3, columns]: each candidate as a range of one row.
+        ranges_above: [candidates + 1, 3, columns]: the range above each candidate, and finally the range of all rows.
         has_large_value: for each candidate, whether it has a larger magnitude in some column than all non-candidates.
     """
 
@@ -258,18 +258,18 @@ class _Sums:
         is_candidate[rows] = True
         mark = file.default_decimal or file.decimal_mark
 
-        own = []
-        before = []
+        row_ranges = []
+        ranges_above = []
         spreads = []
         self.has_large_value = np.zeros(len(rows), bool)
         for column in columns:
-            values = _numbers(column, is_data, is_candidate, mapping, mark)
+            values = _parse_numbers(column, is_data, is_candidate, mapping, mark)
             is_present = is_data & np.isfinite(values)
             values = np.where(is_present, values, 0)
 
             summands = (values, is_present, _find_terms(values))
-            own.append([summand[rows] for summand in summands])
-            before.append([_sums_above(summand, rows) for summand in summands])
+            row_ranges.append([summand[rows] for summand in summands])
+            ranges_above.append([_sums_above(summand, rows) for summand in summands])
 
             others = values[is_present & ~is_candidate]
             with np.errstate(all="ignore"):
@@ -279,13 +279,13 @@ class _Sums:
             self.has_large_value |= np.abs(values[rows]) > largest_other
 
         # Reshaped, so that the arrays have three axes even without columns.
-        self.own: Floats = np.reshape(own, (-1, 3, len(rows))).T
-        self.before: Floats = np.reshape(before, (-1, 3, len(rows) + 1)).T
+        self.row_ranges: Floats = np.reshape(row_ranges, (-1, 3, len(rows))).T
+        self.ranges_above: Floats = np.reshape(ranges_above, (-1, 3, len(rows) + 1)).T
         self._spreads = np.array(spreads)
 
     def compare(self, index: int, ranges: list[Floats], *, or_mean: bool) -> _Match:
         """Return a candidate's best match with the sums of one of ``ranges``. With ``or_mean``, means match too."""
-        value, own_count, _ = self.own[index]  # each [columns]
+        value, own_count, _ = self.row_ranges[index]  # each [columns]
         total, count, terms = np.stack(ranges, axis=1)  # each [ranges, columns]
         step = np.array([_last_digit_value(number) for number in value])
         size = np.abs(value)
@@ -340,7 +340,9 @@ def _last_digit_value(number: float) -> float:
     return 10.0 ** -len(decimals)
 
 
-def _numbers(column: pa.ChunkedArray, is_data: Mask, is_candidate: Mask, mapping: ColumnMapping, mark: str) -> Floats:
+def _parse_numbers(
+    column: pa.ChunkedArray, is_data: Mask, is_candidate: Mask, mapping: ColumnMapping, mark: str
+) -> Floats:
     """Return a column's numbers, with NaN for other cells. ``mark`` is the decimal mark if nothing else shows one."""
     text = as_text(column) if is_text(column.type) else None
     if text:
@@ -351,7 +353,7 @@ def _numbers(column: pa.ChunkedArray, is_data: Mask, is_candidate: Mask, mapping
 
     try:
         numeric = NumericColumn(name="", column=column, mapping=mapping)
-        numeric.choose_decimal(shown={mark}, default="")
+        numeric.choose_decimal(table_marks={mark}, default="")
         if not numeric.is_days:
             return numeric.to_numpy(pa.float64())
     except NotANumberError:
@@ -359,7 +361,7 @@ def _numbers(column: pa.ChunkedArray, is_data: Mask, is_candidate: Mask, mapping
             is_plain = pc.match_substring_regex(column, _WITHOUT_WORDS)
             plain = pc.if_else(is_plain, column, None)
             if plain.null_count > column.null_count:
-                return _numbers(plain, is_data, is_candidate, mapping, mark)
+                return _parse_numbers(plain, is_data, is_candidate, mapping, mark)
     except UnsupportedTypeError:
         pass
     return np.full(len(is_data), np.nan)
@@ -367,9 +369,9 @@ def _numbers(column: pa.ChunkedArray, is_data: Mask, is_candidate: Mask, mapping
 
 def _classify(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
     """Return masks of the candidates that are totals, and of the candidates that may be."""
-    is_total, is_doubtful = _with_subtotals(candidates, sums)
+    is_total, is_doubtful = _find_subtotals(candidates, sums)
     if not is_total.any():
-        is_total, is_doubtful_edge = _at_edges(candidates, sums)
+        is_total, is_doubtful_edge = _find_edge_totals(candidates, sums)
         is_doubtful |= is_doubtful_edge
 
     is_labelled = candidates.has_label & ~candidates.is_category
@@ -386,8 +388,8 @@ def _classify(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
     return is_total, is_doubtful
 
 
-def _at_edges(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
-    """Return masks of the first and last candidates that are totals of the whole table, and that may be."""
+def _find_edge_totals(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
+    """Return masks of the certain and of the possible totals of the whole table, in its first row and its footer."""
     is_total = np.zeros(len(candidates.rows), bool)
     is_doubtful = np.zeros(len(candidates.rows), bool)
     is_labelled = candidates.has_label & ~candidates.is_category
@@ -432,22 +434,22 @@ def _at_edges(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
 
 def _range_above(sums: _Sums, index: int, *, without: Mask) -> Floats:
     """Return the range of the rows above a candidate, except the candidates in the mask ``without``."""
-    earlier = sums.own[:index]
+    earlier = sums.row_ranges[:index]
     excluded = earlier[without[:index]].sum(axis=0)
-    remaining: Floats = sums.before[index] - excluded
+    remaining: Floats = sums.ranges_above[index] - excluded
     return remaining
 
 
 def _range_below_first(sums: _Sums, *, without: Mask) -> Floats:
     """Return the range of the rows below the first row, except the candidates in the mask ``without``."""
-    later = sums.own[1:]
+    later = sums.row_ranges[1:]
     excluded = later[without[1:]].sum(axis=0)
-    remaining: Floats = sums.before[-1] - sums.own[0] - excluded
+    remaining: Floats = sums.ranges_above[-1] - sums.row_ranges[0] - excluded
     return remaining
 
 
-def _with_subtotals(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
-    """Return masks of the candidates that are totals, and that may be. Without subtotals, the first mask is all False.
+def _find_subtotals(candidates: _Candidates, sums: _Sums) -> tuple[Mask, Mask]:
+    """Return masks of the certain and of the possible totals. No total is certain unless the table has subtotals.
 
     A row inside a table may add up by chance, so the rows are evaluated together.
     """
@@ -490,20 +492,20 @@ def _match_subtotals(candidates: _Candidates, sums: _Sums, is_suspect: Mask) -> 
     """
     terms = np.zeros(len(candidates.rows), np.int64)
     has_grand_total = False
-    unlabelled = sums.before[-1] - sums.own[candidates.has_label].sum(axis=0)
+    unlabelled = sums.ranges_above[-1] - sums.row_ranges[candidates.has_label].sum(axis=0)
     table_end = len(candidates.rows)
     label_indices = np.append(np.flatnonzero(candidates.has_label), table_end)
     earlier_totals = np.zeros_like(unlabelled)
     starts = [np.zeros_like(unlabelled)]  # the data above the table's start, and above each total so far
 
     for index in np.flatnonzero(is_suspect | candidates.is_footer).tolist():
-        above = sums.before[index] - earlier_totals
+        above = sums.ranges_above[index] - earlier_totals
         ranges = [above]
         ranges += [above - start for start in starts[-_MAX_NESTED_SUBTOTALS:]]  # subtotals may be nested
         may_be_mean = False
         if candidates.has_label[index]:  # a total may also stand above its rows
             next_label = label_indices[np.searchsorted(label_indices, index) + 1]
-            until_next_label = sums.before[next_label] - sums.before[index] - sums.own[index]
+            until_next_label = sums.ranges_above[next_label] - sums.ranges_above[index] - sums.row_ranges[index]
             ranges += [unlabelled, until_next_label]
             may_be_mean = candidates.has_gap[index] or candidates.is_footer[index]
 
@@ -511,12 +513,12 @@ def _match_subtotals(candidates: _Candidates, sums: _Sums, is_suspect: Mask) -> 
         if not match.is_majority:
             continue
         terms[index] = match.terms
-        earlier_totals = earlier_totals + sums.own[index]
+        earlier_totals = earlier_totals + sums.row_ranges[index]
         starts.append(above)
 
         if candidates.is_footer[index]:
             without_subtotals = sums.compare(index, [above], or_mean=False)
-            with_subtotals = sums.compare(index, [sums.before[index]], or_mean=False)
+            with_subtotals = sums.compare(index, [sums.ranges_above[index]], or_mean=False)
             if with_subtotals.is_majority and with_subtotals.columns >= without_subtotals.columns:
                 return np.zeros_like(terms), False
             if without_subtotals.is_majority and without_subtotals.terms >= _MANY_TERMS:

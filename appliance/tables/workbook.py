@@ -76,7 +76,7 @@ def load_sheet(path: Path, wanted: str) -> Sheet:
     rows = rows[top : top + len(cells)]
     columns = columns[left : left + len(cells[0])]
     for row in cells:
-        del row[len(columns) :]
+        del row[len(columns) :]  # the spare column of ``_renumber_cells``, if there is one
 
     merged = []
     merged_ranges = sheet.merged_cell_ranges or []

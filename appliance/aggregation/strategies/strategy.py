@@ -110,7 +110,7 @@ def squared_distances(models: Sequence[Weights], layout: ModelLayout) -> dict[tu
     """Return the pairwise squared Euclidean distances. Computed in float64, so they are finite for float32 inputs.
 
     Keys are index pairs (i, j) with i < j. Swapping two models gives a bit-identical distance. Each model is read once.
-    Counters are left out, because they would dominate.
+    Counter tensors, such as BatchNorm's number of batches, are left out, because they would dominate the distances.
     """
     pairs = combinations(range(len(models)), 2)
     partial_sums: dict[tuple[int, int], list[float]] = {pair: [] for pair in pairs}

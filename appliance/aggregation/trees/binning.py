@@ -3,7 +3,8 @@
 A placeholder, such as 0 among latitudes, widens the grid until a few cells hold all real values. So the first round
 only finds such dense cells, and the second counts again with these subdivided.
 
-Bin 0 and cell 0 hold the missing values.
+A cell is an interval of the fine grid, in which the sites count their rows. A bin is a run of cells, and trees split
+only between bins. A code is the integer that stands for a categorical value. Bin 0 and cell 0 hold the missing values.
 """
 
 import numpy as np
@@ -81,6 +82,7 @@ def _sort_edges(edges: Floats) -> Array:
 
 def _exp(x: Floats) -> Floats:
     """Approximate the exponential function, with the same bits on every machine."""
+    # exp(x) is the limit of (1 + x / n) ** n. Here n is 2 ** _SQUARINGS.
     result: Floats = 1 + x.clip(max=_MAX_EXPONENT) / 2**_SQUARINGS
     for _ in range(_SQUARINGS):
         result = result * result
@@ -89,18 +91,20 @@ def _exp(x: Floats) -> Floats:
 
 def log(x: Floats) -> Floats:
     """Approximate the natural logarithm, with the same bits on every machine."""
+    # log(x) is the limit of n * (x ** (1 / n) - 1). Here n is 2 ** _SQUARINGS.
     for _ in range(_SQUARINGS):
         x = np.sqrt(x)
     return (x - 1) * float(2**_SQUARINGS)
 
 
 def cell_counts(forest: Forest) -> dict[int, int]:
-    """Return the features that the next round counts, each with its number of cells.
+    """Return the size of each histogram of row counts that the next round needs, by feature index.
 
-    A categorical feature has one cell for each code. Categorical features are counted again when the sites have more
-    rows than before, so that a late site's values get bins.
+    Until the model has bins, every feature needs a histogram. A categorical feature has one cell for each of its
+    values. Its histogram is needed again if the number of rows grows, because a late site may bring new values.
     """
-    categorical = dict(enumerate(forest.code_counts.tolist(), start=forest.numbers))
+    first_categorical_feature = forest.numbers
+    categorical = dict(enumerate(forest.code_counts.tolist(), start=first_categorical_feature))
     if not forest.has_bins:
         # N edges make N + 1 cells, and the missing values have one more.
         numeric = {feature: len(edges) + 2 for feature, edges in enumerate(_grids(forest))}
@@ -162,7 +166,8 @@ def choose_bins(forest: Forest, counts: Floats) -> tuple[Integers, Array]:
         else:
             chosen = _frequent_codes(forest, feature, cell_rows, limit=MAX_BINS - bin_counts[feature])
 
-        start = bin_counts[feature] - 2  # two bins of each feature need no entry
+        # ``bins`` has no entry for the bin of missing values, nor for the last numeric bin or the bin of rare codes.
+        start = bin_counts[feature] - 2
         bins[feature, start : start + len(chosen)] = chosen
         bin_counts[feature] += len(chosen)
     return bin_counts, bins

@@ -31,7 +31,7 @@ UNDECIDED = -2
 _WORDS = MAX_BINS // 16
 """The number of 16-bit words that hold one bit for each bin."""
 _MAX_BYTES = 48 * 2**20
-"""The trees of a version stay below the default limit for a message."""
+"""The limit on a model's stored trees, which keeps the model below the default limit for a message."""
 _MAX_FEATURES = 2**13
 _MAX_CODES = 2**13
 _MAX_OUTPUTS = 256
@@ -79,7 +79,7 @@ class Forest:
         pooled_columns = 2 * numbers  # each numeric feature, and its logarithm
         if classes == 0:
             pooled_columns += 1  # the target
-            outputs = 3
+            outputs = 3  # the mean, and the two widths of the prediction interval
         elif classes == 2:
             outputs = 1
         else:
@@ -125,7 +125,7 @@ class Forest:
     @property
     def target_scale(self) -> tuple[float, float]:
         """The mean and the standard deviation with which a regression's target is standardized."""
-        mean, std = self.pooled[2:, -1].tolist()
+        mean, std = self.pooled[2:, -1].tolist()  # the target is the last column
         scale = std if std > 0 else 1.0
         return mean, scale
 
@@ -198,14 +198,14 @@ def parse_forest(content: bytes) -> Forest:
 
 def _from_arrays(arrays: Arrays) -> Forest:
     """Invert ``Forest.to_arrays``. Raises LookupError, TypeError or ValueError if the tensors are not a valid model."""
-    code_counts = _integers(arrays["code_counts"], low=3, high=_MAX_CODES)
-    bin_counts = _integers(arrays["bin_counts"], low=0, high=MAX_BINS)
+    code_counts = _to_integers(arrays["code_counts"], low=3, high=_MAX_CODES)
+    bin_counts = _to_integers(arrays["bin_counts"], low=0, high=MAX_BINS)
     empty = _matching_empty_forest(arrays, code_counts)
     _validate_tensors(arrays, empty)
 
     sizes = arrays["sizes"]
     _require((sizes >= 0).all())
-    trees, finished = _integers(sizes[:2], low=0, high=empty.max_trees).tolist()
+    trees, finished = _to_integers(sizes[:2], low=0, high=empty.max_trees).tolist()
     rows, binned_rows = sizes[2:].tolist()
     growing = trees - finished
     if bin_counts.any() or trees:
@@ -219,7 +219,7 @@ def _from_arrays(arrays: Arrays) -> Forest:
     return Forest(
         pooled=arrays["pooled"],
         code_counts=code_counts,
-        dense_cells=_integers(arrays["dense_cells"], low=0, high=_MAX_CODES),
+        dense_cells=_to_integers(arrays["dense_cells"], low=0, high=_MAX_CODES),
         bin_counts=bin_counts,
         bins=arrays["bins"],
         base=arrays["base"],
@@ -265,7 +265,7 @@ def _validate_tensors(arrays: Arrays, empty: Forest) -> None:
 def _validate_bins(bins: Array, bin_counts: Integers, code_counts: Integers) -> None:
     """Require that the codes of each categorical feature exist, and that the edges of each numeric feature increase."""
     numbers = len(bin_counts) - len(code_counts)
-    codes = _integers(bins[numbers:], low=0, high=_MAX_CODES)
+    codes = _to_integers(bins[numbers:], low=0, high=_MAX_CODES)
     _require((codes < code_counts[:, None]).all())
 
     edges = bins[:numbers]
@@ -277,10 +277,10 @@ def _validate_bins(bins: Array, bin_counts: Integers, code_counts: Integers) -> 
 
 def _parse_splits(splits: Array, trees: int, features: int) -> tuple[Integers, NDArray[np.uint16], Array]:
     """Return a forest's ``columns``, ``right_bins`` and ``gains``, given its stored tensor ``splits``."""
-    flat_indices = _integers(splits[:, 0], low=0, high=trees * LEAVES)
-    split_features = _integers(splits[:, 1], low=UNDECIDED, high=features - 1)
+    flat_indices = _to_integers(splits[:, 0], low=0, high=trees * LEAVES)
+    split_features = _to_integers(splits[:, 1], low=UNDECIDED, high=features - 1)
     split_gains = splits[:, 2]
-    words = _integers(splits[:, 3:], low=0, high=2**16 - 1)
+    words = _to_integers(splits[:, 3:], low=0, high=2**16 - 1)
     tree, node = np.divmod(flat_indices, LEAVES)
     _require((node > 0).all())  # the root is node 1
     _require((split_gains >= 0).all())
@@ -298,7 +298,7 @@ def _parse_splits(splits: Array, trees: int, features: int) -> tuple[Integers, N
 
 def _parse_leaves(leaves: Array, trees: int, finished: int, outputs: int) -> tuple[Array, Array]:
     """Return a forest's ``values`` and ``leaf_rows``. Raises IndexError for a leaf of an unfinished tree."""
-    flat_indices = _integers(leaves[:, 0], low=0, high=trees * LEAVES)
+    flat_indices = _to_integers(leaves[:, 0], low=0, high=trees * LEAVES)
     tree, leaf = np.divmod(flat_indices, LEAVES)
 
     leaf_rows = np.zeros((finished, LEAVES), np.float32)
@@ -308,7 +308,7 @@ def _parse_leaves(leaves: Array, trees: int, finished: int, outputs: int) -> tup
     return values, leaf_rows
 
 
-def _integers(array: Array, low: int, high: int) -> Integers:
+def _to_integers(array: Array, low: int, high: int) -> Integers:
     """Convert to int64. Raises ValueError unless all values are whole numbers from ``low`` to ``high``."""
     is_in_range = (array >= low) & (array <= high)
     is_whole = array == np.floor(array)

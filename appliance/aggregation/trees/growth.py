@@ -29,9 +29,9 @@ _MAX_STEP = 3.0
 """The limit on a leaf's Newton step, like XGBoost's ``max_delta_step``."""
 _MIN_BINARY_GAIN = 1.0
 """A smaller gain is usually noise."""
-_PARENT_HESSIAN = 6.0
+_MIN_PARENT_HESSIAN = 6.0
 """In classification, a node with a smaller Hessian gets no histogram."""
-_PARENT_ROWS = 40.0
+_MIN_PARENT_ROWS = 40.0
 """In regression, a node with fewer rows gets no histogram."""
 _WIDTH_HESSIAN = 0.25
 """The slope of one side's miss rate in the logarithm of its width."""
@@ -76,7 +76,8 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
         grown = replace(grown, base=logits.astype(np.float32))
 
     if query.complete and not forest.classes:
-        # Trees fit their training rows too well, so they only shape the interval: their mean change is undone.
+        # Errors on training rows are too small, so the new trees would narrow the prediction interval too much. Undo
+        # their mean effect on its width, and keep only how they vary the width between rows.
         grown = _shift_widths(grown, -_mean_width_change(grown))
     return grown
 
@@ -95,7 +96,7 @@ def _coverage_step(coverage: Floats) -> float:
     inside, outside = map(float, coverage.clip(min=0))
     rows = inside + outside
     excess_misses = outside - MISS_RATE * rows
-    return excess_misses / (_COVERAGE_SLOPE * (rows + _PARENT_ROWS))
+    return excess_misses / (_COVERAGE_SLOPE * (rows + _MIN_PARENT_ROWS))
 
 
 def _shift_widths(forest: Forest, step: float) -> Forest:
@@ -135,7 +136,7 @@ def _add_level(forest: Forest, query: HistogramQuery, histograms: Floats, settin
     forest.right_bins[tree, nodes] = right_bins[is_split]
 
     children = np.stack([2 * nodes, 2 * nodes + 1])
-    min_hessian = _PARENT_HESSIAN if forest.classes else _PARENT_ROWS
+    min_hessian = _MIN_PARENT_HESSIAN if forest.classes else _MIN_PARENT_ROWS
     is_large = splits.hessians[:, is_split] >= min_hessian
     is_shallow = children < 2**settings.max_depth
     forest.columns[tree, children[is_large & is_shallow]] = UNDECIDED
@@ -150,6 +151,7 @@ def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings) -> Fores
     """
     finished = forest.finished + len(sums)
     columns = forest.columns[forest.finished : finished]
+    # A finished tree gets no further splits.
     columns[columns == UNDECIDED] = NO_SPLIT
     is_reachable = _reachable_leaves(columns)
 

@@ -105,7 +105,7 @@ class _Tree:
         self._fields: defaultdict[str, list[float]] = defaultdict(list, cat_boundaries=[0])
         self._leaves: list[int] = []
         self._subtrees: list[slice] = []
-        self._add(node=1, leaves=LEAVES)
+        self._add_subtree(node=1, leaves=LEAVES)
 
         self._rows = forest.leaf_rows[tree].astype(np.int64)
         leaf_rows = self._rows[self._leaves].tolist()
@@ -128,7 +128,7 @@ class _Tree:
             means.append(weighted_sum / max(1, rows.sum()))
         return [*self._lines, _line("leaf_value", values[self._leaves]), _line("internal_value", means), "shrinkage=1"]
 
-    def _add(self, node: int, leaves: int) -> int:
+    def _add_subtree(self, node: int, leaves: int) -> int:
         """Add the subtree below ``node``, which has this many leaves, and return LightGBM's number for its root."""
         first_leaf = node * leaves - LEAVES
         if leaves == 1:
@@ -137,7 +137,7 @@ class _Tree:
 
         feature = int(self._forest.columns[self._tree, node])
         if feature < 0:  # without a split, all rows go left
-            return self._add(2 * node, leaves // 2)
+            return self._add_subtree(2 * node, leaves // 2)
 
         index = len(self._subtrees)
         self._subtrees.append(slice(first_leaf, first_leaf + leaves))
@@ -153,8 +153,8 @@ class _Tree:
         # Reserve this split's entries before its children append their own.
         fields["left_child"].append(0)
         fields["right_child"].append(0)
-        fields["left_child"][index] = self._add(2 * node, leaves // 2)
-        fields["right_child"][index] = self._add(2 * node + 1, leaves // 2)
+        fields["left_child"][index] = self._add_subtree(2 * node, leaves // 2)
+        fields["right_child"][index] = self._add_subtree(2 * node + 1, leaves // 2)
         return index
 
     def _decision(self, feature: int, goes_right: NDArray[np.uint8]) -> tuple[float, int]:

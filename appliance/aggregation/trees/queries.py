@@ -140,7 +140,7 @@ def _histogram_queries(forest: Forest, first: int) -> list[HistogramQuery]:
 
 def _random_keys(tree: int, node: int, count: int) -> Integers:
     """Return ``count`` pseudorandom 32-bit integers, which depend only on the tree and the node."""
-    # No library's generator, whose stream may change with a release.
+    # All nodes need the same numbers, and the stream of a library's generator may change between its releases.
     stream = hashlib.shake_128(b"%d %d" % (tree, node))
     return np.frombuffer(stream.digest(4 * count), "<u4").astype(np.int64)
 

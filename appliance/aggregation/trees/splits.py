@@ -69,7 +69,7 @@ def find_splits(forest: Forest, query: HistogramQuery, histograms: Floats) -> Sp
 
     _, left_hessians = left
     _, right_hessians = right
-    hessians = np.stack([_add_outputs(left_hessians), _add_outputs(right_hessians)])
+    hessians = np.stack([_sum_over_outputs(left_hessians), _sum_over_outputs(right_hessians)])
     smaller_hessian = hessians.min(axis=0)
     _discount_gains(gains, cells, left_cells=last - first + 1, hessian=smaller_hessian / len(query.outputs))
     min_hessian = _MIN_HESSIAN if forest.classes else _MIN_ROWS
@@ -122,8 +122,8 @@ def _sort_categories(histograms: Floats, node_totals: Floats, cells: _CellLayout
 
     gradient, hessian = histograms[:, 0][..., is_category]
     node_gradient, node_hessian = node_totals[:, 0]
-    expected_gradient = _ratio(node_gradient, node_hessian) * hessian
-    key = _ratio(gradient - expected_gradient, hessian)
+    expected_gradient = _gradient_ratio(node_gradient, node_hessian) * hessian
+    key = _gradient_ratio(gradient - expected_gradient, hessian)
 
     owners = np.broadcast_to(cells.owners[is_category], key.shape)
     ranking = np.lexsort((key, owners))  # by owner, then by key
@@ -154,7 +154,7 @@ def _discount_gains(gains: Floats, cells: _CellLayout, left_cells: Integers, hes
         left_cells: [candidates]: the number of cells that go left.
         hessian: [nodes, candidates]: the smaller child's Hessian, averaged over the outputs.
     """
-    # The more cells of noise a sum has for its rows, the less of its gain is real.
+    # Each cell adds noise to a child's sums, so a gain counts less if the child has many cells and few rows.
     feature_widths = cells.widths[cells.owners]
     left_fraction = left_cells / np.tile(feature_widths, 2)
     noise = left_cells * (1 - left_fraction)
@@ -167,7 +167,7 @@ def _discount_gains(gains: Floats, cells: _CellLayout, left_cells: Integers, hes
     gains[:, : cells.count] *= discount * discount
 
 
-def _ratio(gradient: Floats, hessian: Floats) -> Floats:
+def _gradient_ratio(gradient: Floats, hessian: Floats) -> Floats:
     """Return G / (H + lambda). Noise can make a Hessian negative, which counts as 0."""
     return gradient / (np.maximum(hessian, 0.0) + _L2)
 
@@ -175,10 +175,10 @@ def _ratio(gradient: Floats, hessian: Floats) -> Floats:
 def _score(sums: Floats) -> Floats:
     """Return G^2 / (H + lambda), summed over the outputs, for sums [gradient and Hessian, outputs, ...]."""
     gradient, hessian = sums
-    return _add_outputs(gradient * _ratio(gradient, hessian))
+    return _sum_over_outputs(gradient * _gradient_ratio(gradient, hessian))
 
 
-def _add_outputs(values: Floats) -> Floats:
+def _sum_over_outputs(values: Floats) -> Floats:
     """Sum over the first axis sequentially, which gives the same bits on every machine."""
     total: Floats = sum(values[1:], start=values[0])
     return total

@@ -64,7 +64,8 @@ def _node_cells(name: NodeName, state: Status | None) -> tuple[Text | ProgressBa
         empty_cells = [Text("")] * 5
         return (Text(name, style="red"), Text("no response", style="red"), *empty_cells)
 
-    accuracy = "" if state.judged is None else f"{state.judged.metrics.accuracy:.2%}"
+    evaluated = state.judged
+    accuracy = "" if evaluated is None else f"{evaluated.metrics.accuracy:.2%}"
     training: Text | ProgressBar = Text("")
     if state.progress is not None:
         training = ProgressBar(total=1.0, completed=state.progress, width=14, complete_style="green")

@@ -83,6 +83,7 @@ class DemoScenario:
         self._pool = ThreadPoolExecutor(max_workers=len(cluster.nodes), thread_name_prefix="poll")
         self._statuses: dict[NodeName, Status | None] = {}
         self._version = -1  # the newest model version that was observed; the initial model has version 0
+
         self.timeline = Timeline([node.name for node in cluster.nodes], time.time())
         self.updates: dict[Round, dict[NodeName, UpdateView]] = defaultdict(dict)
         self.lineage: list[LineageEntry] = []
@@ -260,6 +261,7 @@ class DemoScenario:
         if newest.version == 0:
             return "the initial model is committed as version 0"
 
+        # The newest model has no metrics yet: each round evaluates the model that it starts from.
         previous = self.lineage[-2]
         return (
             f"round {newest.study_round} is committed: {newest.updates} of {newest.members} updates; "

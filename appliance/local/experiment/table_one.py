@@ -64,7 +64,7 @@ class Run(Struct, frozen=True):
     aggregated: LineageEntry
 
     @property
-    def images_each(self) -> int:
+    def images_per_participant(self) -> int:
         """The number of training images of the first participant. The participants' shards are equal."""
         updates = list(self.updates.values())
         return updates[0].samples
@@ -170,7 +170,7 @@ def build_result(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> 
         settings={
             "data": "mnist" if is_mnist else "digits",
             "seeds": len(runs),
-            "images_each": runs[0].images_each,
+            "images_each": runs[0].images_per_participant,
             "shards": settings.shards,
             "epochs": settings.training.epochs,
             "batch_size": settings.training.batch_size,
@@ -197,7 +197,7 @@ def _matches_paper(accuracy: SummaryStats, local: SummaryStats, gain: SummarySta
 def _method(runs: Sequence[Run], settings: Settings, *, is_mnist: bool) -> list[str]:
     training = settings.training
     start = settings.start_training
-    images = runs[0].images_each
+    images = runs[0].images_per_participant
     last_seed = len(runs) - 1
 
     if is_mnist:

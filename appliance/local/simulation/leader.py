@@ -59,15 +59,16 @@ class SimulatedLeader:
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
                 yield name, self._behavior.result(name, plan, base, result)
 
+        # The statistics round precedes the training rounds, which count from 1.
         round_ = 0 if plan.kind == "describe" else log.state.trained_rounds + 1
         if plan.uses_secagg:
-            rollback = self._sum(results(), round_)
+            rollback_reason = self._commit_secure_sum(results(), round_)
         else:
-            rollback = self._aggregate(results())
-        self._record_round(round_, rollback)
+            rollback_reason = self._commit_sealed_round(results())
+        self._record_round(round_, rollback_reason)
         return total
 
-    def _aggregate(self, results: _Results) -> str:
+    def _commit_sealed_round(self, results: _Results) -> str:
         """Commit a round of the sealed exchange. Return the reason for a rollback, or "" if there is none."""
         log = self.log
         sealed = SealedRound(log.plan, log.head, self._residuals)
@@ -85,12 +86,12 @@ class SimulatedLeader:
             )
 
         model, metrics = sealed.finish()
-        rollback = log.commit_result(model, metrics)
-        if not rollback:
+        rollback_reason = log.commit_result(model, metrics)
+        if not rollback_reason:
             self._residuals = sealed.residuals
-        return rollback
+        return rollback_reason
 
-    def _sum(self, results: _Results, round_: int) -> str:
+    def _commit_secure_sum(self, results: _Results, round_: int) -> str:
         """Commit a round of secure aggregation. Return the reason for a rollback, or "" if there is none."""
         log = self.log
         plan = log.plan
@@ -137,10 +138,10 @@ class SimulatedLeader:
         if submission.may_overlap:
             self.events.may_overlap = True
 
-    def _record_round(self, round_: int, rollback: str) -> None:
+    def _record_round(self, round_: int, rollback_reason: str) -> None:
         state = self.log.state
-        if rollback:
-            self.events.rollbacks.append(f"in round {round_}: {rollback}")
+        if rollback_reason:
+            self.events.rollbacks.append(f"in round {round_}: {rollback_reason}")
         self.events.outliers |= find_outliers(state.progress.sites, state.study)
 
         last_round = state.study.rounds.last or 0

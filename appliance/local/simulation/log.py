@@ -48,7 +48,7 @@ class SimulatedLog:
         self.state.approvals = dict.fromkeys(sites, True)
         self._studies.by_name[study.name] = self.state
 
-        self._commit(self._entry(self.plan))
+        self._commit(self._unchanged_model_entry(self.plan))
 
     @property
     def plan(self) -> RoundPlan:
@@ -110,7 +110,7 @@ class SimulatedLog:
             The reason for the rollback, or "" if there is none.
         """
         plan = self.plan
-        entry = replace(self._entry(plan), judged=metrics, is_better=plan.is_better(metrics))
+        entry = replace(self._unchanged_model_entry(plan), judged=metrics, is_better=plan.is_better(metrics))
 
         if metrics is not None and plan.kind == "train":
             head = EvaluatedModel(
@@ -134,12 +134,13 @@ class SimulatedLog:
 
     def commit_invalid_sum(self, reason: str) -> None:
         """End the round with its base model."""
-        entry = self._entry(self.plan)
-        if not entry.is_tally:
+        entry = self._unchanged_model_entry(self.plan)
+        is_final_evaluation = entry.is_tally
+        if not is_final_evaluation:
             entry = replace(entry, rolled_back_to=entry.version - 1, because=reason)
         self._commit(entry)
 
-    def _entry(self, plan: RoundPlan) -> GlobalModel:
+    def _unchanged_model_entry(self, plan: RoundPlan) -> GlobalModel:
         """Return the round's entry, as if it repeated its base model."""
         entry = plan.model_entry(term=1, leader=self._sites[0], members=len(self._sites))
         return replace(entry, study_digest=self.state.digest)

@@ -46,7 +46,7 @@ class ProgramSite:
         self._updates = UpdateStore(folder / "update")
         self._program: Program | None = None
         # The kernel kills a program when the thread that started it ends.
-        self._starter = ThreadPoolExecutor(max_workers=1)
+        self._launcher_thread = ThreadPoolExecutor(max_workers=1)
 
     @contextlib.contextmanager
     def serving(self) -> Iterator["ProgramSite"]:
@@ -70,8 +70,8 @@ class ProgramSite:
             assignment = self._queue.current
             if assignment is not None:
                 assignment.cancel("stop")
-            self._starter.submit(self._close_program).result()  # after any start that is in progress
-            self._starter.shutdown()
+            self._launcher_thread.submit(self._close_program).result()  # after any start that is in progress
+            self._launcher_thread.shutdown()
             stop.set()
             thread.join()
 
@@ -118,7 +118,7 @@ class ProgramSite:
         program = self._program
         is_newly_started = program is None
         if program is None:
-            program = self._starter.submit(self._start).result()
+            program = self._launcher_thread.submit(self._start_program).result()
 
         while not assignment.is_done:
             exit_status = program.wait(POLL_INTERVAL_S)
@@ -127,9 +127,9 @@ class ProgramSite:
             if exit_status != 0 or is_newly_started:
                 raise OperatorError(f"the program fails: {program.failure()}")
 
-            # The program does one unit of work, and has exited after an earlier assignment.
+            # A program may exit after each assignment. This exit followed an earlier assignment, so start it again.
             program.close()
-            program = self._starter.submit(self._start).result()
+            program = self._launcher_thread.submit(self._start_program).result()
             is_newly_started = True
 
     def _close_program(self) -> None:
@@ -137,10 +137,10 @@ class ProgramSite:
             self._program.close()
 
     def _enqueue(self, assignment: Assignment) -> None:
-        with contextlib.suppress(OperatorError):  # ``execute`` raises it
+        with contextlib.suppress(OperatorError):  # ``execute`` gets the same error from the assignment
             self._queue.run(assignment)
 
-    def _start(self) -> Program:
+    def _start_program(self) -> Program:
         self._program = Program(self._study, self._bundle, self.settings, self._folder)
         with (self._folder / "log").open("ab") as log:
             self._program.start_training(self._folder / "workspace", self._folder / SOCKET, log)

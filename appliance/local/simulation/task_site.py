@@ -52,7 +52,7 @@ class TaskSite:
         """See ``SiteTrainer.execute``."""
         trainer = self.trainer
         model = base or b""
-        trainer.set_threads()  # another site in this process may have changed them
+        trainer.set_threads()  # another site in this process may have changed the number of threads
 
         try:
             done = self._session.execute(order, fetch=lambda: model, report=lambda *_: "")
@@ -74,6 +74,7 @@ class TaskSite:
         )
 
         if order.kind in ("train", "judge") and not local_counts(order, result).cases:
+            # ``kept`` holds the statistics that never leave the site.
             result = replace(result, kept=self._evaluate_small_set(model))
 
         return Submission(

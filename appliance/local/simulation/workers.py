@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from appliance.local.simulation.task_site import TaskSite
 
 MAX_LOADED_SITES = 50
-"""Bounds a worker's memory. Its further sites are loaded for each work order, like a trainer that restarts."""
+"""The most sites that a worker keeps in memory. Any further site is loaded again for each work order."""
 _PARENT_POLL_INTERVAL_S = 1.0
 T = TypeVar("T")
 
@@ -132,7 +132,7 @@ def _naming_logs(site: WorkerSite) -> Iterator[None]:
     def create_named_record(*args: object, **kwargs: object) -> logging.LogRecord:
         record = create_record(*args, **kwargs)
         label = site.setup.label
-        if record.args:
+        if record.args:  # the message is then a format string
             label = label.replace("%", "%%")
         record.msg = f"{label}: {record.msg}"
         return record
@@ -150,7 +150,7 @@ def _load(site: WorkerSite) -> "TaskSite":
     if site.directory in _loaded:
         return _loaded[site.directory]
     if any(directory.parent != site.directory.parent for directory in _loaded):
-        _loaded.clear()  # they belong to an earlier run
+        _loaded.clear()  # the loaded sites belong to an earlier run
 
     loaded = TaskSite(site.study, site.setup, site.directory, site.producer)
     if len(_loaded) < MAX_LOADED_SITES:

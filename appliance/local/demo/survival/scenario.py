@@ -58,22 +58,22 @@ def analyze_federated(directory: Path, hospitals: Sequence[Columns], report: _Re
     log(f"starting {len(hospitals)} nodes, which then read their tables")
     with LocalCluster.running(create_cluster(directory / "cluster", plan)) as cluster:
         reported_sums = 0
-        is_killed = False
+        has_killed_leader = False
         study = _wait_for_progress(cluster.nodes, reported_sums)
         while not study.has_result:
             while reported_sums < study.sums:
                 reported_sums += 1
                 log(f"sum {reported_sums} is committed")
-            if reported_sums >= KILL_AFTER_SUMS and not is_killed:
+            if reported_sums >= KILL_AFTER_SUMS and not has_killed_leader:
                 _kill_leader(cluster, log)
-                is_killed = True
+                has_killed_leader = True
             study = _wait_for_progress(cluster.nodes, reported_sums)
 
         for node in cluster.nodes:
             _wait_for_progress([node], sums=math.inf)  # only the result ends this wait
         results = [NodeApi(node.config.state).result(study.name) for node in cluster.nodes]
 
-    if not is_killed:
+    if not has_killed_leader:
         raise OperatorError("the analysis ended before its leader could be killed; run the demo again")
     if len({result.digest for result in results}) > 1:
         raise OperatorError("the hospitals have different results")
