@@ -84,10 +84,10 @@ class Run:
 
     def __init__(self, analysis: Analysis, rows: Rows, options: Mapping[str, Any]) -> None:
         self.shares_errors = True
-        self._own: _Stepper | None = None
+        self._on_own_rows: _Stepper | None = None
         if not isinstance(rows, EmptyRows):
-            self._own = _Stepper(analysis, rows, options)
-        self._empty = _Stepper(analysis, EmptyRows(), options)
+            self._on_own_rows = _Stepper(analysis, rows, options)
+        self._on_empty_table = _Stepper(analysis, EmptyRows(), options)
         self._received: list[Totals] | None = None
         self._step: _Step = []
 
@@ -108,8 +108,10 @@ class Run:
         if transcript.sums[:seen] != tuple(self._received):
             raise OperatorError("the committed totals differ from those that this site has used")
         for totals in transcript.sums[seen:]:
-            if not _answers(totals, self._step, self._sum):
-                raise OperatorError(f"sum {self._sum} answers another question than this version of the analysis asks")
+            if not _totals_fit_step(totals, self._step, self._next_sum):
+                raise OperatorError(
+                    f"sum {self._next_sum} answers another question than this version of the analysis asks"
+                )
             self._received.append(totals)
             self._advance(totals)
 
@@ -119,24 +121,26 @@ class Run:
         integers, floats = _flatten(self._step)
         if problem := transcript.find_limit_error(len(integers), len(floats)):
             return _encode_end(_End(error=problem))
-        _require_range(self._step, self._sum)
+        _require_range(self._step, self._next_sum)
 
-        question = Question(digest=_question_digest(self._step, self._sum), integers=len(integers), floats=len(floats))
+        question = Question(
+            digest=_question_digest(self._step, self._next_sum), integers=len(integers), floats=len(floats)
+        )
         return Contribution(question=question, numbers=exact_sums.encode_numbers(integers, floats))
 
     @property
-    def _sum(self) -> int:
+    def _next_sum(self) -> int:
         """The number of the next sum, from 1."""
         return len(self._received or ()) + 1
 
     def _advance(self, totals: Totals | None) -> None:
         """Advance both generators. End the analysis with an error if their next steps differ in more than numbers."""
-        if self._own is not None:
-            self._own.advance(totals)
+        if self._on_own_rows is not None:
+            self._on_own_rows.advance(totals)
 
         try:
             with warnings.catch_warnings(action="ignore"):
-                self._empty.advance(totals)
+                self._on_empty_table.advance(totals)
         except MemoryError:
             raise
         except Exception as error:  # a plug-in may raise anything
@@ -146,8 +150,8 @@ class Run:
             self._step = _End(error=text)
             return
 
-        expected = self._empty.step
-        step = expected if self._own is None else self._own.step
+        expected = self._on_empty_table.step
+        step = expected if self._on_own_rows is None else self._on_own_rows.step
         self._step = step
 
         both_have_ended = isinstance(step, _End) and isinstance(expected, _End)
@@ -155,8 +159,8 @@ class Run:
             return
         if isinstance(step, _End) or isinstance(expected, _End):
             self._step = _End(error="its end or its result depends on a site's own rows; use only the totals")
-        elif _question_digest(step, self._sum) != _question_digest(expected, self._sum):
-            self._step = _End(error=f"the shapes or types in sum {self._sum} differ on a table without rows")
+        elif _question_digest(step, self._next_sum) != _question_digest(expected, self._next_sum):
+            self._step = _End(error=f"the shapes or types in sum {self._next_sum} differ on a table without rows")
 
 
 def recompute(analysis: Analysis, options: Mapping[str, Any], transcript: Transcript) -> bytes:
@@ -270,7 +274,7 @@ def _flatten(arrays: Sequence[NDArray[Any]]) -> tuple[NDArray[np.int64], NDArray
     return np.concatenate(integers), np.concatenate(floats)
 
 
-def _answers(totals: Totals, step: _Step, number: int) -> bool:
+def _totals_fit_step(totals: Totals, step: _Step, number: int) -> bool:
     """Return whether the totals fit the arrays that an analysis has yielded for sum ``number``."""
     if isinstance(step, _End):
         return False

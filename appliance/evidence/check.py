@@ -36,6 +36,8 @@ RECOVERY_TERM_STEP = 10**6
 ELECTION = "vote"
 PREPARE = "held"
 COMMIT = "sure"
+# The label that the signature of a site's request covers.
+_REQUEST_LABEL = "demand"
 
 _HASH_BYTES = 32
 _FINGERPRINT_BYTES = 20
@@ -709,7 +711,7 @@ class KeyRing:
 
         The trust anchor of ``member`` must certify the key. If ``member`` is None, a shared CA must certify the key.
         """
-        label = "demand"
+        label = _REQUEST_LABEL
         content = entry["content"]
         signature = entry["signature"]
         if member is None:
@@ -833,7 +835,8 @@ class VoterHistory:
         self.file: ClusterFile | None = None
         if anchored_positions:
             self.file = self._find_file(voter_sets[start], changes[start:], recovery)
-        if self.file:  # so that evidence can't revive retired keys by omitting the changes that the auditor knows
+        if self.file:
+            # Add the cluster file's later changes. Otherwise evidence could omit them, and so revive retired keys.
             shown_changes = len(changes) - start
             changes += self.file.changes[shown_changes:]
 
@@ -882,12 +885,15 @@ class VoterHistory:
     def _find_file(self, founders: Membership, changes: list[Segment], recovery: int) -> ClusterFile | None:
         """Return the auditor's latest cluster file of this history, or None.
 
-        Raises UnanchoredError if the auditor has a root of trust, but neither that file nor the history's shared CA.
+        The file is optional if the auditor has given no root of trust, or trusts the shared CA under which the history
+        begins. Otherwise a missing file raises UnanchoredError.
         """
         records = {name: founders.records[name] for name in founders.names}
         if any(record.accepts_shared_ca for record in records.values()):
             event = "the migration"
-            recovery = 0  # the migration's file does not count the recoveries under the shared CA
+            # The members created this file when they moved from a shared CA to their own trust anchors. Its
+            # fingerprint does not include the number of disaster recoveries before that move.
+            recovery = 0
         elif recovery:
             event = f"recovery {recovery}"
         else:
@@ -904,7 +910,7 @@ class VoterHistory:
                 f"{subject} is missing; the evidence claims the fingerprint {expected}. Obtain that file "
                 "independently, and add it with --trust. If the members do not know it, the evidence is forged"
             )
-            require(message, ok=same_founders, error=UnanchoredError)
+            require(message, ok=len(same_founders) > 0, error=UnanchoredError)
             require(f"{subject} has other membership changes than the evidence", ok=agreeing, error=UnanchoredError)
 
         return max(agreeing, key=lambda file: len(file.changes), default=None)
@@ -936,7 +942,9 @@ class VoterHistory:
             anchored_keys = [voters.key for voters in self.chain if voters.records]
             if segment.voters_key in anchored_keys:
                 raise
-            return  # an audit of a later study needs neither the shared CA, nor its predecessors
+            # The segment may be signed under a shared CA that the auditor has not given. An audit of a later study
+            # does not need that CA, so the segment is skipped.
+            return
 
         for index, entry in segment.disclosed:
             if isinstance(entry, Membership):
@@ -1158,7 +1166,7 @@ class Lineage:
 
     Attributes:
         first, last: the ends of the last run of consecutive versions; empty before any version is added.
-        found: for each of ``digests``, the number of the last version with that digest, and whether it is signed.
+        versions_by_digest: for each of ``digests``, the last version with that digest, and whether it is signed.
     """
 
     def __init__(self, unsigned: list[Json], retained: int, digests: Collection[str]) -> None:
@@ -1170,7 +1178,7 @@ class Lineage:
         self.first: Json = {}
         self.last: Json = {}
         self.last_signed: Json = {}
-        self.found: dict[str, tuple[int, bool]] = {}
+        self.versions_by_digest: dict[str, tuple[int, bool]] = {}
 
     @staticmethod
     def _order(model: Json) -> tuple[int, bool]:
@@ -1217,7 +1225,7 @@ class Lineage:
 
         self.last = model
         if model["digest"] in self._digests:
-            self.found[model["digest"]] = version, is_signed
+            self.versions_by_digest[model["digest"]] = version, is_signed
 
     def _follows_last(self, model: Json) -> bool:
         """Return whether a model is based on the last version, and is its successor or its final evaluation."""
@@ -1229,7 +1237,7 @@ class Lineage:
         return link == expected_link
 
     def _record_gap(self, model: Json) -> None:
-        """Record the versions that are missing before a model. If none is missing, the model is a fork: raise."""
+        """Record the versions that are missing before a model. Raises VerificationError if it is a fork instead."""
         previous = self.last["version"]
         message = f"version {model['version']} does not follow version {previous}"
 
@@ -1273,6 +1281,7 @@ class Audit:
         self._is_anchored = is_anchored
         self._unsigned_decisions = unsigned_decisions
 
+        # The error for each QC's deadline that every entry since that QC has exceeded.
         self._expired: dict[float, str] = {}
         self._last_entry: Json = {}
         self._is_trained = False
@@ -1406,7 +1415,7 @@ class Audit:
 
     def _on_round(self, name: str, model: Json, voters: list[str]) -> None:
         """Verify how a version's updates were aggregated, and that their sites had approved the study."""
-        has_cohort = bool(model.get("roster"))
+        has_cohort = bool(model.get("roster"))  # only a round with secure aggregation has a cohort
         message = f"{name} was not aggregated as the study specifies"
         if self._uses_secagg:
             require(message, ok=has_cohort)
@@ -1435,7 +1444,7 @@ class Audit:
         if self._is_anchored:
             require(f"{name} has more updates than there are sites that approved the study", ok=has_enough_approvals)
 
-        if "question" in model:
+        if "question" in model:  # only the entries of an analysis have this field
             self._on_sum(name, model, sites=set(eligible) - set(absent), same_membership=same_membership)
         elif self._is_training_round(model):
             self._count_participation(model, eligible)
@@ -1765,8 +1774,8 @@ def _match_lines(digests: dict[str, str], lineage: Lineage, label: str) -> Itera
     """Verify that each digest belongs to a version of the study, and yield a line that names the version."""
     remedy = "only a file from model export --format committed is sure to have a version's bytes"
     for name, digest in digests.items():
-        require(f"{name} is not a version of this study; {remedy}", ok=digest in lineage.found)
-        version, is_signed = lineage.found[digest]
+        require(f"{name} is not a version of this study; {remedy}", ok=digest in lineage.versions_by_digest)
+        version, is_signed = lineage.versions_by_digest[digest]
         caveat = "" if is_signed else ", UNSIGNED"
         yield f"{label}{name} is version {version}{caveat}"
 

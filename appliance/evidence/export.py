@@ -94,6 +94,7 @@ def export_evidence(request: ExportRequest, store: EvidenceStore) -> Generator[b
     analysis = _analysis_fields(request)
     study = msgspec.json.encode(request.study, order="sorted").decode()
     header = msgspec.json.encode({"format": FORMAT, "cluster": request.cluster, "study": study})
+    # The file is one JSON object. The steps are streamed between the fields of the header and of the trailer.
     chunk = bytearray(header.removesuffix(b"}"))
     chunk += b',"steps":['
 
@@ -151,7 +152,7 @@ class _Export:
         self._request = request
         self._stored = stored
         self._digest = request.study.digest
-        self._start = stored.starts.get((request.study.name, request.started), 0)
+        self._start_index = stored.starts.get((request.study.name, request.started), 0)
         self._lineage = {_version_key(model): model for model in request.lineage}
         self._newest = max(self._lineage, default=_VersionKey(version=-1))
 
@@ -160,7 +161,7 @@ class _Export:
         self._decided: dict[NodeName, bool] = {}
         self._seen_requests: set[RequestId] = set()
         self._previous: GlobalModel | None = None
-        self._inherited: list[GlobalModel] = []
+        self._unsigned_versions: list[GlobalModel] = []
 
     def steps(self) -> Iterator[Json]:
         """Yield the segments that have entries of the study, and collect what ``remaining_fields`` returns."""
@@ -210,15 +211,15 @@ class _Export:
             elif audited.study is None:  # a request to change the membership
                 member_indexes.add(entry.index)
             elif audited.study == self._request.study.name:
-                belongs_to_study = self._add(payload, entry.index)
+                belongs_to_study = self._add_study_entry(payload, entry.index)
                 if belongs_to_study:
                     study_indexes.add(entry.index)
 
         return study_indexes, member_indexes
 
-    def _add(self, payload: GlobalModel | SiteRequest, index: Index) -> bool:
+    def _add_study_entry(self, payload: GlobalModel | SiteRequest, index: Index) -> bool:
         """Add an entry that has the study's name, and return whether it belongs to this study."""
-        if index < self._start:
+        if index < self._start_index:
             return False
         if self._request.end is not None and index >= self._request.end:
             return False
@@ -229,7 +230,7 @@ class _Export:
         if isinstance(change, SetStudyState):
             return not self._request.study.kind.has_model
 
-        is_start = index == self._start
+        is_start = index == self._start_index
         is_decision = isinstance(change, SetApproval) and change.digest == self._digest
         if not is_start and not is_decision:
             return False
@@ -252,7 +253,7 @@ class _Export:
 
         recovery = model.term // RECOVERY_TERM_STEP
         if previous is None or previous.term // RECOVERY_TERM_STEP != recovery:
-            self._inherited += self._versions_between(previous, end=key)
+            self._unsigned_versions += self._versions_between(previous, end=key)
         self._previous = model
         return True
 
@@ -265,7 +266,7 @@ class _Export:
             return is_same_round and applied.digest == model.digest
 
         _, started_at = self._request.started
-        is_after_start = self._start > 0 or model.committed_at >= started_at
+        is_after_start = self._start_index > 0 or model.committed_at >= started_at
         if not is_after_start:
             return False
         if model.study_digest and model.study_digest != self._digest:
@@ -299,7 +300,7 @@ class _Export:
     def remaining_fields(self) -> Json:
         """Return the fields that are known only after ``steps``."""
         request = self._request
-        unsigned = self._inherited
+        unsigned = self._unsigned_versions
         if self._previous is None and self._lineage:  # no version is signed
             unsigned = self._versions_between(previous=None, end=self._newest)
             unsigned.append(self._lineage[self._newest])

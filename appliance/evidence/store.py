@@ -280,7 +280,7 @@ class EvidenceStore:
         self, frames: Iterator[tuple[_Frame, int]], size: int
     ) -> Iterator[tuple[VoterHistory, CertifiedEntries] | tuple[QuorumCertificate, QuorumCertificate]]:
         history: VoterHistory | None = None
-        for frame in self._all_of(frames, size):
+        for frame in self._checked_frames(frames, size):
             if frame.voter_history is not None:
                 history = frame.voter_history
             if frame.equivocation is not None:
@@ -288,7 +288,7 @@ class EvidenceStore:
             if frame.certified is not None and history is not None:
                 yield history, frame.certified
 
-    def _all_of(self, frames: Iterator[tuple[_Frame, int]], size: int) -> Iterator[_Frame]:
+    def _checked_frames(self, frames: Iterator[tuple[_Frame, int]], size: int) -> Iterator[_Frame]:
         """Yield the frames, and raise StateError if the file has been damaged since it was scanned."""
         end = 0
         for frame, frame_end in frames:
@@ -399,7 +399,7 @@ class EvidenceStore:
 
         def needed_frames(stream: BinaryIO) -> Iterator[bytes]:
             frames = _parse(stream, summary.size)
-            for frame in self._all_of(frames, summary.size):
+            for frame in self._checked_frames(frames, summary.size):
                 if summary.is_needed(frame, studies):
                     content = wal.encode_frame(_encoder.encode(frame))
                     trimmed.add(frame, len(content))

@@ -23,6 +23,10 @@ Tick = tuple[float, str]
 """A position on an axis, and its label."""
 Point = tuple[float, float, float, float]
 """A time, the survival from then on, and the bounds of its interval."""
+# The indices of a point's probabilities.
+SURVIVAL = 1
+LOWER_BOUND = 2
+UPPER_BOUND = 3
 
 
 class Curve(Struct, frozen=True):
@@ -46,7 +50,7 @@ class Curve(Struct, frozen=True):
         return time
 
     def median(self, column: int) -> str:
-        """Return the first time at which the survival (column 1) or a bound (2, 3) is at most a half; "" if never."""
+        """Return the first time at which ``column`` (``SURVIVAL`` or a bound) is at most a half; "" if never."""
         for point in self.points:
             if point[column] <= 0.5:
                 time, *_ = point

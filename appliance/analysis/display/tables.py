@@ -12,7 +12,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from appliance.analysis.display.charts import Curve, Forest, Survival, build_forest, build_survival
+from appliance.analysis.display.charts import (
+    LOWER_BOUND,
+    SURVIVAL,
+    UPPER_BOUND,
+    Curve,
+    Forest,
+    Survival,
+    build_forest,
+    build_survival,
+)
 from appliance.analysis.display.numbers import format_cell, format_estimate, format_p, format_percent, format_spread
 from appliance.analysis.result import Cell, Layout, ResultTable, TermTest
 from appliance.analysis.result_view import ResultView
@@ -146,7 +155,7 @@ def _facts(table: ResultTable, sites: Sequence[str]) -> str:
 
 def _notes(table: ResultTable, omitted: set[str]) -> list[str]:
     """Return lines with the table's details, note and warnings. The details in ``omitted`` are shown elsewhere."""
-    omitted = omitted | {"events"}  # the facts have the events
+    omitted = omitted | {"events"}  # ``_facts`` shows the number of events
     details = {key: value for key, value in table.details.items() if key not in omitted and value is not None}
     note = details.pop("note", "")
     values = [f"{key} = {format_cell(value, digits=6)}" for key, value in details.items()]
@@ -292,9 +301,9 @@ def _describe_median(curve: Curve) -> str:
         return f"No curve: {curve.group}"
 
     last_time = format_cell(curve.last_time, digits=6)
-    median = curve.median(column=1) or f"not reached by {last_time}"
-    lower = curve.median(column=2)
-    upper = curve.median(column=3) or f"over {last_time}"
+    median = curve.median(SURVIVAL) or f"not reached by {last_time}"
+    lower = curve.median(LOWER_BOUND)
+    upper = curve.median(UPPER_BOUND) or f"over {last_time}"
 
     text = f"Median survival, {curve.group}: {median}"
     if lower:

@@ -113,7 +113,8 @@ def _run_plans(plans: Mapping[str, Plan | str], options: Options) -> Sums[dict[s
         if isinstance(plan, str):
             tables[name] = ResultTable(error=plan)
         elif rejected and name not in count_tables:
-            # A study that is corrected and repeated may have other rows, so a failure must leave no sum of values.
+            # A corrected study may use slightly different rows. Subtracting its sums from this study's sums would
+            # disclose these rows, so this study sums no values.
             tables[name] = _not_computed(rejected[0])
         else:
             computations[name] = with_error(plan.compute())

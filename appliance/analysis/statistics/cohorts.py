@@ -51,10 +51,11 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
     while True:  # each repetition adds a required column
         rows = {analysis.name: _select(columns, analysis, required[analysis.name]) for analysis in options.analyses}
 
-        # Whole tables come first, because the further counts would describe the few rows that are left out.
+        # Compare whole tables before planning them. Otherwise the detailed counts of a plan, taken before and after
+        # a few rows are left out, would describe these rows.
         table_sets = {analysis.name: _table_sets(analysis, rows[analysis.name]) for analysis in options.analyses}
-        has_widened = yield from _widen(required, table_sets)
-        if has_widened:
+        has_added_columns = yield from _align_required_columns(required, table_sets)
+        if has_added_columns:
             continue
 
         planning = {}
@@ -68,7 +69,7 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
         definition_sets = list(_definition_sets(columns, rows))
         conflicts = yield from find_conflicts(definition_sets)
         if conflicts:
-            raise _refusal(conflicts[0])
+            raise _conflict_error(conflicts[0])
         if any(isinstance(plan, str) for plan in plans.values()):
             return Cohorts(rows=rows, required=required, plans=plans, compared={})
 
@@ -77,8 +78,8 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
         for row_set in compared.values():
             summed_sets[row_set.scope].append(row_set)
 
-        has_widened = yield from _widen(required, summed_sets)
-        if not has_widened:
+        has_added_columns = yield from _align_required_columns(required, summed_sets)
+        if not has_added_columns:
             return Cohorts(rows=rows, required=required, plans=plans, compared=compared)
 
 
@@ -152,7 +153,7 @@ def _definition_sets(columns: Columns, rows: Mapping[str, Columns]) -> Iterator[
                 yield RowSet(columns=matching_rows, families=(sources,), scope=describe_conditions(where))
 
 
-def _widen(required: dict[str, frozenset[str]], sets: Mapping[str, list[RowSet]]) -> Sums[bool]:
+def _align_required_columns(required: dict[str, frozenset[str]], sets: Mapping[str, list[RowSet]]) -> Sums[bool]:
     """Give conflicting analyses the same columns in ``required``, and return whether ``required`` has changed.
 
     Raises AnalysisError if there are conflicts, but no column to add.
@@ -176,11 +177,11 @@ def _widen(required: dict[str, frozenset[str]], sets: Mapping[str, list[RowSet]]
             required[analysis_of[row_set]] |= shared_columns
 
     if required == before:
-        raise _refusal(conflicts[0])
+        raise _conflict_error(conflicts[0])
     return True
 
 
-def _refusal(conflict: Sequence[RowSet]) -> AnalysisError:
+def _conflict_error(conflict: Sequence[RowSet]) -> AnalysisError:
     labels = list(dict.fromkeys(row_set.label for row_set in conflict))
     names = "; ".join(labels[:_MAX_NAMED])
     unnamed = len(labels) - _MAX_NAMED

@@ -63,11 +63,12 @@ class Columns:
             mask &= has_value
         return mask
 
-    def telling_rows(self, number: str) -> list[Mask]:
+    def disclosure_masks(self, number: str) -> list[Mask]:
         """Return masks of the rows whose values the sum of a numeric column would disclose, if they were few.
 
         The first mask has the rows with a value. For the column and for each of its sources, two subsets follow: the
-        rows whose value is not 0, and the rows whose value is not 1.
+        rows whose value is not 0, and the rows whose value is not 1. They matter because the members know the counts of
+        zeros and of ones, and can subtract these rows from the sum.
         """
         present = self.has_values([number])
         masks = [present]

@@ -72,7 +72,7 @@ class Derived(Section, frozen=True):
             text = f"{self.transform}({text})"
 
         if self.merge:
-            groups = "; ".join(_either(group) for group in self.merge)
+            groups = "; ".join(_join_with_or(group) for group in self.merge)
             return f"{text} in the groups {groups}"
         if self.cuts:
             cuts = ", ".join(str(cut) for cut in self.cuts)
@@ -80,7 +80,10 @@ class Derived(Section, frozen=True):
         return text
 
     def errors(self, numbers: Collection[str], categories: Mapping[str, list[Value]]) -> Iterator[str]:
-        """Yield the errors, given the declared columns and the values that the study selects. Take only the first."""
+        """Yield the errors, given the declared columns and the values that the study selects.
+
+        The caller must stop at the first error, because each check relies on the earlier checks.
+        """
         if self.merge:
             yield from self._merge_errors(self.merge, categories)
         elif not self.is_computed and not self.cuts:
@@ -155,8 +158,8 @@ def _group_code(value: Value, groups: list[list[Value]]) -> int:
 
 
 def _group_name(group: list[Value]) -> Value:
-    return group[0] if len(group) == 1 else _either(group)
+    return group[0] if len(group) == 1 else _join_with_or(group)
 
 
-def _either(values: list[Value]) -> str:
+def _join_with_or(values: list[Value]) -> str:
     return " or ".join(map(format_value, values))

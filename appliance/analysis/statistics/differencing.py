@@ -19,6 +19,12 @@ from appliance.analysis.statistics.options import MIN_ROWS
 _CHUNK_BYTES = 2**11
 _MAX_SWEEPS = 50
 
+# The values of ``RowSet.dispensability``. In a conflict, the sets with the highest value are withheld first.
+INDISPENSABLE = 0
+OVERALL_MEAN = 1
+GROUP_MEAN = 2
+SITE_COMPARISON = 3
+
 Integers = NDArray[np.int64]
 
 
@@ -41,7 +47,7 @@ class RowSet:
     scope: str
     levels: tuple[tuple[str, int], ...] = ()
     present: tuple[str, ...] = ()
-    dispensability: int = 0
+    dispensability: int = INDISPENSABLE
     is_withheld: bool = False
 
     @property
@@ -72,7 +78,7 @@ class RowSet:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A table that has passed its counts: the rows whose values it would sum, and the generator that does so."""
+    """A table that has enough rows: the sets of rows whose values it would sum, and the generator that sums them."""
 
     sets: list[RowSet]
     compute: Callable[[], Sums[ResultTable]]
@@ -125,9 +131,9 @@ def find_conflicts(sets: Sequence[RowSet], *, ignores_small: bool = False) -> Su
 
 def _withhold_dispensable(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:
     """Resolve conflicts by withholding sets. Return the first conflict without a dispensable set; empty if none."""
-    while conflict := _search(family, gram, is_counted):
+    while conflict := _find_conflict(family, gram, is_counted):
         highest = max(row_set.dispensability for row_set in conflict)
-        if highest == 0:
+        if highest == INDISPENSABLE:
             return conflict
 
         # All groups of a column go together: a single group would follow from the other groups and their total.
@@ -139,7 +145,7 @@ def _withhold_dispensable(family: Sequence[RowSet], gram: Integers, is_counted: 
     return []
 
 
-def _search(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:
+def _find_conflict(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:
     """Return a conflict among the counted sets that are not withheld; empty if none is found."""
     is_summed = [not row_set.is_withheld for row_set in family]
     candidates = np.flatnonzero(is_counted & is_summed)
@@ -172,7 +178,8 @@ def find_short_combination(gram: Integers) -> list[int]:
         if not has_changed:
             return []
 
-    return list(range(len(gram)))  # a search that has not ended has cleared no set
+    # The search did not converge, so no set is known to be safe.
+    return list(range(len(gram)))
 
 
 def _find_short_vector(gram: Integers, basis: Integers) -> Integers | None:

@@ -96,7 +96,10 @@ def _summed_sets(
 
 
 def _levels(column: str, options: Options, coded: dict[str, tuple[int, ...]]) -> list[tuple[str, int]]:
-    """Return a column's levels as pairs of a column and a code. A number has levels only if its source is coded."""
+    """Return a column's levels as pairs of a column and a code.
+
+    A numeric column has levels only if its single source is in ``coded``, the result of ``find_coded_numbers``.
+    """
     if column in options.categories:
         return [(column, code) for code in options.codes(column)]
 

@@ -16,7 +16,7 @@ from appliance.aggregation.column_comparison import MAX_Z_SCORE, ColumnCompariso
 from appliance.analysis.interface import AnalysisError, SiteRows, Sums
 from appliance.analysis.statistics.columns import MAX_MAGNITUDE, Columns
 from appliance.analysis.statistics.conditions import Value, bounds_of
-from appliance.analysis.statistics.differencing import RowSet, column_families
+from appliance.analysis.statistics.differencing import SITE_COMPARISON, RowSet, column_families
 from appliance.analysis.statistics.methods import Count, Cox, Glm, Summary, Survival
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import is_few
@@ -114,7 +114,7 @@ def comparison_sets(options: Options, rows: Mapping[str, Columns]) -> dict[str, 
                     scope=analysis.name,
                     levels=(),
                     present=(column,),
-                    dispensability=3,  # withheld before any mean of a summary
+                    dispensability=SITE_COMPARISON,
                 )
     return sets
 
@@ -124,7 +124,7 @@ def _compared_columns(used: list[str], options: Options) -> list[str]:
     compared = []
     for name in used:
         sources = options.sources(name)
-        # A derived number may have another unit although its sources don't, as a time between two dates.
+        # A difference, such as the time between two dates, can stand apart at a site although its sources don't.
         is_difference = name in options.numbers and len(sources) > 1
         if is_difference:
             compared.append(name)
@@ -142,12 +142,12 @@ def compare_sites(rows: SiteRows, sets: Mapping[str, RowSet]) -> Sums[dict[str, 
     if not sizes:
         return {}
 
-    views = {name: _values_and_logarithms(compared[name], name) for name in sizes}
-    totals = yield [np.array([_power_sums(values), _power_sums(logarithms)]) for values, logarithms in views.values()]
+    samples = {name: _values_and_logarithms(compared[name], name) for name in sizes}
+    totals = yield [np.array([_power_sums(values), _power_sums(logarithms)]) for values, logarithms in samples.values()]
 
     flags = []
     for name, total in zip(sizes, totals, strict=True):
-        values, logarithms = views[name]
+        values, logarithms = samples[name]
         value_sums, logarithm_sums = total.tolist()
         plain = _compare(values, sizes[name], value_sums)
         logarithmic = _compare(logarithms, sizes[name], logarithm_sums)
@@ -165,7 +165,7 @@ def compare_sites(rows: SiteRows, sets: Mapping[str, RowSet]) -> Sums[dict[str, 
 
 def _count_summable(compared: Mapping[str, Columns]) -> Sums[dict[str, int]]:
     """Return each column's total number of values. Omit a column that is empty, or whose sum would disclose rows."""
-    totals = yield [np.sum(columns.telling_rows(name), axis=1) for name, columns in compared.items()]
+    totals = yield [np.sum(columns.disclosure_masks(name), axis=1) for name, columns in compared.items()]
 
     sizes = {}
     for name, counts in zip(compared, totals, strict=True):

@@ -144,6 +144,7 @@ def _fit_each(
     named = columns_by_key(analysis)
     details: dict[str, Cell] = {key: named[key] for key in ("outcome", "event", "exposure") if key in named}
     first_term = analysis.terms[0]
+    # The displayed table has only the first term's coefficients. The other terms adjust that term.
     details["shown_terms"] = len(options.coefficients([first_term]))
     details["note"] = describe_model(analysis, options)
 

@@ -11,7 +11,7 @@ from appliance.analysis.interface import AnalysisError, Sums, together
 from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import format_value
-from appliance.analysis.statistics.differencing import Plan, RowSet, column_families
+from appliance.analysis.statistics.differencing import GROUP_MEAN, OVERALL_MEAN, Plan, RowSet, column_families
 from appliance.analysis.statistics.methods import Count, Summary
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.quartiles import quartiles
@@ -71,7 +71,7 @@ def _row_set(analysis: Summary, columns: Columns, name: str, group: int) -> RowS
         scope=analysis.name,
         levels=levels,
         present=(name,),
-        dispensability=1 if group == _ALL else 2,
+        dispensability=OVERALL_MEAN if group == _ALL else GROUP_MEAN,
     )
 
 
@@ -215,10 +215,10 @@ def _size_rows(groups: dict[int, str], sizes: NDArray[np.int64]) -> list[_Row]:
 def _count_values(columns: Columns, name: str, by: str | None) -> NDArray[np.int64]:
     """Count this site's rows, with a column for each group.
 
-    The result has a row for each level of a category, or for each mask of a number's ``Columns.telling_rows``.
+    The result has a row for each level of a category, or for each mask of a number's ``Columns.disclosure_masks``.
     """
     if name in columns.options.numbers:
-        return np.array([columns.count(by, mask) for mask in columns.telling_rows(name)])
+        return np.array([columns.count(by, mask) for mask in columns.disclosure_masks(name)])
 
     codes, code_count = columns.groups(name)
     groups, group_count = columns.groups(by)

@@ -101,7 +101,7 @@ class _Cohort:
     def only_complete(self) -> "_Cohort":
         required = {*self.required, *model_columns(self.columns.options)}
         return _Cohort(
-            columns=_complete(self.columns),
+            columns=_complete_rows(self.columns),
             selected=self.selected,
             dropped=self.dropped + self.incomplete,
             incomplete=0,
@@ -109,7 +109,7 @@ class _Cohort:
         )
 
 
-def _complete(columns: Columns) -> Columns:
+def _complete_rows(columns: Columns) -> Columns:
     required = model_columns(columns.options)
     return columns.subset(columns.has_values(required))
 
@@ -120,7 +120,7 @@ def statistics(columns: Columns) -> Sums[dict[str, ResultTable]]:
     analyses = columns.options.analyses
     descriptions: list[Method] = [analysis for analysis in analyses if isinstance(analysis, Count | Summary)]
     models = [analysis for analysis in analyses if not isinstance(analysis, Count | Summary)]
-    complete = _complete(cohort.columns)
+    complete = _complete_rows(cohort.columns)
     parts: dict[str, Sums[Any]] = {
         "descriptions": _describe(cohort, descriptions),
         "models": together({model.name: _compute(model, complete) for model in models}),
@@ -136,7 +136,7 @@ def _select_rows(columns: Columns) -> Sums[_Cohort]:
     """Drop the rows that lack a summary's group if they are few, and then the incomplete rows if they are few."""
     groupings = summary_groupings(columns.options)
     local_ungrouped = [np.count_nonzero(~columns.has_values([by])) for by in groupings]
-    local_complete = len(_complete(columns))
+    local_complete = len(_complete_rows(columns))
     (totals,) = yield [np.array([len(columns), local_complete, *local_ungrouped])]
     selected, complete, *ungrouped = totals.tolist()
 
@@ -144,7 +144,7 @@ def _select_rows(columns: Columns) -> Sums[_Cohort]:
     required = tuple(by for by, count in zip(groupings, ungrouped, strict=True) if is_few(count))
     if required:
         columns = columns.subset(columns.has_values(required))
-        local_complete = len(_complete(columns))
+        local_complete = len(_complete_rows(columns))
         (totals,) = yield [np.array([len(columns), local_complete])]
         size, complete = totals.tolist()
 
