@@ -92,7 +92,7 @@ def measure(directory, table, scale):
         nodes=len(sites),
         base_port=find_free_base_port(len(sites)),
         data=sites[0],
-        each=tuple(sites),
+        data_per_node=tuple(sites),
         task=TaskSettings("tabular"),  # without options, so that no study starts by itself
     )
     with LocalCluster.running(create_cluster(directory / "cluster", plan)) as cluster:

@@ -59,7 +59,7 @@ class ImageCase:
         sites = site_data.mnist_sites(data, IMAGES_PER_SITE, alpha=100, seed=0)
         files = tuple(site.write(directory / f"data{number}", number) for number, site in enumerate(sites))
         task = site_data.image_task(factory, **options)
-        self.plan = replace(PLAN, data=files[0], each=files, task=task, code=site_data.TASKS)
+        self.plan = replace(PLAN, data=files[0], data_per_node=files, task=task, code=site_data.TASKS)
 
     def running(self, files: list[Path]) -> contextlib.AbstractContextManager[LocalCluster]:
         return LocalCluster.running(files)

@@ -195,7 +195,7 @@ def _run_on_nodes(study: Study, data: Sequence[Data], directory: Path) -> tuple[
     plan = ClusterPlan(
         nodes=len(data),
         base_port=find_free_base_port(len(data)),
-        each=tuple(data),
+        data_per_node=tuple(data),
         task=study.task,
         training=study.training,
         rounds=study.rounds,

@@ -26,7 +26,7 @@ class SiteChecks(SiteBehavior):
     def result(self, site: str, plan: RoundPlan, base: bytes, result: LocalResult) -> LocalResult:
         result = self._behavior.result(site, plan, base, result)
         if plan.kind != "describe":
-            self.counts[plan.round][site] = Counts.none(plan.initial.classes, plan.initial.metrics).parsed(
+            self.counts[plan.round][site] = Counts.none(plan.initial.classes, plan.initial.metrics).decode_like(
                 result.statistics
             )
         elif plan.initial.columns:

@@ -59,7 +59,7 @@ def measure(rows, folder):
         nodes=SITES,
         base_port=find_free_base_port(SITES),
         data=sites[0],
-        each=tuple(sites),
+        data_per_node=tuple(sites),
         task=TaskSettings("tabular"),
     )
     with LocalCluster.running(create_cluster(folder / "cluster", plan)) as cluster:
@@ -70,7 +70,7 @@ def measure(rows, folder):
         wait_until(lambda: api.study(study.name).view.state == "finished", "the study's end", TIMEOUT_S, 0.5)
         seconds, (cpu_s, megabytes) = time.monotonic() - start, usage()
         last = api.lineage(study.name)[-1]
-        trees = parse_forest(bytes(api.model(last))).finished
+        trees = parse_forest(bytes(api.model(last))).finished_trees
     start, training = time.process_time(), slice(rows * 4 // 5)
     lightgbm.train(
         {"objective": "binary", "num_threads": 1, "verbosity": -1}, lightgbm.Dataset(x[training], y[training]), trees

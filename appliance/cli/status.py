@@ -31,7 +31,7 @@ from appliance.node.status.formatting import (
     format_time_left,
 )
 from appliance.sdk.client import NodeApi
-from appliance.sdk.views.status import Status
+from appliance.sdk.views.status import PLANNED_ABSENCE, Status
 from appliance.sdk.views.studies import StudyView
 
 REFRESH_INTERVAL_S = 1.0
@@ -40,7 +40,7 @@ RESIGN_TIMEOUT_S = 15.0
 NOTICE_WIDTH = 64
 """The width to which long details are wrapped. Rich does not wrap redirected output, and pads rows to the longest."""
 _NO_LEADER_EXIT_CODE = 3
-_NODE_STATE_STYLES = {"missing": "red", "resting": "dim"}
+_NODE_STATE_STYLES = {"missing": "red", PLANNED_ABSENCE: "dim"}
 
 
 @click.command(short_help="Show the status of the node and the cluster.")

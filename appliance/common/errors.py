@@ -30,7 +30,7 @@ class PrivacyError(OperatorError):
 class StateError(OperatorError, OSError):
     """The state directory is unreadable, unwritable or corrupt. The message names the file."""
 
-    def for_original(self, original: str, copy: str) -> "StateError":
+    def with_original_paths(self, original: str, copy: str) -> "StateError":
         """Return this error about a temporary copy with the paths of the original, which the operator can find."""
         return StateError(str(self).replace(copy, original))
 

@@ -14,14 +14,14 @@ class TransferActivity:
 
     Attributes:
         leader: the current leader, if any.
-        message_s: the measured time of this node's latest large message.
+        last_message_duration_s: the measured time of this node's latest large message.
         max_delay_s: the limit on what activity may add to a timeout, since a Byzantine peer can fake it.
     """
 
     def __init__(self, node: NodeName = "") -> None:
         self.node = node
         self.leader: NodeName | None = None
-        self.message_s = 0.0
+        self.last_message_duration_s = 0.0
         self.max_delay_s = 0.0
         self._active_at: dict[NodeName, Monotonic] = {}
 
@@ -117,7 +117,7 @@ class Backoff:
         if transfer is None:
             return self._due
 
-        timeout_s = self._initial_s + transfer.message_s
+        timeout_s = self._initial_s + transfer.last_message_duration_s
         nodes = (transfer.node, transfer.leader or "")
         return transfer.extend(self._due, timeout_s, nodes)
 

@@ -45,7 +45,7 @@ class Approvals:
         """Return whether the configuration approves a study."""
         return is_automatic(study, self._settings)
 
-    def has_file(self, study: Study) -> bool:
+    def is_approved_by_operator(self, study: Study) -> bool:
         """Return whether an operator has approved the study. False if this user can't tell."""
         return os.access(self._path(study.digest), os.F_OK)
 

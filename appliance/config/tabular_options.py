@@ -103,14 +103,14 @@ class Options(Section, frozen=True):
     reader: Literal[2] | UnsetType = UNSET
 
     @property
-    def untyped(self) -> list[str]:
+    def mixed_type_columns(self) -> list[str]:
         """The columns that are both numeric and hashed. A value that parses as a number counts as a number."""
         return [name for name in self.numbers if isinstance(self.categories.get(name), int)]
 
     @property
     def typed_numbers(self) -> list[str]:
         """The columns that hold only numbers."""
-        untyped = set(self.untyped)
+        untyped = set(self.mixed_type_columns)
         return [name for name in self.numbers if name not in untyped]
 
     @property
@@ -186,7 +186,7 @@ class Options(Section, frozen=True):
         }
         keys = [key for key, value in added_options.items() if value is not UNSET]
 
-        for name in self.untyped:
+        for name in self.mixed_type_columns:
             keys.append(f"categories.{escape_unprintable(name)}, which is in numbers too,")
 
         value_lists = {"classes": self.classes, **_category_lists(self)}
@@ -219,7 +219,7 @@ def parse_options(options: Mapping[str, object]) -> Options:
     _reject_duplicates("classes", parsed.classes, ignores_case=False)
     columns = [parsed.label, *parsed.typed_numbers, *parsed.categories]
     _reject_duplicates("label, numbers and categories", columns, ignores_case=True)
-    _reject_duplicates("numbers", parsed.untyped, ignores_case=True)
+    _reject_duplicates("numbers", parsed.mixed_type_columns, ignores_case=True)
     for key, values in _category_lists(parsed).items():
         _reject_duplicates(key, values, ignores_case=False)
 

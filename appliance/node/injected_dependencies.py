@@ -43,7 +43,7 @@ class MeshFactory(Protocol):
         max_message_bytes: int,
         on_message: OnMessage,
         clock: Clock,
-        wants: MessageFilter,
+        message_filter: MessageFilter,
         spool: Spool,
         open_blob: OpenBlob,
         post_quantum: bool,

@@ -150,7 +150,7 @@ def _check_log(directory: Path) -> None:
             shutil.copytree(directory, copy, ignore=shutil.ignore_patterns("*.unreadable*", "lock"))
             ConsensusLog(copy).close()
         except StateError as error:
-            raise error.for_original(str(directory), str(copy)) from None
+            raise error.with_original_paths(str(directory), str(copy)) from None
         except (OSError, shutil.Error) as error:
             raise StateError(f"{directory} can't be read{_by_current_user()} ({error})") from None
         finally:

@@ -51,7 +51,7 @@ async def run(
     environment = Environment()
     if approvals is not None:
         environment = Environment(
-            has_approval_file=approvals.has_file,
+            has_approval_file=approvals.is_approved_by_operator,
             has_earlier_approval=approvals.predates_shared_budgets,
             is_refused=approvals.is_refused,
         )

@@ -51,6 +51,14 @@ RoundKind = Literal["describe", "train", "judge", "analyze"]
 ``analyze``: contribute to the next sum of an analysis.
 """
 
+# The kinds of rounds and work orders. Peers and sites' programs read these strings, so they can't change.
+STATISTICS_ROUND: Final = "describe"
+TRAINING_ROUND: Final = "train"
+FINAL_EVALUATION: Final = "judge"
+ANALYSIS_ROUND: Final = "analyze"
+INITIAL_MODEL: Final = "first"
+"""The kind of the work order that asks for a study's initial model. No round has this kind."""
+
 
 MAX_REPORTED_CLASSES = 100
 """Tasks with more classes have no results by class, because each entry of the lineage would carry them."""

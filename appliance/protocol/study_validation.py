@@ -353,11 +353,11 @@ def _compression_errors(study: Study, members: int | None) -> Iterator[str]:
     else:
         site_count = members or 0
     trainers = site_count - len(study.validation_sites)
-    if error := find_width_error(study, trainers):
+    if error := find_compression_error(study, trainers):
         yield error
 
 
-def find_width_error(study: Study, trainers: int) -> str:
+def find_compression_error(study: Study, trainers: int) -> str:
     """Return why a study's compression does not allow this many training sites; otherwise an empty string."""
     delivery = study.delivery
     if study.privacy.exchange != "sum" or trainers <= delivery.max_summed_sites:

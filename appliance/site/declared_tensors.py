@@ -35,7 +35,7 @@ class DeclaredTensors:
         exchanged: Mapping[str, Any],
         statistics: Collection[str] | None,
         frozen: Mapping[str, Any] | None,
-        others: Mapping[str, str] | None = None,
+        other_entries: Mapping[str, str] | None = None,
     ) -> None:
         """Record which tensors are exchanged and which are frozen. Raises OperatorError if a name is invalid.
 
@@ -43,12 +43,12 @@ class DeclaredTensors:
             exchanged: the tensors that sites train or average, in the network's order.
             statistics: the names of the exchanged tensors that are not trained. With None, they are recognized by the
                 names that PyTorch gives them, such as ``running_mean``.
-            frozen: the other parameters; None if they are unknown. ``digests`` hashes them on first use.
-            others: the remaining entries of the network's state dict. A tied tensor occurs under several names, so each
-                entry maps its own name to the name under which its tensor occurs first.
+            frozen: the other parameters; None if they are unknown. ``frozen_digests`` hashes them on first use.
+            other_entries: the remaining entries of the network's state dict. A tied tensor occurs under several names,
+                so each entry maps its own name to the name under which its tensor occurs first.
         """
         self.frozen = frozen
-        self._other_entries = others or {}
+        self._other_entries = other_entries or {}
 
         if isinstance(statistics, str):
             statistics = [statistics]
@@ -78,7 +78,7 @@ class DeclaredTensors:
         self.tensors: dict[str, TensorDescription] = descriptions
 
     @functools.cached_property
-    def digests(self) -> dict[str, bytes]:
+    def frozen_digests(self) -> dict[str, bytes]:
         """The digest of each frozen tensor."""
         frozen = self.frozen or {}
         return {name: _tensor_digest(name, value) for name, value in frozen.items()}
@@ -112,7 +112,7 @@ class DeclaredTensors:
 
         frozen_digest: str | None = None
         if self.frozen is not None:
-            frozen_digest = _combined_digest(self.digests, without=arrays)
+            frozen_digest = _combined_digest(self.frozen_digests, without=arrays)
         elif origin is not None:
             frozen_digest = origin.frozen
 
@@ -169,7 +169,7 @@ class DeclaredTensors:
                 raise RemoteError(f"the model lacks the tensor {missing}; to unfreeze it, pass frozen=")
 
         # The added tensors were frozen in the earlier study, so the origin's digest covers them.
-        digests = self.digests | {name: _tensor_digest(name, values) for name, values in added.items()}
+        digests = self.frozen_digests | {name: _tensor_digest(name, values) for name, values in added.items()}
         can_compare = self.frozen is not None and origin_digest is not None
         if can_compare and _combined_digest(digests, without=arrays) != origin_digest:
             raise RemoteError(
@@ -178,7 +178,7 @@ class DeclaredTensors:
             )
 
         # The model keeps a frozen tensor only if an earlier study gave it other values.
-        for name in self.digests:
+        for name in self.frozen_digests:
             if name in arrays and digests[name] == _tensor_digest(name, arrays[name]):
                 del combined[name]
         return combined
@@ -194,7 +194,7 @@ class DeclaredTensors:
             return None
 
         if self.frozen is not None:
-            own_digest = _combined_digest(self.digests, without=shapes)
+            own_digest = _combined_digest(self.frozen_digests, without=shapes)
             if description.frozen is not None and description.frozen != own_digest:
                 raise RemoteError(
                     "this site's frozen weights differ from those of the site that started the study; load the same "

@@ -36,7 +36,7 @@ class ProgramModel:
 
         # A state dict shares memory with the model, and a later study must not start from trained weights.
         self._initial_weights = _copy_arrays(weights, self.declared)
-        _ = self.declared.digests  # cached while the frozen tensors have their original values
+        _ = self.declared.frozen_digests  # cached while the frozen tensors have their original values
         self._original_frozen: Weights = {}
         self._tensor_order = list(weights)
 

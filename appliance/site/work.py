@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.connection import Ending, FailureKind, Requester
 from appliance.site.payloads import encode_metrics, encode_weights, to_count
 from appliance.site.program_model import ProgramModel
@@ -90,7 +91,7 @@ class Work:
         self.base: str | None = order["base"]
 
         self.study: dict[str, Any] = order["study"]
-        self.epochs: int = self.study["training"]["epochs"] if self.kind == "train" else 0
+        self.epochs: int = self.study["training"]["epochs"] if self.kind == TRAINING_ROUND else 0
         self.task: str = order["task"]
         self.classes: int = order["classes"]
         self.metrics: list[str] = order["metrics"]
@@ -163,11 +164,11 @@ class Work:
                 raise OperatorError('metrics must be one dictionary, such as {"loss": 0.4, "accuracy": 0.9}')
             metric_names = metrics
 
-        if self.kind == "describe" and not self.order["columns"]:  # only the sample count is needed
+        if self.kind == STATISTICS_ROUND and not self.order["columns"]:  # only the sample count is needed
             weights = {}
             counts = None
             kept = None
-        elif self.kind == "judge":  # only the statistics are needed
+        elif self.kind == FINAL_EVALUATION:  # only the statistics are needed
             weights = {}
         statistics = _encode_statistics(counts, kept)
 
@@ -179,10 +180,10 @@ class Work:
         return self._send(result)
 
     def _encode(self, weights: Mapping[str, Any] | bytes) -> bytes:
-        if self.kind == "first" and not isinstance(weights, bytes):
+        if self.kind == INITIAL_MODEL and not isinstance(weights, bytes):
             base = self._read_base() if self.base else b""
             return self._model.initial_model(base, weights)
-        if self.kind == "train":
+        if self.kind == TRAINING_ROUND:
             return self._model.encode_update(weights, self._read_base)
         return encode_weights(weights)
 

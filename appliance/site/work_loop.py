@@ -10,6 +10,7 @@ from typing import Any
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import compute_digest
+from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND
 from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
 from appliance.site.order_source import OrderSource
 from appliance.site.program_model import ProgramModel
@@ -45,11 +46,11 @@ class WorkIterator:
         while order := self._orders.wait():
             work = Work(node, order, model)
             try:
-                if work.kind == "first" and model.has_initial_weights:
+                if work.kind == INITIAL_MODEL and model.has_initial_weights:
                     work.submit(self._initial_model(work))
                     continue
 
-                if work.kind != "first" and model.has_declared_tensors:
+                if work.kind != INITIAL_MODEL and model.has_declared_tensors:
                     self._check_base(work)
             except _INTERRUPTIONS:
                 raise
@@ -126,13 +127,13 @@ class WorkLoop:
         if base is None:
             return None
 
-        if order["kind"] == "first" and self.model.has_initial_weights:
+        if order["kind"] == INITIAL_MODEL and self.model.has_initial_weights:
             return _InitialEvaluation(self, order, base)
         return _LoopWork(self, order, base)
 
     def _resubmit(self, order: Mapping[str, Any]) -> bool:
         """Submit the unsent result if the node requests the same work again. Return whether it did."""
-        if self.unsent is None or order["kind"] == "first":
+        if self.unsent is None or order["kind"] == INITIAL_MODEL:
             return False
 
         earlier, result = self.unsent
@@ -154,7 +155,7 @@ class WorkLoop:
         base = None
         try:
             base = b"" if order["base"] is None else node.model(order["base"])
-            if order["kind"] == "first":
+            if order["kind"] == INITIAL_MODEL:
                 return self.model.initial_model(base) if self.model.has_initial_weights else base
 
             warnings = self.model.check(base, order["study"])
@@ -220,7 +221,7 @@ class WorkLoop:
     def _serve_new_study(self, node: Connection, done: threading.Event) -> None:
         """Poll once, and submit an initial model if the node requests it while the program is still busy."""
         order = self._orders.poll(node)
-        if not order or order["kind"] != "first":
+        if not order or order["kind"] != INITIAL_MODEL:
             return
         if done.is_set():
             return
@@ -274,7 +275,7 @@ class _LoopWork(Work):
 
     def _send(self, result: Result) -> bool:
         # A statistics round needs no metrics, so a result without them must not erase the earlier metrics.
-        if result.metrics or self.kind != "describe":
+        if result.metrics or self.kind != STATISTICS_ROUND:
             self._loop.latest_metrics = result.metrics
 
         try:
@@ -289,7 +290,7 @@ class _LoopWork(Work):
                 cause = "the work has ended"
 
             # A program that was told to end may have submitted half-trained weights.
-            if self._was_told_to_end or self.kind == "first":
+            if self._was_told_to_end or self.kind == INITIAL_MODEL:
                 log.warning("%s: %s, so the result is dropped", _format_order(self.order), cause)
             else:
                 self._loop.unsent = self.order, result
@@ -311,15 +312,15 @@ class _InitialEvaluation(_LoopWork):
             program reports none for ``describe``.
     """
 
-    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], initial: bytes, kind: str = "describe") -> None:
+    def __init__(self, loop: WorkLoop, order: Mapping[str, Any], initial: bytes, kind: str = STATISTICS_ROUND) -> None:
         digest = compute_digest(initial)
         super().__init__(loop, {**order, "kind": kind, "base": digest}, initial)
         self.initial = initial
         self.is_submitted = False
-        self.needs_metrics = kind == "describe" and self.study["rounds"]["watch"] not in ("accuracy", "loss")
+        self.needs_metrics = kind == STATISTICS_ROUND and self.study["rounds"]["watch"] not in ("accuracy", "loss")
 
     def as_judge_work(self) -> "_InitialEvaluation":
-        return _InitialEvaluation(self._loop, self.order, self.initial, kind="judge")
+        return _InitialEvaluation(self._loop, self.order, self.initial, kind=FINAL_EVALUATION)
 
     def _send(self, result: Result) -> bool:
         if self.needs_metrics and not result.metrics:

@@ -65,12 +65,12 @@ class ColumnMapping:
         """Return whether a file may lack a study column: the column is optional, and node.toml does not map it."""
         return column in self._optional_columns and normalize_value(column) not in self._site_names
 
-    def site_name(self, column: str) -> str | None:
+    def name_at_site(self, column: str) -> str | None:
         """Return this site's name for a study column, or None if node.toml declares the column absent."""
         local = self._site_names.get(normalize_value(column), column)
         return str(local) if local else None
 
-    def study_name(self, local: str) -> str:
+    def name_in_study(self, local: str) -> str:
         """Return the study's name for a column of this site."""
         return self._study_names.get(normalize_value(local), local)
 

@@ -86,7 +86,7 @@ async def tree_round(folder: Path, sites: int) -> dict[str, float]:
         # The virtual trainer evaluates each update as a model, which histograms are not.
         mock.patch.object(Trainer, "evaluate", return_value=mock.Mock(accuracy=0, loss=0)),
     ):
-        return await training_round(folder, sites, warm_up=8, task=task, data=tables[0], each=tuple(tables))
+        return await training_round(folder, sites, warm_up=8, task=task, data=tables[0], data_per_node=tuple(tables))
 
 
 async def whole_analysis(folder: Path, sites: int) -> dict[str, float]:

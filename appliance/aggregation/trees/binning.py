@@ -37,7 +37,7 @@ def _coarse_grids(forest: Forest) -> Array:
 
     They cover 12 standard deviations of the values, 12 of their logarithms, and powers of two down to tiny values.
     """
-    numbers = forest.numbers
+    numbers = forest.numeric_features
     value_counts, _, means, stds = forest.pooled.astype(np.float64)
     rows = int(value_counts.max(initial=0))
     step_count = min(max(rows // _ROWS_PER_STEP, _MIN_STEPS), _MAX_STEPS)
@@ -103,7 +103,7 @@ def cell_counts(forest: Forest) -> dict[int, int]:
     Until the model has bins, every feature needs a histogram. A categorical feature has one cell for each of its
     values. Its histogram is needed again if the number of rows grows, because a late site may bring new values.
     """
-    first_categorical_feature = forest.numbers
+    first_categorical_feature = forest.numeric_features
     categorical = dict(enumerate(forest.code_counts.tolist(), start=first_categorical_feature))
     if not forest.has_bins:
         # N edges make N + 1 cells, and the missing values have one more.
@@ -120,7 +120,7 @@ def count_rows(forest: Forest, rows: Array) -> Integers:
     counts = []
     for feature, cell_count in cell_counts(forest).items():
         values = rows[:, feature]
-        if feature < forest.numbers:
+        if feature < forest.numeric_features:
             positions = np.searchsorted(edges[feature], values)
             cells = np.where(np.isnan(values), 0, 1 + positions)
         else:
@@ -141,7 +141,7 @@ def find_dense_cells(forest: Forest, counts: Floats) -> Integers:
     """Return ``Forest.dense_cells``, given the first round's sum of ``count_rows``."""
     dense = np.zeros_like(forest.dense_cells)
     by_feature = _by_feature(forest, counts)
-    for feature in range(forest.numbers):
+    for feature in range(forest.numeric_features):
         cell_rows = by_feature[feature][1:]  # without the missing values
         total_rows = cell_rows.cumsum()[-1]  # a sequential sum has the same bits on every node
         is_dense = cell_rows >= max(_MIN_DENSE_ROWS, total_rows * _MIN_DENSE_SHARE)
@@ -160,7 +160,7 @@ def choose_bins(forest: Forest, counts: Floats) -> tuple[Integers, Array]:
 
     for feature, cell_rows in _by_feature(forest, counts).items():
         chosen: Array | Integers  # edges or codes
-        if feature < forest.numbers:
+        if feature < forest.numeric_features:
             last_cells = _quantile_cells(cell_rows[1:].tolist())
             chosen = np.unique(edges[feature][last_cells])
         else:
@@ -210,7 +210,7 @@ def _bin_ends(counts: list[float], size: float) -> list[int]:
 
 def bin_codes(forest: Forest, feature: int) -> Integers:
     """Return the bin of each code of a categorical feature. Code 0 is in bin 0, and rare codes share bin 1."""
-    code_count = forest.code_counts[feature - forest.numbers]
+    code_count = forest.code_counts[feature - forest.numeric_features]
     bins = np.arange(code_count).clip(max=1)
 
     bin_count = max(2, forest.bin_counts[feature])

@@ -106,7 +106,7 @@ class Forest:
         return len(self.bin_counts)
 
     @property
-    def numbers(self) -> int:
+    def numeric_features(self) -> int:
         """The number of numeric features, which precede the categorical ones."""
         return self.features - len(self.code_counts)
 
@@ -117,7 +117,7 @@ class Forest:
     @property
     def classes(self) -> int:
         """The number of classes; 0 for regression."""
-        has_target_column = self.pooled.shape[1] > 2 * self.numbers
+        has_target_column = self.pooled.shape[1] > 2 * self.numeric_features
         if has_target_column:
             return 0
         return max(2, self.outputs)
@@ -130,7 +130,7 @@ class Forest:
         return mean, scale
 
     @property
-    def finished(self) -> int:
+    def finished_trees(self) -> int:
         """The number of trees that have leaf values. Only they predict."""
         return len(self.values)
 
@@ -153,8 +153,8 @@ class Forest:
 
     def importance(self) -> list[float]:
         """Return each feature's share of the total gain of the finished trees."""
-        columns = self.columns[: self.finished]
-        gains = self.gains[: self.finished]
+        columns = self.columns[: self.finished_trees]
+        gains = self.gains[: self.finished_trees]
         is_split = columns >= 0
         feature_gains = np.bincount(columns[is_split], weights=gains[is_split], minlength=self.features)
 
@@ -179,7 +179,7 @@ class Forest:
             "bins": self.bins,
             "base": self.base,
             "dense_cells": self.dense_cells,
-            "sizes": [len(self.columns), self.finished, self.rows, self.binned_rows],
+            "sizes": [len(self.columns), self.finished_trees, self.rows, self.binned_rows],
             "splits": np.column_stack(splits),
             "leaves": np.column_stack(leaves),
         }

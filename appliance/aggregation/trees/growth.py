@@ -61,7 +61,7 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
     grown = _start_trees(grown, new_trees)
     for histogram_query, histograms in zip(query.histograms, sums.histograms, strict=True):
         _add_level(grown, histogram_query, histograms, settings)
-    if query.complete:
+    if query.trees_to_finish:
         grown = _finish_trees(grown, sums.leaves, settings)
 
     if len(sums.counts):
@@ -75,7 +75,7 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
             logits = np.diff(logits)
         grown = replace(grown, base=logits.astype(np.float32))
 
-    if query.complete and not forest.classes:
+    if query.trees_to_finish and not forest.classes:
         # Errors on training rows are too small, so the new trees would narrow the prediction interval too much. Undo
         # their mean effect on its width, and keep only how they vary the width between rows.
         grown = _shift_widths(grown, -_mean_width_change(grown))
@@ -149,8 +149,8 @@ def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings) -> Fores
         forest: a result of ``_start_trees``. Its ``columns`` are changed in place.
         sums: ``Sums.leaves``, [trees, channels, leaves].
     """
-    finished = forest.finished + len(sums)
-    columns = forest.columns[forest.finished : finished]
+    finished = forest.finished_trees + len(sums)
+    columns = forest.columns[forest.finished_trees : finished]
     # A finished tree gets no further splits.
     columns[columns == UNDECIDED] = NO_SPLIT
     is_reachable = _reachable_leaves(columns)

@@ -48,7 +48,7 @@ def to_lightgbm(forest: Forest, names: Sequence[str]) -> bytes:
     ]
 
     goes_right = forest.goes_right()
-    for index in range(forest.finished):
+    for index in range(forest.finished_trees):
         tree = _Tree(forest, index, goes_right[index])
         for output in range(outputs):
             number = index * outputs + output
@@ -70,7 +70,7 @@ def _objective(forest: Forest) -> str:
 
 def _feature_ranges(forest: Forest) -> list[str]:
     """Return the interval of each numeric feature, followed by the codes of each categorical feature."""
-    ranges = ["[-inf:inf]"] * forest.numbers
+    ranges = ["[-inf:inf]"] * forest.numeric_features
     for count in forest.code_counts:
         codes = map(str, range(count))
         ranges.append(":".join(codes))
@@ -160,7 +160,7 @@ class _Tree:
     def _decision(self, feature: int, goes_right: NDArray[np.uint8]) -> tuple[float, int]:
         """Return a split's ``threshold`` and ``decision_type``. A categorical threshold is the index of a bitset."""
         forest = self._forest
-        if feature >= forest.numbers:
+        if feature >= forest.numeric_features:
             code_goes_left = goes_right[bin_codes(forest, feature)] == 0
             bitset_index = self._add_bitset(code_goes_left)
             return bitset_index, _CATEGORICAL

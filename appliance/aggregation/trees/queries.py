@@ -66,13 +66,13 @@ class RoundQuery:
     """All sums of one round.
 
     Attributes:
-        complete: the trees that get their leaf values.
+        trees_to_finish: the trees that get their leaf values.
         size: the number of values in an update.
     """
 
     def __init__(self, forest: Forest) -> None:
         first_growing = max(0, len(forest.columns) - GROWING_TREES)
-        self.complete = range(forest.finished, first_growing)
+        self.trees_to_finish = range(forest.finished_trees, first_growing)
         self.histograms = _histogram_queries(forest, first_growing)
 
         is_second_round = forest.rows != 0 and not forest.has_bins
@@ -89,7 +89,7 @@ class RoundQuery:
         self._shapes: list[tuple[int, ...]] = [
             (class_sums,),
             (coverage_sums,),
-            (len(self.complete), leaf_channels, LEAVES),
+            (len(self.trees_to_finish), leaf_channels, LEAVES),
             (counted_cells,),
         ]
         self._shapes += [query.shape for query in self.histograms]
@@ -153,7 +153,7 @@ def _merge_bins(forest: Forest, features: Integers, offsets: Integers) -> Intege
     bin_counts = forest.bin_counts[features, None]
     value_bins = bin_counts - 1  # without the bin of the missing values
     numeric_strides = (value_bins + _NUMERIC_CELLS - 1) // _NUMERIC_CELLS  # rounded up
-    is_numeric = features[:, None] < forest.numbers
+    is_numeric = features[:, None] < forest.numeric_features
     strides = np.where(is_numeric, numeric_strides, 1)
 
     bins = np.arange(MAX_BINS)

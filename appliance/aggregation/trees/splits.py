@@ -51,7 +51,7 @@ class _CellLayout:
         self.starts = query.cells[:, 0]
         self.widths = np.diff(self.starts, append=self.count)
         self.owners = np.repeat(np.arange(len(self.starts)), self.widths)
-        self.is_category = query.features[self.owners] >= forest.numbers
+        self.is_category = query.features[self.owners] >= forest.numeric_features
 
 
 def find_splits(forest: Forest, query: HistogramQuery, histograms: Floats) -> Splits:

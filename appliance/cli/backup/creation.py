@@ -167,7 +167,7 @@ class _Collector:
                 commit = log.hard_state.commit
                 entries = [entry for entry in log.recovered.entries if entry.kind == "data" and entry.index <= commit]
         except StateError as error:
-            original_error = error.for_original(str(path), str(copy))
+            original_error = error.with_original_paths(str(path), str(copy))
             raise OperatorError(f"no backup was written: {original_error}") from None
 
         history = log.hard_state.voter_history

@@ -28,7 +28,7 @@ from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 from appliance.system.file_identity import resolve
 from appliance.system.files import fsync_directory, lock_directory, require_space, unused_path, write_atomically
 from appliance.trainer.privacy.restore_record import RECORD_NAME
@@ -137,12 +137,12 @@ class Restoration:
     def _find_state(self, existing: Config | None, confirmed: Path | None) -> Path:
         """Return the state directory in the backup's node.toml. An unusual directory must be confirmed with --state."""
         text = self._archive.read(CONFIG_NAME).decode(errors="replace")
-        name = parse_toml(text, Path(CONFIG_NAME)).get("state", str(INSTALLED))
+        name = parse_toml(text, Path(CONFIG_NAME)).get("state", str(INSTALLED_STATE_DIR))
         if not isinstance(name, str) or not name.isprintable():
             raise OperatorError("the backup's node.toml names no valid state directory; use another copy")
 
         state = Path(os.path.normpath(self._file.parent / name))
-        if confirmed or state == INSTALLED:
+        if confirmed or state == INSTALLED_STATE_DIR:
             return state
         if existing is not None and state == existing.state:
             return state

@@ -23,7 +23,7 @@ from appliance.protocol.capacity import (
 )
 from appliance.protocol.settings import Delivery
 from appliance.protocol.study import Study
-from appliance.protocol.study_validation import find_width_error
+from appliance.protocol.study_validation import find_compression_error
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.status import NetworkView
 
@@ -113,7 +113,7 @@ def compression_hints(
     )
     sites = len(study.privacy.sites) if study.privacy.sites else links.sites
     trainers = sites - len(study.validation_sites)
-    if not find_width_error(int8_study, trainers):
+    if not find_compression_error(int8_study, trainers):
         text += f', and with "int8", which can cost accuracy, {format_duration(int8_s)}'
     yield textwrap.fill(text, width=79, subsequent_indent="  ")
 

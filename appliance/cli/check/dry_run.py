@@ -148,5 +148,5 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
                 exclusion=find_exclusion(study, config.node, trainer.samples, trainer.account),
             )
         except StateError as error:  # the operator must find the ledger, not its copy
-            original_error = error.for_original(f"{trainer_dir(config)}/privacy", f"{cache}/privacy")
+            original_error = error.with_original_paths(f"{trainer_dir(config)}/privacy", f"{cache}/privacy")
             raise OperatorError(str(original_error)) from None

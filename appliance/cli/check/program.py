@@ -22,6 +22,7 @@ from appliance.local.simulation.log import SimulatedLog
 from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import SiteSetup, create_initial_model
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND
 from appliance.protocol.study import Study
 
 
@@ -40,11 +41,11 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
         log = SimulatedLog(study, initial, model, [config.node])
         update = None
         if study.trains_at(config.node) and not study.is_evaluation_only:
-            train_order = log.work_order(config.node, "train", initial.digest)
+            train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
             update = site.execute(train_order, model)
 
         weights = model if update is None else update.weights
-        order = log.work_order(config.node, "judge", compute_digest(weights))
+        order = log.work_order(config.node, FINAL_EVALUATION, compute_digest(weights))
         evaluation = site.execute(order, weights)
         metrics = local_counts(order, evaluation.result).metrics()
 

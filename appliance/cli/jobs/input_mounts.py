@@ -22,7 +22,7 @@ from appliance.cli.jobs.trainer_links import resolve_trusted
 from appliance.cli.shared.disclosure import format_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 from appliance.system.files import require_space
 from appliance.system.hidden_paths import HIDDEN_DIRECTORIES, KEY_DIRECTORIES, TEMPORARY_DIRECTORIES
 
@@ -219,7 +219,7 @@ class InputMounts:
     def _copy(self, path: Path, copy: Path, *, is_code: bool) -> None:
         self._make_directory(copy.parent)
         source = resolve_trusted(path, self._user)
-        if any(source.is_relative_to(directory) for directory in (*KEY_DIRECTORIES, INSTALLED)):
+        if any(source.is_relative_to(directory) for directory in (*KEY_DIRECTORIES, INSTALLED_STATE_DIR)):
             raise OperatorError(f"{path} is among this machine's keys or the node's state; the trainer may not read it")
 
         if not source.is_dir():

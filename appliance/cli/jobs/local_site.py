@@ -7,7 +7,7 @@ from pathlib import Path
 from appliance.cli.jobs import transient_unit
 from appliance.common.errors import OperatorError
 from appliance.config.config import DEFAULT_PATH, Config, load
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class LocalSite:
 
     @property
     def state(self) -> Path:
-        return INSTALLED if self.config is None else self.config.state
+        return INSTALLED_STATE_DIR if self.config is None else self.config.state
 
     @property
     def is_installed(self) -> bool:
@@ -49,7 +49,7 @@ class LocalSite:
         has_packages = transient_unit.PACKAGED_UNIT.exists()
         if self.config is None:
             return has_packages
-        if self.config.state == INSTALLED:
+        if self.config.state == INSTALLED_STATE_DIR:
             return True
         return has_packages and self.file.resolve() == DEFAULT_PATH
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from appliance.config.config import Config
 from appliance.config.toml import read_config_text
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 
 TRAINER_ENVIRONMENT = Path("/etc/sysconfig/p2pfl-trainer")
 _PYTHON_ASSIGNMENT = re.compile(r"(?m)^\s*P2PFL_PYTHON\s*=(.*)")
@@ -17,7 +17,7 @@ def trainer_python(config: Config | None) -> str:
     if "P2PFL_PYTHON" in os.environ:
         return os.environ["P2PFL_PYTHON"]
 
-    is_installed = config is not None and config.state == INSTALLED
+    is_installed = config is not None and config.state == INSTALLED_STATE_DIR
     if not is_installed or not os.access(TRAINER_ENVIRONMENT, os.R_OK):
         return ""
 

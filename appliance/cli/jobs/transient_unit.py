@@ -21,7 +21,7 @@ from appliance.cli.jobs.connection import Connection
 from appliance.cli.jobs.input_mounts import InputMounts, Mount
 from appliance.cli.jobs.job import Inputs, Job
 from appliance.common.errors import OperatorError
-from appliance.site.client import INSTALLED, SOCKET
+from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR, state_errors
 
 PACKAGED_UNIT = Path("/usr/lib/systemd/system/p2pfl-trainer.service")
@@ -90,7 +90,7 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
     overrides = _OVERRIDES.format(
         option="--site-job" if job.needs_site_python else "--job",
         sockets=sockets,
-        site_api=(INSTALLED / SOCKET).parent,
+        site_api=(INSTALLED_STATE_DIR / SOCKET).parent,
         ledgers=TRAINER_SERVICE_DIR / "privacy",
     )
     if job.is_read_only:

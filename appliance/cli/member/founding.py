@@ -221,15 +221,15 @@ def join(
 
 
 def _confirm_join(plan: "Join", cluster: ClusterFile, fingerprint: str | None) -> None:
-    _echo_cluster(cluster, plan.own.name)
-    if plan.leaves_log:
+    _echo_cluster(cluster, plan.own_member_file.name)
+    if plan.abandons_log:
         text = (
-            f"{plan.state} has the state of another cluster, which will be moved aside. Continue only if that was a "
-            "trial, or if its members have agreed on a recovery: this file's signatures do not prove that."
+            f"{plan.state_dir} has the state of another cluster, which will be moved aside. Continue only if that was "
+            "a trial, or if its members have agreed on a recovery: this file's signatures do not prove that."
         )
         click.echo(format_warning(text), err=True)
 
-    if fingerprint is not None or not plan.is_known:
+    if fingerprint is not None or not plan.has_known_fingerprint:
         question = "Have the other members confirmed the cluster's fingerprint, by another channel than the file's?"
         confirm_fingerprint(cluster.fingerprint, fingerprint, question)
 
@@ -247,18 +247,19 @@ def _echo_steps_after_join(plan: "Join", cluster: ClusterFile) -> None:
             "Restart the node, one site at a time. When all have, the shared CA admits nobody. To see who is missing:"
         )
         echo_step(text, "member", "list")
-    elif plan.is_new:
+    elif plan.writes_new_config:
         echo_step("Test the path to the other members:", "check", "--peers")
         echo_step("Then start the node: systemctl enable --now p2pfl-node, or", "run")
-    elif plan.leaves_log:
+    elif plan.abandons_log:
         click.echo("Start the node.")
     else:
         click.echo("Restart the node.")
 
-    if plan.own.name not in cluster.latest.names:
-        echo_members({plan.own.name: plan.own.record}, own=plan.own.name)
-        text = f"{plan.own.name} is not a member in this file. A majority must confirm its fingerprint, and run:"
-        echo_step(text, "member", "add", f"{plan.own.name}.member.json", is_local=False)
+    own_name = plan.own_member_file.name
+    if own_name not in cluster.latest.names:
+        echo_members({own_name: plan.own_member_file.record}, own=own_name)
+        text = f"{own_name} is not a member in this file. A majority must confirm its fingerprint, and run:"
+        echo_step(text, "member", "add", f"{own_name}.member.json", is_local=False)
 
 
 def _check_proxy(proxy: str | None, credentials: Path | None) -> None:

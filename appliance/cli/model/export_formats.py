@@ -166,7 +166,7 @@ class Export:
     def _export_lightgbm(self) -> bytes:
         assert self._schema is not None, "see validate_export"  # noqa: S101 - otherwise a bug
         forest = parse_forest(self.model)
-        if not forest.finished:
+        if not forest.finished_trees:
             raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
         return to_lightgbm(forest, [*self._schema.numbers, *self._schema.categories])
 

@@ -41,8 +41,8 @@ def infer_columns(tables: Sequence[Table], label: str, *, is_complete: bool, has
 
 
 def _infer_table_columns(table: Table, label: str) -> list[Column]:
-    names = [name for name in table.names if name != table.file_name(label)]
-    readable = [infer_column(table, name, table.mapping.study_name(name)) for name in names]
+    names = [name for name in table.names if name != table.column_name_in_file(label)]
+    readable = [infer_column(table, name, table.mapping.name_in_study(name)) for name in names]
     unreadable = [Column(name=name, kind=Kind.UNREADABLE) for name in table.unreadable]
     return readable + unreadable
 
@@ -125,7 +125,7 @@ def _merge_constant(versions: Sequence[Column], tables: Sequence[Table], *, is_c
     codes = set()
     for column in versions:
         table = tables[column.table]
-        for value in value_counts(table, table.file_name(column.name)):
+        for value in value_counts(table, table.column_name_in_file(column.name)):
             code = code_value(normalize_value(value))
             codes.add(code)
     if is_complete and len(codes) <= 1:

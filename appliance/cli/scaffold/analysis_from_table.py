@@ -113,7 +113,7 @@ class _Columns:
 
     def infer(self, file_name: str) -> Column:
         """Infer a column's kind. A column of only zeros and ones is a category."""
-        column = infer_column(self.table, file_name, self.table.mapping.study_name(file_name))
+        column = infer_column(self.table, file_name, self.table.mapping.name_in_study(file_name))
         if column.kind == Kind.NUMBER:
             values = self.table.summary(file_name).values
             if np.isin(values, (0, 1)).all():
@@ -136,7 +136,7 @@ class _Columns:
 
     def term(self, name: str) -> Column:
         """Return a column that the user has named, whatever its name suggests. Raises OperatorError."""
-        file_name = self.table.file_name(name)
+        file_name = self.table.column_name_in_file(name)
         column = self.infer(file_name)
         is_numeric = self.table.summary(file_name).minimum is not None
         if _is_usable(column):
@@ -194,14 +194,14 @@ class _Columns:
         categories.update(self._find_categories(undecided, has_regression=bool(choices.label)))
 
         for name in sorted(categories):
-            counts = value_counts(self.table, self.table.file_name(name))
+            counts = value_counts(self.table, self.table.column_name_in_file(name))
             if len(counts) > MAX_VALUES:
                 raise OperatorError(f"--category: {name} has over {MAX_VALUES} values")
             if terms_by_name[name].kind == Kind.NUMBER:
                 terms_by_name[name] = self._category(terms_by_name[name], counts)
 
         for name in sorted(numbers):
-            summary = self.table.summary(self.table.file_name(name))
+            summary = self.table.summary(self.table.column_name_in_file(name))
             if summary.minimum is None:
                 raise self._error(f"--number: {name} does not hold numbers")
             terms_by_name[name] = Column(name=name, kind=Kind.NUMBER)
@@ -242,11 +242,11 @@ class _Columns:
         return categories + ask_categories(ambiguous, self._ask)
 
     def _study_name(self, name: str) -> str:
-        return self.table.mapping.study_name(self.table.file_name(name))
+        return self.table.mapping.name_in_study(self.table.column_name_in_file(name))
 
     def _count_codes(self, name: str) -> Counter[str]:
         """Count a column's values if they are a few whole numbers. For any other column, the result is empty."""
-        file_name = self.table.file_name(name)
+        file_name = self.table.column_name_in_file(name)
         summary = self.table.summary(file_name)
         max_codes = min(MAX_LISTED_VALUES, len(summary.values) // _MIN_ROWS_PER_CODE)
         if summary.distinct > max_codes or summary.is_days:
@@ -300,7 +300,7 @@ class _Columns:
 
     def outcome(self, name: str, choices: AnalysisChoices) -> Column:
         """Return the outcome's column. Of two values, the event is the last. Raises OperatorError."""
-        file_name = self.table.file_name(name)
+        file_name = self.table.column_name_in_file(name)
         name = self._study_name(name)
         label = infer_label(
             self.table, file_name, name, choices.classes, is_regression=choices.is_regression, is_analysis=True
@@ -375,7 +375,7 @@ class _Columns:
 
         The grid follows from the rounded mean, so it reveals no single row.
         """
-        file_name = self.table.file_name(name)
+        file_name = self.table.column_name_in_file(name)
         column = self.infer(file_name)
         summary = self.table.summary(file_name)
 

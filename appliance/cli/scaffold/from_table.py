@@ -88,8 +88,8 @@ def draft_from_table(
 
     mapping = ColumnMapping(data).with_rules(is_legacy=not target.has_protocol_3)
     table = Table(data.path, mapping=mapping)
-    label_in_file = table.file_name(choices.label)
-    label_name = mapping.study_name(label_in_file)
+    label_in_file = table.column_name_in_file(choices.label)
+    label_name = mapping.name_in_study(label_in_file)
     other_tables, read_warnings = _read_others(others, label_name, is_legacy=mapping.is_legacy)
     tables = [table, *other_tables]
     label = infer_label(
@@ -176,7 +176,7 @@ def _read_others(others: Sequence[Data], label: str, *, is_legacy: bool) -> tupl
         try:
             mapping = ColumnMapping(data).with_rules(is_legacy=is_legacy)
             table = Table(data.path, mapping=mapping)
-            table.file_name(label)  # raises if the table lacks the label
+            table.column_name_in_file(label)  # raises if the table lacks the label
             tables.append(table)
         except OperatorError as error:
             warnings.append(f"the study may not suit another site: {error}")

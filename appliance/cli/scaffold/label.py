@@ -96,7 +96,7 @@ def infer_label(
     if is_regression:
         _require_numbers(table, name)
 
-    other_counts = [value_counts(other, other.file_name(name)) for other in others]
+    other_counts = [value_counts(other, other.column_name_in_file(name)) for other in others]
     _add_classes(counts, other_counts)
     warnings += _unlisted_class_warnings(name, [*counts], others)
     _validate_class_count(name, counts)
@@ -112,7 +112,7 @@ def _pool_numbers(summary: ColumnSummary, name: str, others: Sequence[Table]) ->
     """Return the label's values at this site, and in each other table in which the label is numeric."""
     values = [summary.values]
     for table in others:
-        other_summary = table.summary(table.file_name(name))
+        other_summary = table.summary(table.column_name_in_file(name))
         if other_summary.minimum is not None:
             values.append(other_summary.values)
     return np.concatenate(values)
@@ -212,7 +212,7 @@ def _unlisted_class_warnings(name: str, classes: Sequence[str], others: Sequence
     warnings = []
     for table in others:
         try:
-            counts = value_counts(table, table.file_name(name))
+            counts = value_counts(table, table.column_name_in_file(name))
             _require_listed(name, counts, classes)
         except OperatorError as error:
             warnings.append(f"in {short_path(table.file.path)}, {error}, or map them in that site's node.toml.")

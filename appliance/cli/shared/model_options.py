@@ -11,7 +11,7 @@ from appliance.common.ids import StudyName
 from appliance.config.config import Config
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VERSION_ALIASES, require_training
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 from appliance.system.files import TRAINER_SERVICE_DIR
 
 
@@ -50,7 +50,7 @@ def model_api(config: Config, study: StudyName | None) -> NodeApi:
 def trainer_dir(config: Config) -> Path:
     """Return the trainer's state directory. The installed trainer service has a separate one."""
     default = config.state / "trainer"
-    if config.state == INSTALLED and not default.exists():
+    if config.state == INSTALLED_STATE_DIR and not default.exists():
         return TRAINER_SERVICE_DIR
     return default
 

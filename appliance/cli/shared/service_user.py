@@ -9,7 +9,7 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 
 NODE_USER = "p2pfl-node"
 """The system user of the installed node, which has the keys and network access."""
@@ -32,7 +32,7 @@ def run_as_node(config: Config, func: Callable[[], str]) -> str:
 
     Raises OperatorError.
     """
-    if config.state != INSTALLED or os.geteuid() != 0:
+    if config.state != INSTALLED_STATE_DIR or os.geteuid() != 0:
         return func()
 
     user = find_service_user(NODE_USER)

@@ -69,7 +69,8 @@ class Blobs:
     """Serves this node's blobs and reads its peers' blobs. Runs on the event loop.
 
     Attributes:
-        awaits_message: decides whether the sender or the receiver of a large message keeps waiting for a silent peer.
+        keeps_waiting_for: decides whether the sender or the receiver of a large message keeps waiting for a silent
+            peer.
 
     Args:
         post_quantum: whether models are encrypted with ML-KEM inside TLS.
@@ -77,7 +78,7 @@ class Blobs:
 
     def __init__(self, connect: Connect, open_blob: OpenBlob, meter: TransferMeter, *, post_quantum: bool) -> None:
         self.meter = meter
-        self.awaits_message: AwaitsPeer = lambda *_: False
+        self.keeps_waiting_for: AwaitsPeer = lambda *_: False
         self._connect = connect
         self._open_blob = open_blob
         self._post_quantum = post_quantum

@@ -112,7 +112,7 @@ class OfferedMessages:
         elif status.state == "received":
             now = asyncio.get_running_loop().time()
             _, offered_at = outbox.messages.pop(status.id)
-            self._meter.message_s = now - offered_at
+            self._meter.last_message_duration_s = now - offered_at
 
     def close(self) -> None:
         """Drop all offers."""
@@ -122,13 +122,13 @@ class OfferedMessages:
                 outbox.timer.cancel()
 
     def keep_alive(self) -> None:
-        """Keep the offers to a silent peer from expiring while ``Blobs.awaits_message`` says so. Call it often."""
+        """Keep the offers to a silent peer from expiring while ``Blobs.keeps_waiting_for`` says so. Call it often."""
         now = asyncio.get_running_loop().time()
         for peer, outbox in self._outboxes.items():
             if outbox.heard_at is None or not outbox.messages:
                 continue
             silent_s = now - outbox.heard_at
-            if silent_s > STATUS_INTERVAL_S and self._blobs.awaits_message(peer, silent_s):
+            if silent_s > STATUS_INTERVAL_S and self._blobs.keeps_waiting_for(peer, silent_s):
                 self._restart_timer(peer, outbox)
                 # Mark the transfer as active, so that this node does not send the message again.
                 self._meter.on_sent(peer, count=0)
@@ -169,7 +169,7 @@ class MessagePuller:
         fault_log: PeerFaultLog,
         *,
         on_message: OnMessage,
-        wants: MessageFilter | None,
+        message_filter: MessageFilter | None,
         spool: Spool | None,
         max_bytes: int,
     ) -> None:
@@ -178,7 +178,7 @@ class MessagePuller:
         self._blobs = blobs
         self._fault_log = fault_log
         self._on_message = on_message
-        self._filter = wants
+        self._filter = message_filter
         self._spool = spool
         self._queues: dict[NodeName, dict[bytes, tuple[Offer, MessageHeaders]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -269,10 +269,10 @@ class MessagePuller:
         has_envelope = headers.key_id is not None
 
         with meter.track(offer.size, is_anonymous=has_envelope) as transfer:
-            async with self._blobs.reader(peer, request, transfer, self._blobs.awaits_message) as reader:
+            async with self._blobs.reader(peer, request, transfer, self._blobs.keeps_waiting_for) as reader:
                 while reader.position < offer.size:
                     remaining = offer.size - reader.position
                     chunk = await reader.read_exactly(min(CHUNK_BYTES, remaining))
                     if body is not None:
                         await body.write(chunk)
-            meter.message_s = asyncio.get_running_loop().time() - transfer.started_at
+            meter.last_message_duration_s = asyncio.get_running_loop().time() - transfer.started_at

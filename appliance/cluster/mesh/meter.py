@@ -92,7 +92,7 @@ class TransferMeter:
         received, sent: the bytes since startup, per peer.
         received_at: when bytes last arrived from each peer.
         moved_at: when bytes last moved in either direction.
-        message_s: the time that the latest large message took to send or to receive.
+        last_message_duration_s: the time that the latest large message took to send or to receive.
         grace_s: the current ``CongestionGrace``, by a multiple of which the timeouts for silence are extended.
             Connections that share a saturated link starve each other for many seconds, and reconnecting does not help,
             because the handshake needs the same link.
@@ -103,7 +103,7 @@ class TransferMeter:
         self.sent: Counter[NodeName] = Counter()
         self.received_at: dict[NodeName, Monotonic] = {}
         self.moved_at = Monotonic(-math.inf)
-        self.message_s = 0.0
+        self.last_message_duration_s = 0.0
         self.grace_s = 0.0
         self.transfers: list[Transfer] = []
         self._clock = clock

@@ -58,7 +58,7 @@ class Server:
         max_message_bytes: a message with a larger declared length is rejected before it is read.
         on_message: called on the event loop, in arrival order for each peer. It may raise RemoteError to reject the
             message.
-        wants: filters messages by sender and headers (``MessageFilter``). None accepts all.
+        message_filter: filters messages by sender and headers (``MessageFilter``). None accepts all.
         blobs: answers blob requests.
         spool: creates files for large messages. None keeps them in memory.
 
@@ -77,13 +77,13 @@ class Server:
         sockets: OpenSockets,
         blobs: Blobs,
         fault_log: PeerFaultLog,
-        wants: MessageFilter | None,
+        message_filter: MessageFilter | None,
         spool: Spool | None,
     ) -> None:
         self._members = frozenset(members)
         self._max_message_bytes = max_message_bytes
         self._on_message = on_message
-        self._filter = wants
+        self._filter = message_filter
         self._spool = spool
         self._clock = clock
         self._blobs = blobs

@@ -28,7 +28,7 @@ class Transfers:
         *,
         on_message: OnMessage,
         open_blob: OpenBlob | None,
-        wants: MessageFilter | None,
+        message_filter: MessageFilter | None,
         spool: Spool | None,
         clock: Clock,
         max_bytes: int,
@@ -40,7 +40,13 @@ class Transfers:
         self.blobs = Blobs(connect, self._open, self.meter, post_quantum=post_quantum)
         self.offered = OfferedMessages(send, self.blobs)
         self.puller = MessagePuller(
-            send, self.blobs, fault_log, on_message=on_message, wants=wants, spool=spool, max_bytes=max_bytes
+            send,
+            self.blobs,
+            fault_log,
+            on_message=on_message,
+            message_filter=message_filter,
+            spool=spool,
+            max_bytes=max_bytes,
         )
 
     def on_message(self, peer: NodeName, message: MeshMessage) -> None:

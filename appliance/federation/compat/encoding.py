@@ -34,7 +34,7 @@ from appliance.federation.secagg.decoding import (
 )
 from appliance.federation.storage.models import PendingUpdate
 from appliance.federation.studies.round_plan import RoundPlan
-from appliance.protocol.model_metadata import MAX_SAMPLES
+from appliance.protocol.model_metadata import MAX_SAMPLES, STATISTICS_ROUND, TRAINING_ROUND
 
 CLIPPING_RANGE = 8.0
 """Each parameter's change in one round is clipped to plus or minus this value."""
@@ -105,7 +105,7 @@ def check_scale(record: PendingUpdate, plan: RoundPlan, base: bytes, sites: int)
     """Raise OperatorError if another site claims so many samples that quantization would erase this update."""
     max_samples = read_max_samples(base)
     step = Quantizer(sites=sites, max_samples=max_samples).step(record.samples)
-    if plan.kind == "train" and step > MAX_QUANTIZATION_STEP:
+    if plan.kind == TRAINING_ROUND and step > MAX_QUANTIZATION_STEP:
         raise OperatorError(
             f"this site is not taking part in {plan.study.name}: a site reports up to {max_samples} training rows, "
             f"so this update from {record.samples} rows would be quantized in steps of {step:.1g}; "
@@ -117,21 +117,21 @@ def input_vector(record: PendingUpdate, plan: RoundPlan, base: bytes, sites: int
     """Yield an update's unmasked input vector, chunk by chunk."""
     quantizer = Quantizer(sites=sites, max_samples=read_max_samples(base))
     yield _encode_header(record, plan, quantizer)
-    if plan.kind == "train":
+    if plan.kind == TRAINING_ROUND:
         yield from _encode_deltas(record, plan, base, quantizer)
 
 
 def _encode_header(record: PendingUpdate, plan: RoundPlan, quantizer: Quantizer) -> Words:
     """Return the digits of the update's weight, the constant 1, and the site's statistics."""
-    if plan.kind == "train":
+    if plan.kind == TRAINING_ROUND:
         weight = quantizer.weight(record.samples)
     else:
         weight = round_down_count(record.samples)
 
-    if plan.kind == "describe":
+    if plan.kind == STATISTICS_ROUND:
         statistics = _encode_magnitude(weight) + record.counts
     else:
-        counts = _empty_counts(plan).parsed(record.counts)
+        counts = _empty_counts(plan).decode_like(record.counts)
         statistics = counts.encode()  # release 0.1 stored a shorter format
 
     weight_field = weight.to_bytes(DIGIT_BYTES * _WEIGHT_DIGITS, "little")
@@ -171,7 +171,7 @@ def _encode_deltas(record: PendingUpdate, plan: RoundPlan, base: bytes, quantize
 def vector_words(plan: RoundPlan, base: Buffer) -> int:
     """Return the length in words of a round's input vectors."""
     parameters = 0
-    if plan.kind == "train":
+    if plan.kind == TRAINING_ROUND:
         parameters = sum(element_count(tensor) for tensor in read_network_layout(base))
     return _WEIGHT_DIGITS + _CONTRIBUTOR_DIGITS + _statistics_digits(plan) + parameters
 
@@ -187,11 +187,11 @@ def decode_sum(plan: RoundPlan, base: bytes, read: ReadWords, sites: int) -> Dec
         raise InvalidSumError(f"it is not the sum of {sites} updates")
 
     statistics = read(_statistics_digits(plan))
-    if plan.kind == "describe":
+    if plan.kind == STATISTICS_ROUND:
         return DecodedSum(model=_apply_statistics(base, statistics, plan), samples=samples)
 
     model = None
-    if plan.kind == "train":
+    if plan.kind == TRAINING_ROUND:
         quantizer = Quantizer(sites=sites, max_samples=read_max_samples(base))
         model = apply_strategy(plan, base, mean=_decode_mean(base, read, quantizer, samples))
 
@@ -256,7 +256,7 @@ def _empty_counts(plan: RoundPlan) -> Counts:
 
 def _statistics_digits(plan: RoundPlan) -> int:
     """Return the number of digits that a site's statistics take in the header."""
-    if plan.kind == "describe":
+    if plan.kind == STATISTICS_ROUND:
         encoded_sums = ColumnSums.zeros(plan.initial.columns).encode()
         return _MAGNITUDES + len(encoded_sums) // DIGIT_BYTES
 

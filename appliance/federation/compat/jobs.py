@@ -19,7 +19,7 @@ from appliance.federation.secagg.masking import MaskAgreement
 from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.storage.models import ModelStore, UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
-from appliance.protocol.model_metadata import MaskedSum
+from appliance.protocol.model_metadata import TRAINING_ROUND, MaskedSum
 from appliance.protocol.secagg_messages import Cohort, Ranges
 from appliance.system.checksummed import Absent
 from appliance.system.temp_files import SpoolFile
@@ -66,7 +66,7 @@ class CompatibleSecAggJobs(SecAggJobs):
         if not _is_protocol_1(cohort):
             return super().vector_shape(plan, cohort)
 
-        base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
+        base = self._models.open_unverified(plan.base) if plan.kind == TRAINING_ROUND else b""
         return VectorShape(size=WORD_BYTES * encoding.vector_words(plan, base))
 
     def _decode(

@@ -3,6 +3,7 @@
 from appliance.federation.rounds.rejections import Rejections
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
 
@@ -17,7 +18,7 @@ def repeats_model(studies: Studies, study: StudyState, rejections: Rejections) -
     unmasked_round, unmasked_digest = rejections.unmasked
     if masked_sum.study != study.study.name or masked_sum.round != unmasked_round:
         return False
-    if study.next_round_kind != "train" or masked_sum.base == study.initial.digest:
+    if study.next_round_kind != TRAINING_ROUND or masked_sum.base == study.initial.digest:
         return False
 
     earlier_models = study.lineage.models[:-1]

@@ -7,6 +7,7 @@ from appliance.common.ids import Digest, NodeName
 from appliance.federation.rounds.aggregator_state import RollbackTarget
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.model_metadata import FINAL_EVALUATION
 
 _MAX_REASON_LENGTH = 300
 
@@ -22,7 +23,7 @@ def rollback_for_missing_sites(
     """
     if plan is None or plan.head is None:
         return None
-    if plan.kind == "judge" or plan.has_exact_rules:
+    if plan.kind == FINAL_EVALUATION or plan.has_protocol_2_rules:
         return None
 
     available_sites = set(available)

@@ -20,8 +20,17 @@ from appliance.federation.studies.provenance import (
     unaccounted_flag,
 )
 from appliance.federation.studies.round_plan import masked_sum_entry, with_masked_sum
-from appliance.protocol.messages import ModelProposal, ModelStoredAck, Participation, UpdateReady
-from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, RoundTimes, SampleTotal
+from appliance.protocol.messages import (
+    AGGREGATED_MODEL,
+    EXISTING_MODEL,
+    MASKED_SUM,
+    UNMASKED_MODEL,
+    ModelProposal,
+    ModelStoredAck,
+    Participation,
+    UpdateReady,
+)
+from appliance.protocol.model_metadata import FINAL_EVALUATION, GlobalModel, MaskedSum, Metrics, RoundTimes, SampleTotal
 
 MemberMessage = ModelStoredAck | Participation | UpdateReady
 """The round messages that a member sends under its own name. None of them links an update to its sender."""
@@ -110,7 +119,7 @@ class RoundState(RoundParticipation):
     @property
     def is_final_evaluation(self) -> bool:
         """Whether the round only evaluates the study's last model."""
-        return self.plan.kind == "judge" and self.rollback is None
+        return self.plan.kind == FINAL_EVALUATION and self.rollback is None
 
     @property
     def produces_masked_sum(self) -> bool:
@@ -180,13 +189,13 @@ class RoundState(RoundParticipation):
 
         kind: Literal["model", "sum", "opened", "earlier"]
         if is_rollback or not has_updates:
-            kind = "earlier"
+            kind = EXISTING_MODEL
         elif self.produces_masked_sum:
-            kind = "sum"
+            kind = MASKED_SUM
         elif self.plan.uses_secagg:
-            kind = "opened"  # the model that results from unmasking the sum
+            kind = UNMASKED_MODEL
         else:
-            kind = "model"
+            kind = AGGREGATED_MODEL
 
         version = self.plan.version(is_rollback=is_rollback)
         return ModelProposal(

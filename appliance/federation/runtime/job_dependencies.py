@@ -30,7 +30,7 @@ class StudyCode(NamedTuple):
     """What a trainer needs from the node to run bundles. Documented in ``appliance.node.handlers``."""
 
     read_bundle: Callable[[Digest], Bundle]
-    followed: Callable[[], list[FollowedStudy]]
+    list_server_apps: Callable[[], list[FollowedStudy]]
     on_outcome: Callable[[ServerAppOutcome], Awaitable[None]]
 
 

@@ -11,14 +11,14 @@ from appliance.aggregation.update_validation import validate_frozen, validate_up
 from appliance.common.errors import RemoteError
 from appliance.common.ids import Digest
 from appliance.common.zero_copy import Buffer
-from appliance.protocol.model_metadata import ModelLayout
+from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, ModelLayout
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.site.work_orders import WorkOrder, WorkResult
 
 
 def validate_result(order: WorkOrder, samples: int, weights: Buffer, open_model: Callable[[Digest], Buffer]) -> None:
     """Raise RemoteError unless a trainer's result fits its work order."""
-    needs_samples = order.kind != "first" and not order.is_validation_only
+    needs_samples = order.kind != INITIAL_MODEL and not order.is_validation_only
     if needs_samples and not samples:
         raise RemoteError("samples is missing: give the number of training samples")
 
@@ -32,12 +32,12 @@ def validate_result(order: WorkOrder, samples: int, weights: Buffer, open_model:
 
 def _expected_layout(order: WorkOrder, weights: Buffer, open_model: Callable[[Digest], Buffer]) -> ModelLayout:
     """Return the tensors that a result must have. The layout is empty for work that produces no weights."""
-    if order.kind in ("describe", "judge"):
+    if order.kind in (STATISTICS_ROUND, FINAL_EVALUATION):
         return ()
     if order.base is None:
         return read_layout(weights)
 
-    if order.kind == "first":
+    if order.kind == INITIAL_MODEL:
         # An initial model that describes its tensors may have other tensors than its base: layers can be frozen or
         # unfrozen.
         if read_description(weights) or order.study.kind.sums_histograms:
@@ -49,7 +49,7 @@ def _expected_layout(order: WorkOrder, weights: Buffer, open_model: Callable[[Di
 
 def empty_statistics(order: WorkOrder) -> Counts | ColumnSums:
     """Return the statistics of a site without rows."""
-    if order.kind == "describe":
+    if order.kind == STATISTICS_ROUND:
         return ColumnSums.zeros(order.columns)
     return Counts.empty_for(order)
 
@@ -58,7 +58,7 @@ def shared_result(order: WorkOrder, result: WorkResult) -> tuple[int, bytes]:
     """Return the number of training samples (0 at a validation-only site) and the encoded statistics for the round."""
     if not order.is_validation_only:
         return result.samples, result.counts
-    if order.kind == "describe":
+    if order.kind == STATISTICS_ROUND:
         return 0, empty_statistics(order).encode()  # the real column sums only serve this site's data checks
     return 0, result.counts
 
@@ -68,5 +68,5 @@ def local_counts(order: WorkOrder, result: WorkResult) -> Counts:
     empty = Counts.empty_for(order)
     shared = result.counts
     local_only = result.kept
-    parts = [empty.parsed(encoded) for encoded in (shared, local_only) if encoded]
+    parts = [empty.decode_like(encoded) for encoded in (shared, local_only) if encoded]
     return sum(parts, start=empty)

@@ -22,7 +22,7 @@ from appliance.federation.sealed.actions import (
 )
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import SealingParameters
-from appliance.protocol.model_metadata import Encoding, SampleTotal
+from appliance.protocol.model_metadata import TRAINING_ROUND, Encoding, SampleTotal
 from appliance.protocol.secagg_messages import Cohort
 
 
@@ -58,7 +58,7 @@ class SealedCollector:
     def sealing_parameters(self) -> SealingParameters | None:
         """The announcement's fields for this exchange: the token key, whether updates may be sent, their encoding."""
         encoding: Encoding = "float32"
-        if self._plan.kind == "train":
+        if self._plan.kind == TRAINING_ROUND:
             encoding = self._plan.study.delivery.compression
         return SealingParameters(token_key=self._token_key, deliver=self._delivery_allowed, encoding=encoding)
 

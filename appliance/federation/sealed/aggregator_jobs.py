@@ -33,7 +33,7 @@ from appliance.protocol.messages import (
     ToParticipant,
     Update,
 )
-from appliance.protocol.model_metadata import RoundKind
+from appliance.protocol.model_metadata import TRAINING_ROUND, RoundKind
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.system.files import prepare_directory
@@ -111,7 +111,7 @@ class SealedAggregatorJobs:
         study: Study,
         initial_model: InitialModel,
         *,
-        kind: RoundKind = "train",
+        kind: RoundKind = TRAINING_ROUND,
         protocol: int = PROTOCOL_VERSION,
     ) -> bytes:
         """Start a round with fresh keys, and return the public token key.
@@ -173,7 +173,7 @@ class SealedAggregatorJobs:
             if self._token_issuer is None or aggregation is None:
                 raise RemoteError("token: no round is open")
             token = self._token_issuer.verify(Token(nonce=update.nonce, signature=update.token))
-            statistics = aggregation.empty_statistics.parsed(update.counts)
+            statistics = aggregation.empty_statistics.decode_like(update.counts)
             encoded = aggregation.parse_update(update.weights, update.samples, update.encoding)
             sealed = SealedUpdate(self._directory, envelope, content_key, parse_header(envelope))
             weights = sealed.weights(encoded, payload, aggregation.base_weights)

@@ -14,7 +14,15 @@ from appliance.aggregation.update_validation import check_samples
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.zero_copy import Buffer
 from appliance.federation.sealed.compression import EncodedUpdate, parse_encoded
-from appliance.protocol.model_metadata import Encoding, Metrics, ModelLayout, RoundKind
+from appliance.protocol.model_metadata import (
+    FINAL_EVALUATION,
+    STATISTICS_ROUND,
+    TRAINING_ROUND,
+    Encoding,
+    Metrics,
+    ModelLayout,
+    RoundKind,
+)
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
@@ -34,19 +42,19 @@ class RoundAggregation:
         self._protocol = protocol
         self._metadata: Metadata = {}
         self.kind = kind
-        self.encoding: Encoding = study.delivery.compression if kind == "train" else "float32"
+        self.encoding: Encoding = study.delivery.compression if kind == TRAINING_ROUND else "float32"
         self.layout: ModelLayout = ()
         self.base_weights: Weights = {}
 
         self.empty_statistics: ColumnSums | Counts
-        if kind == "describe":
+        if kind == STATISTICS_ROUND:
             self.empty_statistics = ColumnSums.zeros(initial.columns)
         else:
             self.empty_statistics = Counts.empty_for(initial)
 
     def start(self, open_base: Callable[[], Buffer], read_base: Callable[[], bytes]) -> Strategy:
         """Return the strategy to which the updates are added. ``read_base`` is called only if weights are needed."""
-        if self.kind != "train":
+        if self.kind != TRAINING_ROUND:
             return FedAvg(self.layout)
 
         try:
@@ -83,7 +91,7 @@ class RoundAggregation:
         site_counts = [entry for entry in statistics if isinstance(entry, Counts)]
         counts = sum(site_counts, start=empty)
         metrics = counts.metrics(by_class=self._protocol >= EXACT_ROUNDS_VERSION)
-        if self.kind == "judge":
+        if self.kind == FINAL_EVALUATION:
             return None, metrics
         return serialize_arrays(strategy.result(), self._metadata), metrics
 

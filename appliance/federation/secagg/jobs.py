@@ -29,7 +29,7 @@ from appliance.federation.secagg.share_store import CohortSecrets
 from appliance.federation.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
-from appliance.protocol.model_metadata import MaskedSum, SiteReport
+from appliance.protocol.model_metadata import TRAINING_ROUND, MaskedSum, SiteReport
 from appliance.protocol.secagg_messages import Cohort, Ranges, UnmaskShares
 from appliance.system.checksummed import Absent
 from appliance.system.file_buffer import FileBuffer
@@ -165,7 +165,7 @@ class SecAggJobs:
         if cohort.question is not None:
             return analysis_sums.vector_shape(cohort.question)
 
-        base = self._models.open_unverified(plan.base) if plan.kind == "train" else b""
+        base = self._models.open_unverified(plan.base) if plan.kind == TRAINING_ROUND else b""
         layout = VectorLayout(plan, base)
         return VectorShape(
             size=WORD_BYTES * layout.words, header=layout.header, tensors=len(layout.tensors), grid=layout.grid
@@ -220,7 +220,13 @@ class SecAggJobs:
         reports = masked_sum.reports or {}
         trainers = len(plan.study.training_sites(masked_sum.members))
         return decode_sum(
-            layout, header, reader.read, sites=sites, reports=reports, store=store, validating=sites - trainers
+            layout,
+            header,
+            reader.read,
+            sites=sites,
+            reports=reports,
+            store=store,
+            validation_only_sites=sites - trainers,
         )
 
 

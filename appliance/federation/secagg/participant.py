@@ -17,6 +17,7 @@ from appliance.federation.rounds.exchange_interfaces import (
 )
 from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.protocol.messages import RoundAnnouncement, UpdateReady
+from appliance.protocol.model_metadata import TRAINING_ROUND
 from appliance.protocol.study import Study
 
 
@@ -63,7 +64,7 @@ class SecAggSubmitter:
 
     def needs_base(self, announcement: RoundAnnouncement) -> bool:
         """Return True for training rounds, in which the delta from the base model is masked."""
-        return announcement.kind == "train"
+        return announcement.kind == TRAINING_ROUND
 
     def submit(self, pending: FinishedUpdate, round_: OpenRound, now: Monotonic) -> SubmissionResult:
         """Report that the update is ready. Masking starts when the aggregator announces the cohort."""

@@ -18,10 +18,18 @@ from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.site_metrics import MIN_RETAINED_ROUNDS, SiteHistory, Vote
 from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.metric_noise import MetricNoise, metric_noise
-from appliance.protocol.model_metadata import GlobalModel, RoundKind, WallTime
+from appliance.protocol.model_metadata import (
+    ANALYSIS_ROUND,
+    FINAL_EVALUATION,
+    STATISTICS_ROUND,
+    TRAINING_ROUND,
+    GlobalModel,
+    RoundKind,
+    WallTime,
+)
 from appliance.protocol.stored_texts import PAUSED_FOR_STUDY, is_preemption
 from appliance.protocol.study import InitialModel, Study
-from appliance.protocol.study_validation import find_width_error
+from appliance.protocol.study_validation import find_compression_error
 from appliance.protocol.transcript import Question
 
 State = Literal["open", "paused", "finished"]
@@ -231,7 +239,7 @@ class StudyState:
         approvers = self.approvers(self.approvals) | {site}
         included = filter(self.study.includes, approvers)
         training_sites = self.study.training_sites(included)
-        return find_width_error(self.study, len(training_sites))
+        return find_compression_error(self.study, len(training_sites))
 
     def record_decision(self, site: NodeName, next_round: Round, *, approves: bool) -> None:
         """Record a site's approval or refusal. An analysis fails if a site that it has summed refuses."""
@@ -314,7 +322,7 @@ class StudyState:
         """The number of the next round among the study's training rounds, from 1; None unless that round trains."""
         if self.state == "finished" or self.lineage.head is None:
             return None
-        if self.next_round_kind != "train":
+        if self.next_round_kind != TRAINING_ROUND:
             return None
         return self.trained_rounds + 1
 
@@ -381,11 +389,11 @@ class StudyState:
     def next_round_kind(self) -> RoundKind:
         """The work that sites do in the study's next round."""
         if not self.study.kind.has_model:
-            return "analyze"
+            return ANALYSIS_ROUND
         head = self.lineage.head
         if head is not None and self._needs_statistics(head):
-            return "describe"
-        return "judge" if self.stop_reason else "train"
+            return STATISTICS_ROUND
+        return FINAL_EVALUATION if self.stop_reason else TRAINING_ROUND
 
     def rollback_reason(self, head: EvaluatedModel, vote: Vote | None) -> str:
         """Return the reason to roll back from ``head`` to the best model; empty if none is due."""
@@ -407,7 +415,7 @@ class StudyState:
     def record_progress(self, model: GlobalModel, plan: RoundPlan, previous_best: EvaluatedModel | None) -> None:
         """Update ``progress`` after the lineage has accepted the result of ``plan``, and pause a failing study."""
         untrained = self.progress.untrained
-        if self._is_uncounted(model, is_statistics=plan.kind == "describe"):
+        if self._is_uncounted(model, is_statistics=plan.kind == STATISTICS_ROUND):
             untrained += 1
         failures = self._count_failures(model, previous_best)
         history = self._updated_site_history(model, plan, previous_best)
@@ -418,7 +426,7 @@ class StudyState:
         is_failing = failures >= MAX_FAILED_ROUNDS or keeps_rolling_back
         if not is_failing:
             return
-        if self.state == "open" and self.next_round_kind != "judge":
+        if self.state == "open" and self.next_round_kind != FINAL_EVALUATION:
             self.state = "paused"
             self.state_reason = PAUSED_AFTER_FAILURES
 

@@ -18,6 +18,7 @@ from appliance.local.simulation.sealed_round import SealedRound
 from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.local.simulation.site import SiteTrainer, Submission
 from appliance.local.simulation.site_group import SiteGroup
+from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.work_orders import WorkOrder
 from appliance.system.temp_files import SpoolFile
 
@@ -53,14 +54,14 @@ class SimulatedLeader:
             submissions = self._group.map(execute_at, list(orders))
             for (name, order), submission in zip(orders.items(), submissions, strict=True):
                 self._record_submission(name, order, submission)
-                if plan.kind != "describe":
+                if plan.kind != STATISTICS_ROUND:
                     total += local_counts(order, submission.result)
                 samples, statistics = shared_result(order, submission.result)
                 result = LocalResult(weights=submission.weights, samples=samples, statistics=statistics)
                 yield name, self._behavior.result(name, plan, base, result)
 
         # The statistics round precedes the training rounds, which count from 1.
-        round_ = 0 if plan.kind == "describe" else log.state.trained_rounds + 1
+        round_ = 0 if plan.kind == STATISTICS_ROUND else log.state.trained_rounds + 1
         if plan.uses_secagg:
             rollback_reason = self._commit_secure_sum(results(), round_)
         else:
@@ -95,7 +96,7 @@ class SimulatedLeader:
         """Commit a round of secure aggregation. Return the reason for a rollback, or "" if there is none."""
         log = self.log
         plan = log.plan
-        results_by_site = self._spool(results) if plan.kind == "train" else dict(results)
+        results_by_site = self._spool(results) if plan.kind == TRAINING_ROUND else dict(results)
         secure_sum = SimulatedSum(plan, log.head, results_by_site)
         log.commit_sum(secure_sum.reports)
 
@@ -131,7 +132,7 @@ class SimulatedLeader:
     def _record_submission(self, site: NodeName, order: WorkOrder, submission: Submission) -> None:
         budget = order.study.privacy.epsilon
         epsilon = submission.result.epsilon
-        if budget is not None and is_unaccounted(epsilon, budget, has_trained=order.kind == "train"):
+        if budget is not None and is_unaccounted(epsilon, budget, has_trained=order.kind == TRAINING_ROUND):
             self.events.unaccounted[site] = epsilon
         if submission.removed_samples:
             self.events.removed_samples[site] = submission.removed_samples

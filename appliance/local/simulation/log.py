@@ -15,7 +15,7 @@ from appliance.federation.studies.state import Origin, Progress, StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.handlers.round_orders import build_work_order
 from appliance.protocol.guarantee import UNTRAINED
-from appliance.protocol.model_metadata import GlobalModel, MaskedSum, Metrics, RoundKind, SiteReport
+from appliance.protocol.model_metadata import TRAINING_ROUND, GlobalModel, MaskedSum, Metrics, RoundKind, SiteReport
 from appliance.protocol.settings import Models
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
@@ -112,7 +112,7 @@ class SimulatedLog:
         plan = self.plan
         entry = replace(self._unchanged_model_entry(plan), judged=metrics, is_better=plan.is_better(metrics))
 
-        if metrics is not None and plan.kind == "train":
+        if metrics is not None and plan.kind == TRAINING_ROUND:
             head = EvaluatedModel(
                 version=entry.version - 1,
                 digest=plan.base,

@@ -85,7 +85,7 @@ class ProgramSite:
                 work.info = SiteInfo(name=self._name, studies={self._study.name: "open"})
                 work.code = StudyCode(
                     read_bundle=lambda _: self._bundle,
-                    followed=list,  # returns no studies
+                    list_server_apps=list,  # returns no studies
                     on_outcome=lambda _: asyncio.sleep(0),  # ignores the outcome
                 )
                 started.put(work)

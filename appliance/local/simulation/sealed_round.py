@@ -36,7 +36,7 @@ class SealedRound:
         aggregation = self._aggregation
         try:
             content, residual = self._compress(site, result)
-            statistics = aggregation.empty_statistics.parsed(result.statistics)
+            statistics = aggregation.empty_statistics.decode_like(result.statistics)
             update = aggregation.parse_update(content, result.samples, aggregation.encoding)
         except RemoteError as error:
             self.rejections[site] = error.reason

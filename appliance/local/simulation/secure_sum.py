@@ -16,6 +16,7 @@ from appliance.federation.secagg.decoding import DecodedSum, decode_sum
 from appliance.federation.secagg.encoding import InputEncoder, LocalResult, VectorLayout
 from appliance.federation.secagg.ranges import agree_on_ranges
 from appliance.federation.studies.round_plan import RoundPlan
+from appliance.protocol.model_metadata import TRAINING_ROUND
 
 _COHORT_ID = bytes(32)
 
@@ -62,14 +63,16 @@ class SimulatedSum:
             return words
 
         num_validating = num_sites - num_trainers
-        return decode_sum(layout, header, read, num_sites, self.reports, store=b"".join, validating=num_validating)
+        return decode_sum(
+            layout, header, read, num_sites, self.reports, store=b"".join, validation_only_sites=num_validating
+        )
 
     def _add_inputs(self, behavior: SiteBehavior, num_trainers: int) -> tuple[Words, Words]:
         """Return the sum of the sites' headers, and the sum of the words that follow the headers."""
         layout = self._layout
         plan = layout.plan
         ranges = None
-        if plan.kind == "train":
+        if plan.kind == TRAINING_ROUND:
             range_vectors = (
                 encoder.range_vector(site, self.reports, secrets.token_bytes)
                 for site, encoder in self._encoders.items()

@@ -10,6 +10,7 @@ from appliance.aggregation.initial_model import describe_initial_model, initial_
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import DataName, NodeName, compute_digest
 from appliance.config.base_model import BaseModel
+from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import InitialModel, Study
 from appliance.site.work_orders import WorkOrder, WorkResult
@@ -62,7 +63,7 @@ def create_initial_model(site: SiteTrainer, study: Study, base: BaseModel | None
     """Have a site create a study's initial model. Return its description and its bytes. Raises OperatorError."""
     given = None if base is None else base.content
     digest = None if given is None else compute_digest(given)
-    order = WorkOrder(kind="first", round=0, base=digest, study=study)
+    order = WorkOrder(kind=INITIAL_MODEL, round=0, base=digest, study=study)
     submission = site.execute(order, given)
 
     try:

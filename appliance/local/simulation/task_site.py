@@ -14,7 +14,7 @@ from appliance.common.ids import compute_digest
 from appliance.config.base_model import Producer
 from appliance.federation.runtime.work_results import empty_statistics, local_counts, validate_result
 from appliance.local.simulation.site import SiteSetup, Submission
-from appliance.protocol.model_metadata import Gain
+from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder, WorkResult
 from appliance.trainer.evaluation import sample_history
@@ -69,11 +69,11 @@ class TaskSite:
             classes=trainer.classes,
             metrics=trainer.metrics,
             epsilon=trainer.epsilon,
-            kept=done.kept,
+            kept=done.withheld_counts,
             is_multi_label=trainer.is_multi_label,
         )
 
-        if order.kind in ("train", "judge") and not local_counts(order, result).cases:
+        if order.kind in (TRAINING_ROUND, FINAL_EVALUATION) and not local_counts(order, result).cases:
             # ``kept`` holds the statistics that never leave the site.
             result = replace(result, kept=self._evaluate_small_set(model))
 
@@ -90,7 +90,7 @@ class TaskSite:
         The result is b"" if the study has a privacy budget, or if the site's local layers don't fit the model.
         """
         trainer = self.trainer
-        if trainer.has_privacy_budget or not trainer.local_layers.fit_model:
+        if trainer.has_privacy_budget or not trainer.local_layers.belong_to_model:
             return b""
 
         network = trainer.network.load(model)

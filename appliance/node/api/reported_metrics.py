@@ -167,7 +167,7 @@ def complete_counts(content: bytes, order: WorkOrder) -> bytes:
     """
     visible = without_internal_metrics(order.metrics)
     template = Counts.none(order.classes, visible, multi_label=order.is_multi_label)
-    counts = template.parsed(content)
+    counts = template.decode_like(content)
     if visible == order.metrics:
         return content
 

@@ -16,6 +16,7 @@ from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.protocol.messages import MAX_SITE_PROBLEMS, CodeFailure, SiteProblem
+from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Ending, FailureKind, WorkHeldError
 from appliance.site.work_orders import Assignment, IdlePolicy, SiteInfo, ValidationMetrics, WorkOrder, WorkResult
 
@@ -163,7 +164,7 @@ class WorkQueue:
         if dispatched is current:
             return True
 
-        is_starting_study = current.order.kind == "first"
+        is_starting_study = current.order.kind == INITIAL_MODEL
         return is_starting_study and bool(dispatched.ending)
 
     def _enqueue(self, assignment: Assignment) -> None:
@@ -291,7 +292,7 @@ class WorkQueue:
 
         if not current.order.study.kind.has_model:
             current.fail("this site's training program serves another study; an analysis needs p2pfl-node trainer")
-        elif current.order.kind == "first":
+        elif current.order.kind == INITIAL_MODEL:
             current.fail(f"this site's training program {reason}")
 
     def _matching_order(self, program: Program) -> WorkOrder | None:
@@ -358,7 +359,7 @@ class WorkQueue:
         order = assignment.order
         study = order.study
         shares_problems = study.kind.has_model or study.task.bundle
-        if order.kind == "first" or not shares_problems:
+        if order.kind == INITIAL_MODEL or not shares_problems:
             return
 
         # The kind depends on the rows and has no noise, so differential privacy would not cover it.

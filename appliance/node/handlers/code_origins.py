@@ -20,7 +20,7 @@ from appliance.config.code_origins import (
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.bundle import Bundle
-from appliance.site.client import INSTALLED, SOCKET
+from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
 from appliance.system.files import quarantine
 
 RETRY_INTERVAL_S = 10.0
@@ -91,8 +91,8 @@ class CodeOriginHandler(Handler):
         if not origins:
             return
         write_origins(self._state, list(origins.values()))
-        if self._state == INSTALLED:  # the trainer's container, in which check runs, has only this directory
-            socket_directory = (INSTALLED / SOCKET).parent
+        if self._state == INSTALLED_STATE_DIR:  # the trainer's container, in which check runs, has only this directory
+            socket_directory = (INSTALLED_STATE_DIR / SOCKET).parent
             write_origins(socket_directory, list(origins.values()))
 
     def _read(self) -> list[CodeOrigin]:

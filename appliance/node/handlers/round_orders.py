@@ -4,7 +4,7 @@ from appliance.common.ids import Digest, NodeName, Round
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.handlers.origins import find_site_origins, may_have_trained
-from appliance.protocol.model_metadata import RoundKind
+from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, RoundKind
 from appliance.site.work_orders import WorkOrder
 
 
@@ -25,11 +25,11 @@ def build_work_order(
     order_kind = kind
     study_round = 0
     schedule_round = 0
-    if kind == "train":
+    if kind == TRAINING_ROUND:
         study_round = state.trained_rounds + 1
         schedule_round = studies.schedule_round(state)
         if not trains:
-            order_kind = "judge"
+            order_kind = FINAL_EVALUATION
 
     return WorkOrder(
         kind=order_kind,

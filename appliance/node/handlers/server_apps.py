@@ -60,7 +60,7 @@ class ServerAppHandler(Handler):
         is_approved = bool(state.approvals.get(node))
         return is_approved and not state.study.is_evaluation_only
 
-    def followed(self) -> list[FollowedStudy]:
+    def list_server_apps(self) -> list[FollowedStudy]:
         """Return the studies whose ServerApp has not ended."""
         return [self._describe(state) for state in self._core.studies.by_name.values() if self._needs_server_app(state)]
 

@@ -63,7 +63,7 @@ class TransferHandlers(Handler):
             if state is not None:
                 # Store the value, because a node that is cut off from the leader forgets the announcement.
                 self._round_grace_period_s = state.study.rounds.grace_period_s
-        self._mesh.transfers.blobs.awaits_message = self._awaits_message
+        self._mesh.transfers.blobs.keeps_waiting_for = self._awaits_message
         self._mesh.transfers.offered.keep_alive()
 
         self.reporter.tick()

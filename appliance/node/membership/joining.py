@@ -47,10 +47,11 @@ class Join:
         values: further keys to set.
 
     Attributes:
-        is_known: the node has joined with a file of this fingerprint before, which needs no new confirmation.
+        has_known_fingerprint: the node has joined with a file of this fingerprint before, which needs no new
+            confirmation.
         is_migration: the node is a member of this cluster under a shared CA.
-        is_new: the node gets a new configuration; otherwise the existing one is edited.
-        leaves_log: the node's consensus log belongs to another cluster, or to the time before a recovery.
+        writes_new_config: the node gets a new configuration; otherwise the existing one is edited.
+        abandons_log: the node's consensus log belongs to another cluster, or to the time before a recovery.
     """
 
     def __init__(self, path: Path, file: ClusterFile, values: Mapping[KeyPath, Value]) -> None:
@@ -64,28 +65,28 @@ class Join:
         self._cluster_file_path = path.parent / str(file_name)
 
         self.identity = self._select_identity()
-        self.own = read_member_file(self.identity.member_file)
+        self.own_member_file = read_member_file(self.identity.member_file)
         self._check_own_entry()
 
         configured_state = self._configured_state()
         state = str(values.get(("state",), configured_state))
-        self.state = path.parent / state
-        self._has_log = (self.state / "consensus" / "log").exists()
+        self.state_dir = path.parent / state
+        self._has_log = (self.state_dir / "consensus" / "log").exists()
         if self._old_cluster_table and not self._has_log:
             current = path.parent / configured_state
             if (current / "consensus" / "log").exists():
                 raise OperatorError(f"this node's log is in {current}; leave out --state, or move the directory first")
 
-        self.is_known = False
+        self.has_known_fingerprint = False
         self.is_migration = False
-        self.is_new = False
-        self.leaves_log = False
+        self.writes_new_config = False
+        self.abandons_log = False
         if "file" in self._old_cluster_table:
             self._plan_update()
         else:
             self._plan_first_join()
 
-        if self.is_new:
+        if self.writes_new_config:
             content = with_values(self._new_config(state), values)
             self._new_config_text = render_document(content)
         else:
@@ -119,7 +120,7 @@ class Join:
 
     def _check_own_entry(self) -> None:
         """Raise OperatorError unless the cluster file lists this node's identity, or the node could be added."""
-        name = self.own.name
+        name = self.own_member_file.name
         records = self._cluster_file.latest.anchored_records
         NodeIdentity.load(self.identity.files, name, is_anchored=True)  # raises if the files are unusable
         keys = read_consensus_keys(self.identity.consensus_key)
@@ -130,7 +131,7 @@ class Join:
             return
 
         if not self._cluster_file.is_export:
-            if record.digest != self.own.record.digest or record.consensus_key not in keys:
+            if record.digest != self.own_member_file.record.digest or record.consensus_key not in keys:
                 raise OperatorError(
                     f"the entry of {name} is not this node's member file, {self.identity.member_file}: it is outdated "
                     "or was altered. Send that file again, and ask for a new cluster file or, if the cluster is "
@@ -145,14 +146,14 @@ class Join:
 
     def _check_addition(self, records: Mapping[NodeName, MemberRecord]) -> None:
         """Raise OperatorError unless the cluster is running, and this node could be added to its members."""
-        name = self.own.name
+        name = self.own_member_file.name
         if not self._cluster_file.is_export:
             raise OperatorError(
                 f"{name} is not among the founders, {format_names(records)}. Ask for a cluster file with "
                 f"{self.identity.member_file.name} or, if the cluster is running, for p2pfl-node member export"
             )
 
-        extended = {**records, name: self.own.record}
+        extended = {**records, name: self.own_member_file.record}
         addresses = {member: parse_address(record.address) for member, record in extended.items()}
         problem = find_anchor_error(extended) or find_address_error(addresses)
         if problem:
@@ -161,7 +162,7 @@ class Join:
     def _plan_update(self) -> None:
         """Plan the join of a node whose configuration already names a cluster file."""
         file = self._cluster_file
-        name = self.own.name
+        name = self.own_member_file.name
         if self._old_config.get("node") != name:
             raise OperatorError(f"{self._config_path}: node is not {name}, whose keys are in {self.identity.pki}")
 
@@ -170,9 +171,9 @@ class Join:
         except OperatorError:
             return  # a damaged file says nothing about the log
 
-        self.is_known = previous.fingerprint == file.fingerprint
+        self.has_known_fingerprint = previous.fingerprint == file.fingerprint
         reverts_to_founding = previous.is_export and not file.is_export
-        if self.is_known:
+        if self.has_known_fingerprint:
             if len(file.changes) < len(previous.changes) or reverts_to_founding:
                 raise OperatorError(
                     f"it is older than {self._cluster_file_path}; ask for a new one: p2pfl-node member export"
@@ -193,25 +194,25 @@ class Join:
             self._plan_migration()
         else:
             is_sole_founder = file.founders.keys() == {name}
-            self.leaves_log = not is_sole_founder
+            self.abandons_log = not is_sole_founder
 
     def _plan_first_join(self) -> None:
         """Plan the join of a node that has no cluster file yet: a new node, or a node under a shared CA."""
         if self._has_log and not self._old_cluster_table:
             raise OperatorError(
-                f"{self.state} has the state of a cluster that {self._config_path} does not describe; restore that "
+                f"{self.state_dir} has the state of a cluster that {self._config_path} does not describe; restore that "
                 "configuration, move the state away, or choose another directory with --state"
             )
         if not self._has_log:
-            self.is_new = True
+            self.writes_new_config = True
             return
 
         members = self._current_members()
         name = str(self._old_cluster_table.get("name"))
         is_other_cluster = members != self._cluster_file.founders.keys() or name != self._cluster_file.name
         if len(members) == 1 and is_other_cluster:
-            self.is_new = True
-            self.leaves_log = True
+            self.writes_new_config = True
+            self.abandons_log = True
         elif name != self._cluster_file.name:
             raise OperatorError(
                 f"{self._other_cluster_text(name)}. To migrate it instead, the cluster file must have its name"
@@ -223,8 +224,8 @@ class Join:
         self.is_migration = True
         founders = self._cluster_file.founders.keys()
         node = self._old_config.get("node")
-        if node != self.own.name:
-            raise OperatorError(f"this node is {node}, but its member file is for {self.own.name}")
+        if node != self.own_member_file.name:
+            raise OperatorError(f"this node is {node}, but its member file is for {self.own_member_file.name}")
         if self._cluster_file.is_export:
             return
 
@@ -249,7 +250,7 @@ class Join:
     def _other_cluster_text(self, name: str) -> str:
         return (
             f"this node is a member of the cluster {name}. To leave it, remove the node, stop it, and move the "
-            f"contents of {self.state} away"
+            f"contents of {self.state_dir} away"
         )
 
     def _new_config(self, state: str) -> dict[str, Any]:
@@ -260,9 +261,15 @@ class Join:
         former_studies = kept.pop("studies", {})
         code_setting = {key: value for key, value in former_studies.items() if key == "code"}
         studies = {"accept": "ask", **code_setting}
-        content = {"node": self.own.name, "cluster": {"file": CLUSTER_FILE}, "studies": studies, **kept, "state": state}
+        content = {
+            "node": self.own_member_file.name,
+            "cluster": {"file": CLUSTER_FILE},
+            "studies": studies,
+            **kept,
+            "state": state,
+        }
 
-        address = parse_address(self.own.record.address)
+        address = parse_address(self.own_member_file.record.address)
         uses_default_operator_port = address.mesh_port == Operator().port
         if is_loopback(address.host) or uses_default_operator_port:
             # As with ``init``, so that several nodes can share a machine. A configured port takes precedence.
@@ -277,7 +284,7 @@ class Join:
             content = parse_toml(self._new_config_text, self._config_path)
             content = with_values(content, {("cluster", "file"): CLUSTER_FILE})
             (directory / CLUSTER_FILE).write_bytes(encode_file(self._cluster_file))
-            MemberIdentity(directory=directory, name=self.own.name).save_record(self.own.record)
+            MemberIdentity(directory=directory, name=self.own_member_file.name).save_record(self.own_member_file.record)
 
             config = parse_config(render_document(content), self._config_path, directory.resolve())
             self.has_data = bool(config.data)
@@ -286,44 +293,44 @@ class Join:
         """Write the files, and return a line for each change."""
         lines = []
         with self._lock_state():
-            if self.leaves_log:
+            if self.abandons_log:
                 former_state = self._move_state()
                 lines.append(f"{former_state}: has the former cluster's state")
 
             # An export comes from a running cluster, where a listed voter may have voted already. Without its log, the
             # node has forgotten those votes, so it must abstain like a restored node.
-            is_voter = self._cluster_file.is_export and self.own.name in self._cluster_file.latest.voters
-            starts_without_log = self.leaves_log or not self._has_log
+            is_voter = self._cluster_file.is_export and self.own_member_file.name in self._cluster_file.latest.voters
+            starts_without_log = self.abandons_log or not self._has_log
             if is_voter and starts_without_log:
-                make_directory(self.state)
-                write_atomically(self.state / RESTORED_MARKER, b"")
-                lines.append(f"{self.state}: has no log, so the node catches up before it votes again")
+                make_directory(self.state_dir)
+                write_atomically(self.state_dir / RESTORED_MARKER, b"")
+                lines.append(f"{self.state_dir}: has no log, so the node catches up before it votes again")
 
             if self.identity.is_replacement:
                 former_identity = self.identity.activate()
                 lines.append(f"{former_identity}: has the former identity; the new one is in use")
 
-            if self._cluster_file_path.exists() and not self.is_known:
+            if self._cluster_file_path.exists() and not self.has_known_fingerprint:
                 former_file = keep_copy(self._cluster_file_path)
                 lines.append(f"{former_file}: has the former cluster file")
             write_atomically(self._cluster_file_path, encode_file(self._cluster_file), PUBLIC_MODE)
             lines.append(f"{self._cluster_file_path}: written")
 
-            if self.is_new and self._old_config_text:
+            if self.writes_new_config and self._old_config_text:
                 former_config = keep_copy(self._config_path)
                 lines.append(f"{former_config}: has the former configuration")
             if self._new_config_text != self._old_config_text:
                 _rewrite(self._config_path, self._new_config_text)
-                verb = "written" if self.is_new else "updated"
+                verb = "written" if self.writes_new_config else "updated"
                 lines.append(f"{self._config_path}: {verb}")
         return lines
 
     @contextlib.contextmanager
     def _lock_state(self) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
-            if self.leaves_log:
+            if self.abandons_log:
                 try:
-                    lock = lock_directory(self.state)
+                    lock = lock_directory(self.state_dir)
                     stack.callback(os.close, lock)
                 except OperatorError as error:
                     raise OperatorError(f"stop the node first; nothing was changed ({error})") from None
@@ -331,20 +338,20 @@ class Join:
 
     def _move_state(self) -> Path:
         """Move the former cluster's state aside, and return the directory that then has it."""
-        if not self.is_new:  # after a recovery, the stored models and the site's secrets are still of use
-            former = unused_path(self.state / "consensus.former")
-            replace_durably(self.state / "consensus", former)
+        if not self.writes_new_config:  # after a recovery, the stored models and the site's secrets are still of use
+            former = unused_path(self.state_dir / "consensus.former")
+            replace_durably(self.state_dir / "consensus", former)
             return former
 
-        former = unused_path(self.state / "former")
+        former = unused_path(self.state_dir / "former")
         make_directory(former)
         # The log goes last, so that an interrupted command can be repeated.
-        for path in sorted(self.state.iterdir(), key=lambda path: path.name == "consensus"):
+        for path in sorted(self.state_dir.iterdir(), key=lambda path: path.name == "consensus"):
             # "locks" has the cluster's self-mask seeds, and only shares its prefix with the lock file.
             belongs_to_site = path.name.startswith(_SITE_STATE_PREFIXES) and path.name != "locks"
             if not belongs_to_site:
                 replace_durably(path, former / path.name)
-        fsync_directory(self.state)
+        fsync_directory(self.state_dir)
         return former
 
 

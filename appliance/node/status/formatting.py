@@ -11,7 +11,7 @@ from appliance.common.ids import StudyName
 from appliance.common.sizes import format_rate, format_size
 from appliance.protocol.metric_noise import Margins, format_interval
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec, margin_of_error
-from appliance.protocol.model_metadata import Gain, MetricName, Metrics
+from appliance.protocol.model_metadata import ANALYSIS_ROUND, FINAL_EVALUATION, Gain, MetricName, Metrics
 from appliance.sdk.views.members import MemberChangeView, MemberRequestView
 from appliance.sdk.views.models import QualityView
 from appliance.sdk.views.status import Status, TransferView
@@ -222,7 +222,7 @@ def _describe_sum(study: StudyView) -> str:
         return f"The analysis {study.name} {study.text}."
 
     pending = [node for node, site in study.sites.items() if site.state != "finished"]
-    progress = format_training_progress(len(study.sites), pending, "analyze")
+    progress = format_training_progress(len(study.sites), pending, ANALYSIS_ROUND)
     return f"Sum {study.sums + 1} of {study.name}: {progress}."
 
 
@@ -231,7 +231,7 @@ def _describe_round(status: Status, study: StudyView) -> str:
         # An evaluation-only round also waits for missing sites.
         sites = {node: site for node, site in study.sites.items() if site.absence != "refused"}
         pending = [node for node, site in sites.items() if site.state != "finished"]
-        progress = format_training_progress(len(sites), pending, "judge")
+        progress = format_training_progress(len(sites), pending, FINAL_EVALUATION)
         return f"{progress}."
 
     is_open = any(site.state in ("training", "finished") for site in status.sites.values())

@@ -28,7 +28,7 @@ from appliance.protocol.study import Study
 from appliance.protocol.versioning import PROTOCOL_VERSION, required_features
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.status import DiskView, NodeView
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 
 REPORT_INTERVAL_S = 60.0
 _SYSTEMD_VARIABLES = frozenset({"NOTIFY_SOCKET", "INVOCATION_ID"})
@@ -40,7 +40,7 @@ def is_service(state: Path) -> bool:
     Both the state directory and systemd's two environment variables must match: a container uses the same directory,
     and a shell may have inherited one of the variables.
     """
-    return state == INSTALLED and all(name in os.environ for name in _SYSTEMD_VARIABLES)
+    return state == INSTALLED_STATE_DIR and all(name in os.environ for name in _SYSTEMD_VARIABLES)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ from appliance.common.ids import Monotonic
 from appliance.node.status.cluster_health import spare_sites
 from appliance.node.status.formatting import explain_idle
 from appliance.protocol.settings import Rounds
-from appliance.sdk.views.status import Status
+from appliance.sdk.views.status import PLANNED_ABSENCE, Status
 
 CONSENSUS_HANG_TIMEOUT_S = 60.0
 """The consensus loop wakes on every heartbeat, so it is silent for this long only if a disk write hangs."""
@@ -96,7 +96,7 @@ def is_leader_stalled(status: Status, rounds: Rounds, overdue_s: float) -> bool:
 
 
 def _enough_sites_can_train(status: Status) -> bool:
-    active = [node for node in status.voters if status.nodes[node].state != "resting"]
+    active = [node for node in status.voters if status.nodes[node].state != PLANNED_ABSENCE]
     queue = [study for study in status.studies if study.state in ("training", "waiting")]
     if not queue:  # a cluster without studies is about to start its first one
         return bool(active)

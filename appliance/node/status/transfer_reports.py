@@ -58,7 +58,7 @@ class TransferReporter(Handler):
         meter = self._mesh.transfers.meter
         now = self._clock()
 
-        core.transfer.message_s = meter.message_s
+        core.transfer.last_message_duration_s = meter.last_message_duration_s
         progressed_at = now if self._is_computing else meter.moved_at
         core.transfer.observe(core.node, progressed_at)
         for peer, received_at in meter.received_at.items():

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from appliance.common.data_problems import DataError, Overlap
 from appliance.common.errors import StateError
+from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
@@ -105,7 +106,7 @@ class SampleHistory:
 
         stored = self._read(self._origins_file, _Origins)
         is_same_start = stored is not None and stored.started_at == order.started_at
-        asks_for_initial_model = order.kind == "first"
+        asks_for_initial_model = order.kind == INITIAL_MODEL
         if is_same_start and not asks_for_initial_model:
             return False
 

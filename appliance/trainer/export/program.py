@@ -140,7 +140,7 @@ def load_network(task: Task, model: bytes, seed: int, layer_store: LocalLayerSto
 
     layers = LocalLayerState(network, layer_store)
     layers.load(model)
-    if not layers.fit_model:
+    if not layers.belong_to_model:
         raise OperatorError(
             "this site has no trained local layers for this version; export a recent version that it has evaluated"
         )

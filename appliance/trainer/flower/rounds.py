@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.client import Site, Work
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.site.work_orders import start_id
@@ -46,9 +47,9 @@ class FlowerSite:
         statistics = () if self._steps_all_arrays else None
         for work in self._site.work(statistics=statistics):
             with contextlib.suppress(WorkEndedError):
-                if work.kind == "first":
+                if work.kind == INITIAL_MODEL:
                     self._submit_initial_model(work)
-                elif work.kind == "describe":
+                elif work.kind == STATISTICS_ROUND:
                     work.submit({}, samples=1)  # an app tells its weight only when it trains
                 else:
                     self._do_round(work)
@@ -93,7 +94,7 @@ class FlowerSite:
             result["metrics"] = {name: metrics.get(key) for key, name in plan["metrics"].items()}
             result["validation_samples"] = _reply_weight(metrics, plan["count_key"])
 
-        if work.kind == "train":
+        if work.kind == TRAINING_ROUND:
             metrics = self._send(work, step="train", number=number, state=state, folder=folder)
             state = self._scratch / "state"
             result["weights"] = files.read_arrays(self._scratch / "update")

@@ -15,6 +15,7 @@ from appliance.analysis.versions import VERSION, analysis_fingerprint, find_vers
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.config.privacy_limit import find_budget_conflict
+from appliance.protocol.model_metadata import ANALYSIS_ROUND, INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
@@ -102,13 +103,13 @@ class AnalysisSession:
             if record is not None:  # also after an error, of which other rows would be the cause
                 self._require_same_rows(record, rows)
 
-        if order.kind == "first" and contribution.question.error:
+        if order.kind == INITIAL_MODEL and contribution.question.error:
             raise OperatorError(f"the analysis {self._study.task.name} fails: {contribution.question.error}")
-        if order.kind == "analyze":
+        if order.kind == ANALYSIS_ROUND:
             self._save_record(order, record, rows)
 
         self._state = _RunState(rows=rows, run=run)
-        if order.kind == "first":
+        if order.kind == INITIAL_MODEL:
             return serialize({}, ())
         return contribution.encode()
 
@@ -144,7 +145,7 @@ class AnalysisSession:
     def _read_order(self, order: WorkOrder, fetch: Callable[[], bytes]) -> Transcript:
         """Validate an order, switch to its version of the analysis, and return the transcript of the sums so far."""
         name = self._study.name
-        if order.study != self._study or order.kind not in ("first", "analyze"):
+        if order.study != self._study or order.kind not in (INITIAL_MODEL, ANALYSIS_ROUND):
             raise OperatorError(f"the study {name} is an analysis, and has no work of the kind {order.kind}")
 
         if order.task:
@@ -163,7 +164,7 @@ class AnalysisSession:
             self._version = version
             self.fingerprint = analysis_fingerprint(self._study.task, version)
 
-        if order.kind == "first":
+        if order.kind == INITIAL_MODEL:
             return Transcript(study=self._study.digest)
         transcript = Transcript.decode(fetch())
         if transcript.study != self._study.digest:

@@ -15,6 +15,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.config.approvals import Approvals
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, WorkOrder
@@ -136,7 +137,7 @@ class ProgramRunner:
             self.approvals.require(study)  # the operator may revoke the approval at any time
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
-                awaits_initial_model = order.kind == "first" and info.work == order.number
+                awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number
                 if awaits_initial_model and system_clock() > deadline:
                     raise OperatorError(f"the program has no initial model after {INITIAL_MODEL_TIMEOUT_S:g} s")
 

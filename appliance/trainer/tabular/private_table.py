@@ -57,7 +57,7 @@ class PrivateTable(Table):
         super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
-        site_names = [self.mapping.site_name(column) for column in self._required]
+        site_names = [self.mapping.name_at_site(column) for column in self._required]
         expected = [name for name in site_names if name]
         return open_table(self._path, self.mapping, expected)
 

@@ -17,8 +17,8 @@ class LocalLayerState:
     Nothing is moved if the network has no local layers, or if there is no store.
 
     Attributes:
-        fit_model: whether the layers belong to the loaded model. Otherwise an evaluation would blame the model for this
-            site's untrained layers.
+        belong_to_model: whether the layers belong to the loaded model. Otherwise an evaluation would blame the model
+            for this site's untrained layers.
     """
 
     def __init__(self, network: ModelHolder, store: LocalLayerStore | None) -> None:
@@ -28,7 +28,7 @@ class LocalLayerState:
         tensors = network.local_tensors()
         self._untrained = b"" if self._store is None else serialize_tensors(tensors)
         self._finite_names = [name for name, tensor in tensors.items() if is_finite(tensor)]
-        self.fit_model = True
+        self.belong_to_model = True
 
     @property
     def is_finite(self) -> bool:
@@ -48,8 +48,8 @@ class LocalLayerState:
         self._restore(self._store.assign(model_key(model), origin))
 
         if is_first_round and not self._store.has_initial_model:
-            self.fit_model = True  # the whole network is untrained
-        if not self.fit_model:
+            self.belong_to_model = True  # the whole network is untrained
+        if not self.belong_to_model:
             log.warning("this site has no trained local layers for this model, so it shares no metrics for it")
 
     def load(self, model: bytes) -> None:
@@ -76,4 +76,4 @@ class LocalLayerState:
             )
 
         self._network.load_local_tensors(stored)
-        self.fit_model = content is not None
+        self.belong_to_model = content is not None

@@ -127,7 +127,9 @@ class Network:
         """Load the frozen parameters that an earlier study has trained, and reset the others to the task's values."""
         for name, tensor in self._lookup({*inherited, *self._own_frozen}).items():
             if name not in self._own_frozen:
-                _ = self._declared.digests  # caches the digests of the task's own values, before they are overwritten
+                _ = (
+                    self._declared.frozen_digests
+                )  # caches the digests of the task's own values, before they are overwritten
                 self._own_frozen[name] = tensor.to("cpu", copy=True)
             _copy_into(tensor, inherited.get(name, self._own_frozen[name]))
         self._inherited = {name: values.copy() for name, values in inherited.items()}
@@ -230,7 +232,7 @@ def _declare_tensors(module: nn.Module, shared: Mapping[str, Tensor]) -> tuple[D
     exchanged = {name: shared[name] for name in state if name in shared}
     exchanged.update(shared)
     shared_buffers = shared.keys() - parameters.keys()
-    declared = DeclaredTensors(exchanged=exchanged, statistics=shared_buffers, frozen=frozen, others=others)
+    declared = DeclaredTensors(exchanged=exchanged, statistics=shared_buffers, frozen=frozen, other_entries=others)
     return declared, first_names
 
 

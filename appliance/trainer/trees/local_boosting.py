@@ -49,7 +49,7 @@ class LocalBoosting:
 
     @property
     def has_learned(self) -> bool:
-        return self._best.finished > 0
+        return self._best.finished_trees > 0
 
     def delete_files(self) -> None:
         """Do nothing: local boosting writes no files."""
@@ -66,7 +66,7 @@ class LocalBoosting:
         last_round = study.rounds.last or MAX_ROUNDS
         while self._round <= min(last_round, self._best_round + PATIENCE):
             model = TreeModel(self._forest, self._trainer.options)
-            if self._forest.finished:
+            if self._forest.finished_trees:
                 scores = self._sums.validation.update(model, task.held_out.features, check_stop)
                 self._record_validation(model.outputs(scores))
 

@@ -24,7 +24,9 @@ _MAX_LOG_WIDTH = 12.0
 def load_model(options: Options, content: bytes) -> "TreeModel":
     """Return a stored model. Raises RemoteError unless it has trees for these columns and classes."""
     forest = parse_forest(content)
-    has_same_columns = forest.numbers == len(options.numbers) and forest.code_counts.tolist() == options.code_counts
+    has_same_columns = (
+        forest.numeric_features == len(options.numbers) and forest.code_counts.tolist() == options.code_counts
+    )
     if not has_same_columns or forest.classes != len(options.classes):
         raise RemoteError("its trees are for other columns or classes")
     return TreeModel(forest, options)
@@ -51,7 +53,7 @@ class TreeModel(nn.Module):
         super().__init__()
         self.forest = forest
 
-        numeric_features = forest.numbers
+        numeric_features = forest.numeric_features
         # Bin 0 is for missing values, so a feature with n bins has n - 2 edges. Infinity pads the rest of its row.
         is_edge = np.arange(2, MAX_BINS) < forest.bin_counts[:numeric_features, None]
         self._edges = _buffer(np.where(is_edge, forest.bins[:numeric_features], np.inf))
@@ -78,12 +80,12 @@ class TreeModel(nn.Module):
     def forward(self, rows: Tensor) -> Tensor:
         """Return the logits, or the outputs of ``RegressionNetwork``."""
         bins = self.bins(rows)
-        scores = self.scores(bins, trees=range(self.forest.finished))
+        scores = self.scores(bins, trees=range(self.forest.finished_trees))
         return self.outputs(scores)
 
     def bins(self, rows: Tensor) -> Tensor:
         """Return each value's bin, as uint8 [rows, features]. A missing number is in bin 0."""
-        numeric_features = self.forest.numbers
+        numeric_features = self.forest.numeric_features
         parts = []
         if numeric_features:
             values = rows[:, :numeric_features].T.contiguous()

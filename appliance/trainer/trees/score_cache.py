@@ -31,14 +31,14 @@ class ScoredRows:
         else:
             bins = torch.cat([model.bins(chunk) for chunk in torch.split(rows, CHUNK_ROWS)])
 
-        added_trees = range(common_trees, model.forest.finished)
+        added_trees = range(common_trees, model.forest.finished_trees)
         parts = []
         for start in range(0, len(rows), CHUNK_ROWS):
             heartbeat()
             chunk = slice(start, start + CHUNK_ROWS)
             scores = model.scores(bins[chunk], added_trees)
             if old is not None and common_trees:
-                removed_trees = range(common_trees, old.forest.finished)
+                removed_trees = range(common_trees, old.forest.finished_trees)
                 scores += self.scores[chunk] - old.scores(bins[chunk], removed_trees)
             parts.append(scores)
 
@@ -51,7 +51,7 @@ class ScoredRows:
 @functools.lru_cache(maxsize=4)
 def _common_trees(one: Forest, other: Forest) -> int:
     """Return the smaller forest's number of finished trees; 0 unless the larger begins with them, on the same bins."""
-    count = min(one.finished, other.finished)
+    count = min(one.finished_trees, other.finished_trees)
     pairs = (
         (one.bin_counts, other.bin_counts),
         (one.bins, other.bins),

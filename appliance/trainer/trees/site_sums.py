@@ -88,7 +88,7 @@ class SiteSums:
             channels = self._channels(model, chunk)
             squares += np.square(channels[0]).sum()
 
-            leaves_by_tree = model.leaves(bins, query.complete).numpy().T
+            leaves_by_tree = model.leaves(bins, query.trees_to_finish).numpy().T
             for totals, leaves in zip(sums.leaves, leaves_by_tree, strict=True):
                 totals[:] += [np.bincount(leaves, weights=channel, minlength=LEAVES) for channel in channels]
 

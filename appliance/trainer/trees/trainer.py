@@ -149,7 +149,7 @@ class TreeTrainer(Trainer):
         noise = SecureRandom().normal(len(sums)) * row_sizes / math.sqrt(self.min_updates)
         update = sums / self.samples + noise / update_weight(self.study, self.samples)
         weights = serialize_arrays({SUMS_TENSOR: update.astype(np.float32)})
-        return TrainingResult(weights=weights, samples=self.samples, counts=counts.encode(), kept=withheld)
+        return TrainingResult(weights=weights, samples=self.samples, counts=counts.encode(), withheld_counts=withheld)
 
     def dry_run(self, model: bytes) -> str:
         """See ``Trainer.dry_run``."""

@@ -60,7 +60,9 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     tables = (*(_table(tmp_path / f"site{number}.csv") for number in range(3)), _table(tmp_path / "bad.csv", bad_line))
     small = plan(4, rounds=Rounds(last=2, interval_s=0.2, deadline_s=60.0), exchange=exchange)
     cluster = make_cluster(
-        msgspec.structs.replace(small, data=tables[0], each=tables, task=TaskSettings("tabular", options=OPTIONS))
+        msgspec.structs.replace(
+            small, data=tables[0], data_per_node=tables, task=TaskSettings("tabular", options=OPTIONS)
+        )
     )
     *healthy, failing = cluster.nodes.values()
     for node in cluster.nodes.values():

@@ -68,7 +68,7 @@ def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]
         assert result.stdout == '{"warnings":[]}{"ending":""}'
         done = node.wait_for_result(assignment)
         assert done is not None
-        assert (done.samples, Counts.none(0).parsed(done.counts).right) == (600, 135)
+        assert (done.samples, Counts.none(0).decode_like(done.counts).right) == (600, 135)
 
 
 def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dict[str, str]) -> None:
@@ -100,5 +100,5 @@ def test_readme_loop_reports_a_loss_and_trains(tmp_path: Path, environment: dict
             done = node.wait_for_result(node.assign(WorkOrder("train", 1, node.models.put(zeros), Study(name="s"))))
         finally:
             script.kill()
-        assert Counts.none(0).parsed(done.counts).metrics().loss == pytest.approx(np.log(2), abs=1e-5)
+        assert Counts.none(0).decode_like(done.counts).metrics().loss == pytest.approx(np.log(2), abs=1e-5)
         assert safetensors.numpy.load(node.updates.weights.require(done.digest, "the update"))["weight"].any()

@@ -213,7 +213,7 @@ def counts(content: bytes) -> None:
     """Fuzz a site's evaluation statistics, with no classes and with too many classes for histograms."""
     for classes in COUNTED_CLASSES:
         try:
-            parsed = Counts.none(classes).parsed(content)
+            parsed = Counts.none(classes).decode_like(content)
         except RemoteError:
             continue
         assert parsed.encode() == content

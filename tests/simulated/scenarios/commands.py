@@ -61,7 +61,10 @@ def run_command(harness: Harness, line: str) -> Lines:
         harness.key_rounds = int(match[6] or 100)
         harness.max_drop = float(match[8] or 1)
         harness.transfer = TransferActivity()
-        harness.transfer.message_s, harness.transfer.max_delay_s = float(match[9] or 0), float(match[2]) / 2
+        harness.transfer.last_message_duration_s, harness.transfer.max_delay_s = (
+            float(match[9] or 0),
+            float(match[2]) / 2,
+        )
         return []
     if match := re.fullmatch(r"the study (\w+) is queued", line):
         harness.next_study = match[1]

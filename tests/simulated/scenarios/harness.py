@@ -221,7 +221,7 @@ class Harness:
         round_ = parse_round(name)
         base = self.digest(f"m{round_ - 1}") if round_ else None
         model = GlobalModel(self.study.name, round_, round_, term, "node0", self.digest(name), base, 5, 3, 300, 0.0)
-        return msgspec.structs.replace(model, times=RoundTimes(0.0, self.transfer.message_s))
+        return msgspec.structs.replace(model, times=RoundTimes(0.0, self.transfer.last_message_duration_s))
 
     def handle(self, update: str) -> int:
         """Return a new handle for a decrypted update."""

@@ -200,7 +200,7 @@ class Cluster:
                 keys=functools.partial(FixedKeyPool, taken=self._keys),
                 clock=lambda: Monotonic(self.loop.time()),
                 wall=wall,
-                has_approval_file=Approvals(self.folder / "c" / process.name, "ask").has_file,
+                has_approval_file=Approvals(self.folder / "c" / process.name, "ask").is_approved_by_operator,
                 random=Random(process.random.getrandbits(64)),
             )
             async with running_node(process.config, environment, lambda: self.configs[process.name]) as node:

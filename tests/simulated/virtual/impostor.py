@@ -68,7 +68,7 @@ class Impostor:
             cluster.configs[name].cluster.members,
             self.identity,
             on_message=self._on_message,
-            wants=lambda *_: None,
+            message_filter=lambda *_: None,
             network=cluster.network,
             wall=wall_clock,
             clock=lambda: Monotonic(cluster.loop.time()),

@@ -29,7 +29,7 @@ def write_table(path: Path, seed: int, *, rows: int = 200, unit: float = 1, is_s
 def plan(folder: Path, exchange: Literal["sum", "sealed"], last: int, *sites: dict[str, Any]) -> dict[str, Any]:
     return {
         "nodes": len(sites),
-        "each": tuple(write_table(folder / f"{seed}.csv", seed, **site) for seed, site in enumerate(sites)),
+        "data_per_node": tuple(write_table(folder / f"{seed}.csv", seed, **site) for seed, site in enumerate(sites)),
         "task": TaskSettings(name="tabular", data="table", options=OPTIONS),
         "training": Training(learning_rate=0.3),
         "rounds": Rounds(last=last, interval_s=0.0, quorum=len(sites)),

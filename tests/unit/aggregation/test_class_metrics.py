@@ -16,7 +16,7 @@ SITES = [30, 400]  # the rows at which the pooled rows are split
 def pooled(build, empty, logits, targets):
     """Return the sum of three uneven sites' statistics, each sent through its encoding."""
     parts = zip(np.split(logits, SITES), np.split(targets, SITES), strict=True)
-    return sum((empty.parsed(build(scores, truth, 0, 0.5).encode()) for scores, truth in parts), empty)
+    return sum((empty.decode_like(build(scores, truth, 0, 0.5).encode()) for scores, truth in parts), empty)
 
 
 def multi_label_rows(labels, seed):
@@ -107,7 +107,7 @@ def test_inconsistent_multi_label_statistics_are_rejected(row, value):
     counts = Counts.of_labels(*multi_label_rows(3, 0), 0, 0.5)
     counts.answers[row, 0] = value
     with pytest.raises(RemoteError, match="inconsistent"):
-        Counts.none(3, multi_label=True).parsed(counts.encode())
+        Counts.none(3, multi_label=True).decode_like(counts.encode())
 
 
 def test_metrics_have_no_new_fields_by_default_or_with_too_many_classes():

@@ -132,7 +132,7 @@ def test_summed_statistics_match_sklearn_on_pooled_rows(cases: Predictions) -> N
 
 def test_metrics_are_none_without_samples_or_with_empty_class() -> None:
     assert Counts.none(2).metrics() is None
-    assert Counts.none(2).parsed(Counts.none(2).encode()) == Counts.none(2), "sent by a site with too few samples"
+    assert Counts.none(2).decode_like(Counts.none(2).encode()) == Counts.none(2), "sent by a site with too few samples"
     assert Counts.of(4, 3, -0.5).metrics() == Metrics(0.75, -0.5, 4)
     assert Counts.none(0, ["euros"]).metrics() is None
     logits, targets = random_predictions(3, 50)
@@ -148,10 +148,10 @@ def test_custom_metrics_are_sample_weighted_means_over_sites() -> None:
         Counts.of(cases, 0, 1.0).with_own({names[0]: mean, names[1]: 0.25}) for cases, mean in ((10, 5.0), (30, 9))
     ]
     sites.append(Counts.none(0, names))
-    total = sum((Counts.none(0, names).parsed(site.encode()) for site in sites), start=Counts.none(0, names))
+    total = sum((Counts.none(0, names).decode_like(site.encode()) for site in sites), start=Counts.none(0, names))
     assert total.metrics() == Metrics(0.0, 1.0, 40, own={"error in euros": 8.0, "late": 0.25})
     with pytest.raises(RemoteError, match="length"):
-        Counts.none(0, names[:1]).parsed(sites[0].encode())
+        Counts.none(0, names[:1]).decode_like(sites[0].encode())
     with pytest.raises(ValueError, match="with the metrics"):
         sites[0] + Counts.none(0)
 
@@ -162,22 +162,22 @@ def test_custom_metric_ignores_rows_where_it_is_undefined() -> None:
         Counts.of(cases, 0, 1.0).with_own({"dice": mean}, {"dice": defined})
         for cases, mean, defined in ((10, 0.5, 10), (90, 0.9, 30), (50, 0.0, 0))
     ]
-    total = sum((Counts.none(0, ["dice"]).parsed(site.encode()) for site in sites), start=Counts.none(0, ["dice"]))
+    total = sum((Counts.none(0, ["dice"]).decode_like(site.encode()) for site in sites), start=Counts.none(0, ["dice"]))
     assert total.metrics() == Metrics(0.0, 1.0, 150, own={"dice": 0.8})
-    assert Counts.none(0, ["dice"]).parsed(sites[2].encode()).metrics() == Metrics(0.0, 1.0, 50)
+    assert Counts.none(0, ["dice"]).decode_like(sites[2].encode()).metrics() == Metrics(0.0, 1.0, 50)
 
 
 def test_statistics_in_first_release_format_are_parsed() -> None:
     """That format has no count of rows for which a metric is defined, so all rows count."""
     site = Counts.of(10, 0, 1.0).with_own({"euros": 5.0})
-    assert Counts.none(0, ["euros"]).parsed(site.encode()[:-8]) == site
+    assert Counts.none(0, ["euros"]).decode_like(site.encode()[:-8]) == site
 
 
 def test_custom_metric_above_loss_limit_is_rejected() -> None:
     valid = Counts.of(3, 0, 1.0).with_own({"euros": float("nan")})
-    assert Counts.none(0, ["euros"]).parsed(valid.encode()) == valid
+    assert Counts.none(0, ["euros"]).decode_like(valid.encode()) == valid
     with pytest.raises(RemoteError, match="inconsistent"):
-        Counts.none(0, ["euros"]).parsed(replace(valid, own={"euros": valid.own["euros"] + 1}).encode())
+        Counts.none(0, ["euros"]).decode_like(replace(valid, own={"euros": valid.own["euros"] + 1}).encode())
 
 
 def test_non_finite_loss_is_clamped_to_limit() -> None:
@@ -213,7 +213,7 @@ def test_addition_is_commutative_and_associative(each: tuple[Counts, Counts, Cou
 def test_statistics_of_any_logits_round_trip_and_give_valid_metrics(counts: Counts) -> None:
     content = counts.encode()
     assert len(content) == encoded_length(counts.classes)
-    assert Counts.none(counts.classes).parsed(content) == counts
+    assert Counts.none(counts.classes).decode_like(content) == counts
     metrics = counts.metrics()
     assert metrics is not None
     shares = (metrics.accuracy, metrics.f1, metrics.auroc, metrics.average_precision, metrics.calibration_error)
@@ -240,11 +240,11 @@ def test_parse_rejects_wrong_length() -> None:
     content = VALID.encode()
     for length in (*range(0, len(content), 97), len(content) - 1):
         with pytest.raises(RemoteError, match="length"):
-            Counts.none(3).parsed(content[:length])
+            Counts.none(3).decode_like(content[:length])
     with pytest.raises(RemoteError, match="length"):
-        Counts.none(3).parsed(content + b"\0")
+        Counts.none(3).decode_like(content + b"\0")
     with pytest.raises(RemoteError, match="length"):
-        Counts.none(2).parsed(content)
+        Counts.none(2).decode_like(content)
 
 
 def with_fields(**fields: object) -> Counts:
@@ -278,12 +278,12 @@ def with_offset(name: str, index: tuple[int, ...], add: int) -> Counts:
 )
 def test_parse_rejects_inconsistent_statistics(counts: Counts, reason: str) -> None:
     with pytest.raises(RemoteError, match=f"inconsistent.*{reason}$"):
-        Counts.none(3).parsed(counts.encode())
+        Counts.none(3).decode_like(counts.encode())
 
 
 def test_negative_and_oversized_counts_are_rejected() -> None:
     with pytest.raises(RemoteError, match="too large"):
-        Counts.none(3).parsed(with_offset("answers", (0, 0), -1000).encode())
+        Counts.none(3).decode_like(with_offset("answers", (0, 0), -1000).encode())
     with pytest.raises(ValueError, match="too many"):
         with_fields(cases=MAX_EVALUATED_SAMPLES + 1).encode()
 
@@ -295,7 +295,7 @@ def test_corrupted_bytes_are_rejected_or_parse_to_valid_statistics(data: st.Data
     for index in data.draw(st.lists(indices, min_size=1, max_size=4)):
         content[index] = data.draw(st.integers(0, 255))
     try:
-        counts = Counts.none(3).parsed(bytes(content))
+        counts = Counts.none(3).decode_like(bytes(content))
     except RemoteError:
         return
     assert counts.encode() == content
@@ -306,7 +306,7 @@ def test_sum_of_100000_maximal_reports_does_not_overflow() -> None:
     logit = np.full(MAX_EVALUATED_SAMPLES // 100_000, 1e30, np.float32)
     small = Counts.of_classes(np.stack([-logit, logit], 1), np.ones(len(logit), np.int64), len(logit), float("inf"))
     largest = functools.reduce(lambda counts, _: _times(counts, 10), range(5), small)
-    assert Counts.none(2).parsed(largest.encode()).cases == MAX_EVALUATED_SAMPLES
+    assert Counts.none(2).decode_like(largest.encode()).cases == MAX_EVALUATED_SAMPLES
     total = functools.reduce(lambda counts, _: _times(counts, 10), range(5), largest)
     metrics = total.metrics()
     assert metrics is not None

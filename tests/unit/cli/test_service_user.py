@@ -6,11 +6,11 @@ import pytest
 
 from appliance.cli.shared.service_user import run_as_node
 from appliance.common.errors import OperatorError
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 
 
 def test_missing_service_user_is_named_and_nothing_runs_as_root(monkeypatch):
     monkeypatch.setattr("appliance.cli.shared.service_user.NODE_USER", "p2pfl-no-such-user")
     monkeypatch.setattr("os.geteuid", lambda: 0)
     with pytest.raises(OperatorError, match="p2pfl-no-such-user"):
-        run_as_node(SimpleNamespace(state=INSTALLED), pytest.fail)
+        run_as_node(SimpleNamespace(state=INSTALLED_STATE_DIR), pytest.fail)

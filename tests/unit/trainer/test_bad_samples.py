@@ -261,7 +261,7 @@ def test_multi_label_metrics_match_scikit_learn(dtype):
     trainer = Trainer(SETTINGS, CustomTask(LINEAR, data, held_out=data, multi_label=True))
     assert "3 labels" in check(trainer)
     model = train(trainer).weights
-    metrics = Counts.empty_for(trainer).parsed(trainer.evaluate_shared(model).encode()).metrics()
+    metrics = Counts.empty_for(trainer).decode_like(trainer.evaluate_shared(model).encode()).metrics()
     logits = trainer.network.module(data.features.to(trainer.device)).detach().cpu()
     assert metrics.auroc == pytest.approx(roc_auc_score(data.targets.long(), logits), abs=0.01)
     assert metrics.accuracy == pytest.approx(((logits > 0) == data.targets.bool()).all(1).float().mean().item())

@@ -51,7 +51,7 @@ def test_training_result_includes_base_evaluation_even_after_resume() -> None:
         trainer.initial_model(), round=1, stop=NEVER_STOP, checkpoint=lambda view: states.append(view().copy())
     )
     whole, resumed = trained(trainer), trained(trainer, states[0])
-    assert Counts.none(10).parsed(whole.counts) == trainer.evaluate_shared(trainer.initial_model())
+    assert Counts.none(10).decode_like(whole.counts) == trainer.evaluate_shared(trainer.initial_model())
     assert resumed == whole
     assert trainer.evaluate(whole.weights) == trainer.evaluate_shared(whole.weights).metrics()
 
@@ -77,11 +77,11 @@ def test_shared_and_withheld_statistics_add_up_to_full_evaluation() -> None:
     assert (shared.cases, all_.cases) == (64, 72)
     assert whole.evaluate_withheld() == b""
     withheld = part.evaluate_withheld()
-    both = shared + none.parsed(withheld)
+    both = shared + none.decode_like(withheld)
     assert (both.cases, both.right) == (all_.cases, all_.right)
     assert np.array_equal(both.answers, all_.answers)
     result = trained(part)
-    assert (result.counts, result.kept) == (shared.encode(), withheld)
+    assert (result.counts, result.withheld_counts) == (shared.encode(), withheld)
 
 
 @pytest.mark.parametrize(("held_out", "shared"), [(9, 0), (11, 0), (12, 12), (15, 12)])
@@ -90,7 +90,7 @@ def test_shared_subset_respects_minimum_size(held_out: int, shared: int) -> None
     few = Shard(0, shard.training, shard.held_out.take(np.arange(held_out)))
     trainer = Trainer(Training(), AnnTask(few), share_subset=True)
     assert trainer.evaluate_shared(trainer.initial_model()).cases == shared
-    assert Counts.none(10).parsed(trainer.evaluate_withheld()).cases == held_out - shared
+    assert Counts.none(10).decode_like(trainer.evaluate_withheld()).cases == held_out - shared
 
 
 class SignTask(Task):
@@ -148,7 +148,7 @@ def test_custom_metric_is_evaluated_per_sample() -> None:
 
     trainer = Trainer(Training(), SignTask(metrics={"above": above}))
     assert trainer.evaluate(trained(trainer).weights).own == {"above": 0.5}
-    assert Counts.none(2, ["above"]).parsed(trained(trainer).counts).own == {"above": 10_000_000}
+    assert Counts.none(2, ["above"]).decode_like(trained(trainer).counts).own == {"above": 10_000_000}
 
 
 class CachingModule(nn.Module):

@@ -47,7 +47,7 @@ def run_study(trainer, rounds=3):
 
 
 def samples_in(result):
-    return Counts.none(3).parsed(result.counts).cases
+    return Counts.none(3).decode_like(result.counts).cases
 
 
 @pytest.mark.parametrize(

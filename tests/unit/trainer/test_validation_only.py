@@ -38,8 +38,8 @@ def execute(session, kind, round_=1, **numbers):
 def test_listed_site_evaluates_all_rows_and_refuses_to_train(open_session):
     task = CustomTask(LINEAR, with_all_rows_held_out=lambda: CustomTask(LINEAR, held_out=rows(count=256)))
     listed, other = open_session(task, "clinic"), open_session(task, "bank")
-    assert Counts.none(3).parsed(execute(listed, "judge").counts).cases == 256
-    assert Counts.none(3).parsed(execute(other, "train").counts).cases <= 200
+    assert Counts.none(3).decode_like(execute(listed, "judge").counts).cases == 256
+    assert Counts.none(3).decode_like(execute(other, "train").counts).cases <= 200
     with pytest.raises(OperatorError, match=r"rounds\.validation_only"):
         execute(listed, "train")
 

@@ -75,7 +75,7 @@ def train_federated(directory: Path, banks: Sequence[Data], report: _Report) -> 
         base_port=find_free_base_port(BANKS),
         name="banks",
         data=banks[0],
-        each=tuple(banks),
+        data_per_node=tuple(banks),
         task=TASK,
         training=TRAINING,
         rounds=Rounds(last=ROUNDS, interval_s=0.0, deadline_s=60.0, grace_s=0.0, watch="f1"),

@@ -94,7 +94,7 @@ def _prepare_hospitals(directory: Path, hospitals: Sequence[Columns]) -> Cluster
         base_port=find_free_base_port(len(files)),
         name="hospitals",
         data=Data(source="table", path=files[0]),
-        each=datasets,
+        data_per_node=datasets,
         task=TASK,
         rounds=Rounds(interval_s=SUM_INTERVAL_S),
         privacy=Privacy(exchange="sum"),

@@ -42,8 +42,8 @@ def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
 def test_no_sum_changes_finished_trees_or_gives_invalid_model(classes, scale):
     assert step(step(grown(classes, 0), scale), scale).has_bins
     before = grown(classes)
-    after, count = step(step(before, scale, 10**12), scale, 1), before.finished
-    assert after.finished == count + 2 * TREES_PER_ROUND
+    after, count = step(step(before, scale, 10**12), scale, 1), before.finished_trees
+    assert after.finished_trees == count + 2 * TREES_PER_ROUND
     for name in ("columns", "right_bins", "values", "leaf_rows"):
         assert np.array_equal(getattr(after, name)[:count], getattr(before, name)[:count])
     assert np.array_equal(after.bins[:3], before.bins[:3])
@@ -84,7 +84,7 @@ def test_damaged_model_is_rejected_or_can_grow():
         except RemoteError:
             rejected += 1
         else:
-            assert step(forest).finished > forest.finished
+            assert step(forest).finished_trees > forest.finished_trees
     assert 30 < rejected < 110
     with pytest.raises(RemoteError):
         parse_forest(serialize_arrays({**arrays, "histograms": arrays["base"]}))

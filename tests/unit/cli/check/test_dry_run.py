@@ -10,7 +10,7 @@ from appliance.cli.jobs import site_python
 from appliance.config import template
 from appliance.config.config import load
 from appliance.protocol.settings import Privacy, TaskSettings
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 from tests.unit.cli.check.test_command import STUDY, check, config  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.slow
@@ -80,5 +80,5 @@ def test_installed_node_has_python_of_trainer_service(file, tmp_path, monkeypatc
     monkeypatch.setattr(site_python, "TRAINER_ENVIRONMENT", tmp_path / "sysconfig")
     if text is not None:
         (tmp_path / "sysconfig").write_text(text)
-    assert site_python.trainer_python(replace(load(file), state=INSTALLED)) == expected
+    assert site_python.trainer_python(replace(load(file), state=INSTALLED_STATE_DIR)) == expected
     assert not site_python.trainer_python(load(file))

@@ -352,7 +352,9 @@ def test_check_warns_if_exchange_defaults_to_sealed(tmp_path: Path) -> None:
 
 def test_check_reports_rounding_and_warns_of_trusted_sites(tmp_path: Path) -> None:
     whole = (Data(),) * 3
-    folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30), each=whole))[0].parent
+    folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30), data_per_node=whole))[
+        0
+    ].parent
     result = _check(folder, Study("digits", privacy=Privacy("sum", trusted_sites=True)))
     assert result.exit_code == 0, result.output
     for text in ("413 of 1437", "104 of 360", "Warning: privacy.trusted_sites"):

@@ -57,7 +57,9 @@ def new(*options, data="t.csv"):
 
 def make_cluster(nodes=3, protocol=2):
     data, task = Data("table", Path("t.csv")), TaskSettings("tabular")
-    create_cluster(Path("c"), ClusterPlan(nodes=nodes, protocol=protocol, each=(data,) * nodes, data=data, task=task))
+    create_cluster(
+        Path("c"), ClusterPlan(nodes=nodes, protocol=protocol, data_per_node=(data,) * nodes, data=data, task=task)
+    )
     file = Path(CONFIG[1])
     file.write_text(file.read_text().replace('"t.csv"', '"../../t.csv"'))
 

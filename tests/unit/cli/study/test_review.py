@@ -86,12 +86,12 @@ async def test_approval_by_name_fails_until_the_replaced_study_is_viewed(site, v
     assert "study show loans" in (await site.study("approve", "loans", status=1)).stderr
     await site.study("approve", "loans", "--digest", "", status=1)
     await site.study("approve", "loans", "--digest", "sha256:", status=1)
-    assert not site.approvals.has_file(BUILT_IN)
+    assert not site.approvals.is_approved_by_operator(BUILT_IN)
     assert not site.node.requests
 
     assert "changed" in (await site.study("show", "loans")).stderr
     await site.study("approve", "loans")
-    assert site.approvals.has_file(BUILT_IN)
+    assert site.approvals.is_approved_by_operator(BUILT_IN)
 
 
 async def test_diff_with_a_replaced_study_fails_and_records_nothing(site):
@@ -154,7 +154,7 @@ def test_refusal_revokes_the_approval_while_the_node_is_down(site):
     result = CliRunner().invoke(main, ["study", "refuse", "loans", "--config", str(site.file)])
     assert result.exit_code == 1
     assert "revoked" in result.stderr
-    assert not site.approvals.has_file(BUILT_IN)
+    assert not site.approvals.is_approved_by_operator(BUILT_IN)
 
 
 async def test_python_client_approves_a_replaced_study_only_by_digest(site):
@@ -169,7 +169,7 @@ async def test_python_client_approves_a_replaced_study_only_by_digest(site):
     await site.call(node.approve, "loans", SCRIPT.digest)
     await site.call(node.refuse, "loans")
     await site.call(node.approve, "loans")
-    assert site.approvals.has_file(SCRIPT)
+    assert site.approvals.is_approved_by_operator(SCRIPT)
 
 
 async def test_script_that_never_views_approves_each_study_by_name(site):
@@ -177,7 +177,7 @@ async def test_script_that_never_views_approves_each_study_by_name(site):
         site.propose(study)
         await site.study("list")
         await site.study("approve", "loans")
-        assert site.approvals.has_file(study)
+        assert site.approvals.is_approved_by_operator(study)
     assert not (site.config.state / REVIEWS_FILE).exists()
 
 
@@ -215,7 +215,7 @@ async def test_refusal_revokes_the_approvals_of_deleted_studies_with_that_name(s
     if is_replaced:
         site.propose(replace(BUILT_IN, description="the third"))
     await site.study("refuse", "loans")
-    assert [site.approvals.has_file(study) for study in studies] == [False, False, True]
+    assert [site.approvals.is_approved_by_operator(study) for study in studies] == [False, False, True]
     assert bool(site.node.requests) == is_replaced
 
 
@@ -225,7 +225,7 @@ async def test_refusal_of_an_archived_namesake_keeps_the_current_approval(site):
     for study in (BUILT_IN, SCRIPT):
         site.approvals.add(study, "root")
     await site.study("refuse", "loans@7")
-    assert [site.approvals.has_file(study) for study in (BUILT_IN, SCRIPT)] == [False, True]
+    assert [site.approvals.is_approved_by_operator(study) for study in (BUILT_IN, SCRIPT)] == [False, True]
 
 
 @pytest.mark.parametrize(

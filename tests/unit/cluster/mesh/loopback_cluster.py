@@ -56,7 +56,7 @@ class LoopbackCluster:
         self,
         name: str,
         identity: NodeIdentity | None = None,
-        wants: MessageFilter | None = None,
+        message_filter: MessageFilter | None = None,
         spool: Spool | None = None,
         **options,
     ) -> HttpMesh:
@@ -66,7 +66,7 @@ class LoopbackCluster:
             identity or self.identity(name),
             max_message_bytes=MAX_MESSAGE_BYTES,
             on_message=self.inboxes[name],
-            wants=wants,
+            message_filter=message_filter,
             spool=spool,
             **options,
         )

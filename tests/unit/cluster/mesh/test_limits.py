@@ -220,7 +220,7 @@ async def test_internal_error_is_logged_once_with_traceback(
     def fails(*_: object) -> str | None:
         raise ZeroDivisionError
 
-    async with cluster.mesh("node0", wants=fails), cluster.mesh("node1") as sender:
+    async with cluster.mesh("node0", message_filter=fails), cluster.mesh("node1") as sender:
         for term in range(3):
             sender.send("node0", ResignRequest(term))
         await sender._clients["node0"].drained()
@@ -254,7 +254,7 @@ async def test_unwanted_message_is_dropped_based_on_headers(
         statement = LeaderKeyAnnouncement("test", "node1", term, bytes(32), bytes(256))
         return SignedStatement(encode(statement), b"", b"", memoryview(bytes(1_000_000)))
 
-    async with cluster.mesh("node0", wants=wants):
+    async with cluster.mesh("node0", message_filter=wants):
         for term, status in ((1, 204), (2, 204), (3, 400), (2, 204)):
             assert await _post(cluster, build_headers(signed(term)), signed(term)) == status
         assert await cluster.inboxes["node0"].wait_for(2) == [("node1", signed(2))] * 2

@@ -49,10 +49,10 @@ class Harness:
             consensus=cast(Any, consensus),
         )
 
-    def _send(self, peer: NodeName, message: MeshMessage, undelivered: Callable[[], None] | None = None) -> None:
+    def _send(self, peer: NodeName, message: MeshMessage, on_undelivered: Callable[[], None] | None = None) -> None:
         self.sent.append((peer, message))
-        if undelivered is not None:
-            self.undelivered.append(undelivered)
+        if on_undelivered is not None:
+            self.undelivered.append(on_undelivered)
 
     async def send_update(self, sealed: EnvelopeMessage, max_delay_s: float = 0.0) -> None:
         self.sender.send_update(max_delay_s, sealed)

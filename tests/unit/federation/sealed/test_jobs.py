@@ -91,7 +91,7 @@ class Pair:
         """Return new participant jobs over the existing storage, as after a restart."""
         encoder = UpdateEncoder(self.models, self.residuals)
         self.sealed = SealedParticipantJobs(
-            self.models, self.updates, self.keys, encoder=encoder, wallet=self.token_client
+            self.models, self.updates, self.keys, encoder=encoder, token_client=self.token_client
         )
         return ParticipantJobs(
             VirtualTrainer(

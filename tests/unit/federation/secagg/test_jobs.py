@@ -52,7 +52,7 @@ def test_unmasked_sum_is_weighted_mean_despite_dropouts_after_commit(
         )
         assert np.abs(values - exact / unmasked[0].samples).max() < 2e-7
     assert read_max_samples(model) == 1000, "the next round has the same scale"
-    total = sum((Counts.none(2).parsed(each) for each in reported.values()), start=Counts.none(2))
+    total = sum((Counts.none(2).decode_like(each) for each in reported.values()), start=Counts.none(2))
     assert unmasked[0].metrics == total.metrics(by_class=protocol == 2)
 
 

@@ -33,7 +33,7 @@ def order_for(initial_metrics, privacy=SHARED, **rounds):
 
 def shared_counts(order, metrics, samples=100):
     empty = Counts.empty_for(order)
-    return empty.parsed(convert_report(report(metrics, samples), order).counts or empty.encode())
+    return empty.decode_like(convert_report(report(metrics, samples), order).counts or empty.encode())
 
 
 def pooled(*sites, privacy=SHARED):
@@ -144,9 +144,9 @@ def test_shared_sample_count_is_rounded_and_has_a_minimum(privacy, samples, shar
     metrics = {"loss": 1, "accuracy": 0.5, "dice": 0.5}
     order = order_for(metrics, privacy)
     converted, empty = convert_report(report(metrics, samples), order), Counts.empty_for(order)
-    counts = empty.parsed(converted.counts)
+    counts = empty.decode_like(converted.counts)
     assert {counts.cases, *counts.defined.values()} == {shared}
-    assert empty.parsed(converted.private_counts).cases == samples - shared
+    assert empty.decode_like(converted.private_counts).cases == samples - shared
     assert (counts == empty) == bool(converted.warnings) == (not shared)
 
 
@@ -158,7 +158,7 @@ def test_site_that_submits_counts_joins_a_study_with_reported_metrics():
     order = order_for({"loss": 1, "accuracy": 0.5, "dice": 0.5})
     assert without_internal_metrics(order.metrics) == ("dice",)
     content = complete_counts(Counts.of(20, 15, 2.0).with_own({"dice": 0.25}).encode(), order)
-    result = Counts.empty_for(order).parsed(content).metrics(by_class=True)
+    result = Counts.empty_for(order).decode_like(content).metrics(by_class=True)
     assert (result.accuracy, result.loss, result.own) == (0.75, 2.0, {"dice": 0.25})
 
 

@@ -13,7 +13,7 @@ from appliance.node.status.peer_reports import REPORT_INTERVAL_S, PeerReports, i
 from appliance.protocol.messages import NodeReport, decode_mesh, encode
 from appliance.protocol.settings import Member
 from appliance.sdk.views.members import MembersView
-from appliance.site.client import INSTALLED
+from appliance.site.client import INSTALLED_STATE_DIR
 
 NOW = datetime(2026, 5, 4, 12, tzinfo=UTC)
 MEMBERS = MembersView({"a": Member("10.0.0.1"), "b": Member("fd00::2", 443)}, {"c": Member("10.0.0.3")})
@@ -88,7 +88,7 @@ def test_report_with_invalid_field_is_rejected(changes: dict[str, object]) -> No
 def test_is_service_requires_systemd_and_installed_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     monkeypatch.setenv("INVOCATION_ID", "of the shell's session")
-    assert not is_service(INSTALLED)
+    assert not is_service(INSTALLED_STATE_DIR)
     monkeypatch.setenv("NOTIFY_SOCKET", "/run/systemd/notify")
-    assert is_service(INSTALLED)
+    assert is_service(INSTALLED_STATE_DIR)
     assert not is_service(Path("/home/me/c/node0/state"))

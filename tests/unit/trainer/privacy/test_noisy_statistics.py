@@ -38,7 +38,7 @@ def test_shared_evaluation_is_noisy_and_has_no_per_class_counts(tmp_path: Path) 
     model = site.initial_model()
     exact, shared = site.evaluate(model), site.evaluate_shared(model)
     assert (site.classes, site.metrics, shared.classes) == (0, (), 0)
-    assert shared == Counts.none(0).parsed(shared.encode()), "a node accepts it"
+    assert shared == Counts.none(0).decode_like(shared.encode()), "a node accepts it"
     assert shared == site.evaluate_shared(model), "a repeated query returns the cached result"
     noisy = shared.metrics()
     assert noisy is not None
@@ -89,7 +89,7 @@ def test_private_column_statistics_are_accurate_at_any_scale(mean: float, std: f
     table[::4, 1] = np.nan
     table[5] = 3e38, -3e38, np.inf
     sums = private_column_sums(table, plan(20_000), SecureRandom())
-    values, missing, means, spreads = sums.parsed(sums.encode()).pooled_statistics()
+    values, missing, means, spreads = sums.decode_like(sums.encode()).pooled_statistics()
     assert values == pytest.approx([20_000, 15_000, 20_000], abs=600)
     assert values + missing == pytest.approx([20_000] * 3, abs=600)
     assert means == pytest.approx([mean] * 3, abs=0.15 * std)
@@ -105,7 +105,7 @@ def test_column_with_known_bounds_is_accurate_with_few_rows() -> None:
     random = np.random.default_rng(3)
     table = np.column_stack([random.normal(size=2000), random.normal(40_000, 10_000, 2000)]).astype(np.float32)
     sums = private_column_sums(table, plan(2000), SecureRandom(), (0.0, 100_000.0))
-    values, missing, means, spreads = sums.parsed(sums.encode()).pooled_statistics()
+    values, missing, means, spreads = sums.decode_like(sums.encode()).pooled_statistics()
     assert (values[1], missing[1]) == (2000, 0)
     assert means[1] == pytest.approx(40_000, abs=3000)
     assert 5000 < spreads[1] < 20_000

@@ -175,11 +175,11 @@ def test_trainer_runs_whole_study_and_uses_new_process_for_next(trainer: Trainer
     assert (first.task[:7], first.classes, first.samples) == ("line 1 ", 2, 0)
     base = trainer.store_model(first)
     trained = trainer.execute("train", base)
-    assert (trained.samples, Counts.none(2).parsed(trained.counts).cases) == (40, 40)
+    assert (trained.samples, Counts.none(2).decode_like(trained.counts).cases) == (40, 40)
     model = trainer.store_model(trained)
     evaluated = trainer.execute("judge", model)
     assert evaluated.samples == 40
-    assert Counts.none(2).parsed(evaluated.counts).right > Counts.none(2).parsed(trained.counts).right
+    assert Counts.none(2).decode_like(evaluated.counts).right > Counts.none(2).decode_like(trained.counts).right
     child = trainer.task_pid
     # The next study starts from that model, in a new process that never held the first study's data.
     other = msgspec.structs.replace(trainer.study, name="line2")
@@ -239,7 +239,7 @@ def test_large_model_reports_that_it_waits_and_is_personalized_when_idle(trainer
     base = trainer.store_model(trainer.execute("first", study=study))
     trained = trainer.execute("train", base, study)
     gain = until(lambda: _evaluation_with_gain(trainer.node), "the trainer reports that it waits").gain
-    assert gain == Gain(base, Counts.none(2).parsed(trained.counts).metrics(), why=NEEDS_IDLE_CLUSTER)
+    assert gain == Gain(base, Counts.none(2).decode_like(trained.counts).metrics(), why=NEEDS_IDLE_CLUSTER)
     last = trainer.store_model(trained)
     trainer.execute("judge", last, study)
     assert [path.name for path in (trainer.directory / "own").iterdir() if path.suffix != ".tmp"] == ["line.json"]

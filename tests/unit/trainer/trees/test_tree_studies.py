@@ -167,7 +167,7 @@ def test_late_site_gets_bins_and_cached_scores_follow_rollbacks(sites):
     for model in (models[index] for index in (20, 24, 12, 4, 0, 5)):
         torch.testing.assert_close(tester.network.load(model)(rows), load_model(tester.options, model)(rows))
     early, late = (load_model(tester.options, models[index]) for index in (5, 24))
-    assert torch.equal(*(each.scores(each.bins(rows), range(early.forest.finished)) for each in (early, late)))
+    assert torch.equal(*(each.scores(each.bins(rows), range(early.forest.finished_trees)) for each in (early, late)))
 
 
 def test_large_table_samples_rows_for_splits_but_not_for_leaves(sites, monkeypatch):
