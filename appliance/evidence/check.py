@@ -963,7 +963,8 @@ class VoterHistory:
         """Return the voter sets up to a log index. Raises UnanchoredError unless the root of trust covers the index."""
         voter_sets = [voters for voters in self.chain if voters.since <= index]
         require(self._missing_root_message, ok=voter_sets, error=UnanchoredError)
-        if not voter_sets[-1].records:
+        uses_shared_ca = not voter_sets[-1].records
+        if uses_shared_ca:
             require(self._missing_root_message, ok=self._trusts_shared_ca, error=UnanchoredError)
         return voter_sets
 
@@ -1860,8 +1861,9 @@ def check(
     """Return the report's lines, or raise VerificationError.
 
     Args:
-        ca_path, trust: cluster files, and certificates of shared CAs.
-        retained: see ``Lineage``.
+        ca_path: a cluster file, or the certificate of a shared CA, that the auditor trusts.
+        retained: the number of consecutive versions of protocol 1 that must follow a gap in the lineage.
+        trust: further trusted files, of the same kinds as ``ca_path``.
         merge: other members' evidence of the same study.
     """
     try:

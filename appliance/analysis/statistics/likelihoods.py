@@ -64,7 +64,7 @@ def logistic(design: Floats, outcome: Floats, weights: Floats, by_site: bool) ->
         losses = np.logaddexp(0, -signs * predictor)
         likelihood = -float(weights @ losses)
         misfit = -np.expm1(-losses) * weights  # the weighted probability of the outcome that was not observed
-        variances = misfit * np.exp(-losses)
+        variances = misfit * np.exp(-losses)  # weight * p * (1 - p)
         return _evaluate(likelihood, design, residuals=signs * misfit, weights=variances, by_site=by_site)
 
     return evaluate
@@ -113,7 +113,7 @@ def poisson(design: Floats, outcome: Floats, weights: Floats, offset: Floats, by
     def evaluate(coefficients: Floats) -> Evaluation:
         predictor = design @ coefficients + offset
         if by_site and len(outcome):
-            predictor -= predictor.max()
+            predictor -= predictor.max()  # avoids overflow; the site's intercept absorbs the shift
             observed = weights @ outcome
             expected = weights @ np.exp(predictor)
             predictor += math.log(observed / expected)  # the site's intercept
@@ -122,7 +122,7 @@ def poisson(design: Floats, outcome: Floats, weights: Floats, offset: Floats, by
         # Relative to the saturated model, because the usual terms cancel if the counts are large.
         rates = np.exp(predictor)
         excess = predictor - log_outcome
-        losses_if_positive = outcome * (np.expm1(excess) - excess)
+        losses_if_positive = outcome * (np.expm1(excess) - excess)  # rate - y - y * log(rate / y)
         losses = weights * np.where(outcome > 0, losses_if_positive, rates)
         likelihood = saturated - float(losses.sum())
 

@@ -60,6 +60,7 @@ class StudyLoss:
     def class_weights(self) -> Tensor:
         """Each class's weight in the loss, relative to the largest, as shown by the gradient at uniform logits."""
         logits, targets = self.uniform_samples
+        # Sample i has class i, so the entry (i, i) is proportional to the weight of class i.
         weights = self.gradient(logits, targets).diagonal().abs()
         is_weighted = weights.min() < (1 - _TOLERANCE) * weights.max()
         if is_weighted:
