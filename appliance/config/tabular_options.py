@@ -174,6 +174,12 @@ class Options(Section, frozen=True):
         return keys
 
     @property
+    def protocol_4_keys(self) -> list[str]:
+        """The options in use that the trainers of version 0.4 can't read."""
+        added_options: dict[str, object] = {}
+        return [key for key, value in added_options.items() if value is not UNSET]
+
+    @property
     def protocol_3_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.3 can't read."""
         added_options = {

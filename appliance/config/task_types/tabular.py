@@ -7,7 +7,7 @@ from appliance.config.tabular_options import find_privacy_conflict, parse_option
 from appliance.config.task_types.base import TaskType
 from appliance.protocol.settings import SourceName
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import SCHEMA_VERSION, TABULAR_MODELS_VERSION
+from appliance.protocol.versioning import DATASET_RULES_VERSION, SCHEMA_VERSION, TABULAR_MODELS_VERSION
 
 
 def _lists_no_values(study: Study) -> bool:
@@ -50,6 +50,8 @@ class Tabular(TaskType):
             features[f"this value of task.options.{key}"] = SCHEMA_VERSION
         for key in options.protocol_3_keys:
             features[f"task.options.{key}"] = TABULAR_MODELS_VERSION
+        for key in options.protocol_4_keys:
+            features[f"task.options.{key}"] = DATASET_RULES_VERSION
         return features
 
     def schema(self) -> Schema:
