@@ -65,6 +65,7 @@ nav:
       - Problems: reference/problems.md
       - Configuration: reference/configuration.md
       - Table formats: reference/table-formats.md
+      - Datasets: reference/datasets.md
       - Image directories: reference/images.md
       - Tables with differential privacy: reference/private-tables.md
       - Options of statistics: reference/analyses.md
