@@ -183,14 +183,17 @@ def test_rolling_upgrade_from_0_4_loses_no_round_and_is_reversible(cluster: Mixe
     cluster.restart(node0, NEW)
     cluster.restart(node1, NEW)
 
-    # Both releases have the same protocol. Scripts that finalize every upgrade still succeed.
-    assert not asks_to_finalize(node2)
-    node2.check_output(*FINALIZE.split())
+    assert asks_to_finalize(node2)
     assert cluster.protocols() == {3}
 
     # A cluster of only new nodes has stored nothing that 0.4 can't read.
     cluster.restart(node3, OLD)
+    assert node2.run(*FINALIZE.split()).returncode == 1
     cluster.restart(node3, NEW)
+
+    node2.check_output(*FINALIZE.split())
+    cluster.wait(lambda: cluster.protocols() == {4}, "all nodes have protocol 4")
+    assert not asks_to_finalize(node2)
     assert cluster.train()["samples"] == before["samples"]
 
     # A node that was down may lack signatures, so one complete file is enough.

@@ -38,7 +38,10 @@
       {{ ansible_play_hosts | map('extract', hostvars, ['p2pfl_node_installed', 'stdout'])
          | map('regex_search', '[0-9]+[.][0-9]+') | list }}
     p2pfl_node_supported: >-
-      {{ 1 if p2pfl_node_releases | intersect(['0.1', '0.2']) else 2 if '0.3' in p2pfl_node_releases else 3 }}
+      {{ 1 if p2pfl_node_releases | intersect(['0.1', '0.2'])
+         else 2 if '0.3' in p2pfl_node_releases
+         else 3 if '0.4' in p2pfl_node_releases
+         else 4 }}
   block:
     # If the CA did not exist yet, no node can have run.
     - name: Check that no unreachable machine may hold an existing cluster
