@@ -9,6 +9,7 @@ from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import DataName, Digest, Round, StudyName
 from appliance.config.task_types.registry import task_type
+from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
 from appliance.protocol.settings import NonNegative
@@ -224,6 +225,7 @@ class Assignment:
     Attributes:
         fraction_done: the progress, 0 to 1.
         problem: a warning for the operator that does not stop the work, or empty.
+        data_report: the state of the data that the work uses; None unless the trainer has reported it.
         data_problem: the kind of problem that the trainer has found in its data, if any.
         code_failure: where the code of the study's bundle has raised an exception, if it has.
         overlap: the result of the trainer's check of its validation set. A program may have none.
@@ -235,6 +237,7 @@ class Assignment:
         self.order = order
         self.fraction_done = 0.0
         self.problem = ""
+        self.data_report: DataReport | None = None
         self.data_problem: DataProblem | None = None
         self.code_failure: CodeFailure | UnsetType = UNSET
         self.overlap: Overlap = "unknown" if any(order.origins.values()) else "none"

@@ -1,0 +1,43 @@
+"""What a site reports about the state of its dataset. No report holds a hash of the data."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from appliance.protocol.model_metadata import SampleCount
+
+ChangeCount = Annotated[int, Meta(ge=0, lt=2**31)]
+
+
+class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The state of a site's data in one study, which the other sites may know unless the study has ``epsilon``.
+
+    It holds counters instead of events, so that a report can be repeated, or lost in a restart.
+
+    Attributes:
+        revision: how often the dataset has changed since the site's first study of it.
+        changes: how often the dataset has changed during this study.
+        validation_changes: how many of those changes have altered the validation set.
+        lacks_validation: whether too few validation rows are left, so that the site trains without metrics.
+        uses_fallback: whether the site lacks the study's group column, and splits by ``split.columns``.
+    """
+
+    revision: ChangeCount = 0
+    changes: ChangeCount = 0
+    validation_changes: ChangeCount = 0
+    lacks_validation: bool = False
+    uses_fallback: bool = False
+
+
+class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The body of ``PUT /v1/work/NUMBER/data``. Only ``state`` may leave the site.
+
+    Attributes:
+        added, removed: the rows that appeared and vanished in the latest change. An edited row counts in both.
+        statistics: the changed table's encoded column statistics, as in a statistics round; empty if it has none.
+    """
+
+    state: DataState = DataState()
+    added: SampleCount = 0
+    removed: SampleCount = 0
+    statistics: bytes = b""
