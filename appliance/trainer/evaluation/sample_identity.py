@@ -1,0 +1,52 @@
+"""What a built-in task knows about the identity of its samples. It derives from the data, so it stays at the site."""
+
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.trainer.evaluation.sample_keys import Keys
+
+
+@dataclass(frozen=True, slots=True)
+class SampleKeys:
+    """The keys of some samples, in the samples' order.
+
+    Attributes:
+        rows: identify each row or image, whatever the study's features and encoding. Copies have equal keys.
+        groups: the ``id_keys`` of each sample's group name; None if the samples have no groups.
+    """
+
+    rows: Keys
+    groups: Keys | None = None
+
+    def select(self, indices: NDArray[np.int64] | NDArray[np.bool_]) -> "SampleKeys":
+        """Return the keys of the samples at some indices, or under a mask."""
+        groups = None if self.groups is None else self.groups[indices]
+        return SampleKeys(rows=self.rows[indices], groups=groups)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SampleIdentity:
+    """A task's ``identity``: its samples as the study's split divides them, before ``SampleHistory`` moves any.
+
+    Attributes:
+        training, validation: the keys of ``task.training`` and ``task.held_out``.
+        other_training, other_validation: the keys of the samples of all other shards; None without shards.
+        unused: the row keys of the rows that the study leaves out, such as the rows outside its cohort; None if
+            they are unknown.
+        columns: the columns from whose raw cells the row keys derive. Empty if the row keys are those of ``find_keys``.
+        group_source: the column or pattern that names the groups; "" without groups.
+        has_validation_file: whether the validation set comes from a separate file or directory.
+        uses_fallback: whether the study splits by group, but this site has no group column.
+    """
+
+    training: SampleKeys
+    validation: SampleKeys
+    other_training: SampleKeys | None = None
+    other_validation: SampleKeys | None = None
+    unused: Keys | None = None
+    columns: tuple[str, ...] = ()
+    group_source: str = ""
+    has_validation_file: bool = False
+    uses_fallback: bool = False
