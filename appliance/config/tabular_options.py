@@ -40,11 +40,24 @@ class Split(Section, frozen=True):
         group: a column, such as a patient's ID. Rows with the same value stay on the same side.
         time: a column of dates or numbers. The latest rows, or groups, form the validation set.
         start: the time at which the validation set begins. The default follows from ``Options.held_out``.
+        columns: the columns whose cells identify a row. Without a group or a time, they decide its side.
+        fallback: whether a site whose table lacks the column ``group`` splits without groups.
+        copies: whether rows that are equal in ``columns`` share a side. The default depends on the site's table.
     """
 
     group: _ColumnName | UnsetType = UNSET
     time: _ColumnName | UnsetType = UNSET
     start: str | float | UnsetType = UNSET
+    columns: Annotated[tuple[_ColumnName, ...], Meta(min_length=1)] | UnsetType = UNSET
+    fallback: bool | UnsetType = UNSET
+    copies: Literal["together", "separate"] | UnsetType = UNSET
+
+    @property
+    def may_use_columns(self) -> bool:
+        """Whether ``columns`` decides the sides, at all sites or at the sites that fall back."""
+        if not self.columns or self.time:
+            return False
+        return not self.group or self.fallback is True
 
     @property
     def start_time(self) -> float | None:
@@ -177,6 +190,10 @@ class Options(Section, frozen=True):
     def protocol_4_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.4 can't read."""
         added_options: dict[str, object] = {}
+        if self.split:
+            added_options["split.columns"] = self.split.columns
+            added_options["split.fallback"] = self.split.fallback
+            added_options["split.copies"] = self.split.copies
         return [key for key, value in added_options.items() if value is not UNSET]
 
     @property
@@ -293,7 +310,7 @@ def _find_split_error(options: Options, given: Mapping[str, object]) -> str:
     if split is UNSET:
         return ""
 
-    lacks_column = split.group is UNSET and split.time is UNSET
+    lacks_column = split.group is UNSET and split.time is UNSET and split.columns is UNSET
     start_lacks_time = split.start is not UNSET and split.time is UNSET
     if lacks_column or start_lacks_time:
         return 'split: must name a column, such as { group = "patient" } or { time = "admitted" }; start needs time'
@@ -308,6 +325,19 @@ def _find_split_error(options: Options, given: Mapping[str, object]) -> str:
         return 'split.start: must be a number, or a date in quotes such as "2024-01-01"'
     if has_start and "held_out" in given:
         return "held_out: has no effect with split.start; remove one of them"
+    return _find_split_columns_error(split)
+
+
+def _find_split_columns_error(split: Split) -> str:
+    """Return why ``columns``, ``fallback`` or ``copies`` is invalid; empty if all are valid."""
+    if duplicate := _first_duplicate(list(split.columns or ()), ignores_case=True):
+        return f"split.columns: {escape_unprintable(duplicate)} is listed twice"
+    if split.fallback is not UNSET and not split.group:
+        return "split.fallback: has no effect without split.group; remove it"
+    if split.fallback and not split.columns and not split.time:
+        return "split.fallback: needs split.columns, the columns that decide a row's side at a site without the group"
+    if split.copies and not split.may_use_columns:
+        return "split.copies: has no effect unless split.columns decides the sides; remove it"
     return ""
 
 
@@ -320,6 +350,11 @@ def find_privacy_conflict(options: Options) -> str:
         )
 
     split = options.split
+    if split and split.may_use_columns and not split.copies:
+        return (
+            'task.options.split.copies: is required with privacy.epsilon; set "together" to keep equal rows on one '
+            'side, or "separate" if the columns have so few values that different people have equal rows'
+        )
     if not split or not split.time:
         return ""
     # The guarantee holds only if no row can move other rows between the training set and the validation set.
