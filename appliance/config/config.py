@@ -108,7 +108,7 @@ class Config(Section, frozen=True):
         """The paths of the data, the task code and the interpreter, without duplicates."""
         paths: list[Path | None] = []
         for data in self.data.values():
-            paths += [data.path, data.held_out]
+            paths += data.paths
         paths += [self.studies.code, self.trainer.python]
 
         configured = [path for path in paths if path is not None]
@@ -299,6 +299,7 @@ def _validate_data(config: Config, reject: _Reject) -> None:
             reject(f"data.{name}.path", "is missing; source table needs the path of the file")
         if data.source == "images" and data.path is None:
             reject(f"data.{name}.path", "is missing; source images needs the directory with the classes")
+        _validate_labels(name, data, reject)
 
         if data.date_format is not msgspec.UNSET and not _is_date_format(data.date_format):
             reject(f"data.{name}.date_format", 'must be a strptime format with a year, such as "%d/%m/%Y"')
@@ -308,6 +309,15 @@ def _validate_data(config: Config, reject: _Reject) -> None:
         for column, local_name in data.columns.items():
             if local_name is True or local_name == "":
                 reject(f"data.{name}.columns.{column}", "must be the column's name at this site, or false if absent")
+
+
+def _validate_labels(name: DataName, data: Data, reject: _Reject) -> None:
+    if data.labels and data.source != "images":
+        reject(f"data.{name}.labels", 'has no effect without source = "images"')
+
+    needs_second_table = data.labels and data.held_out
+    if data.held_out_labels and not needs_second_table:
+        reject(f"data.{name}.held_out_labels", "needs labels, and the directory of its images as held_out")
 
 
 def _is_date_format(text: str) -> bool:

@@ -39,7 +39,7 @@ class Budget:
 
 def data_paths(data: Data) -> list[Path]:
     """Return the files and directories that a dataset reads."""
-    paths = [path for path in (data.path, data.held_out) if path is not None]
+    paths = data.paths
     if data.source == "mnist" and data.path is not None:
         paths = [data.path / "MNIST"]
 

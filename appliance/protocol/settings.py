@@ -388,6 +388,9 @@ class Data(Section, frozen=True):
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
         sheet: for ``table``, the sheet of a workbook.
         node_config: a Flower app's ``context.node_config``. None of it leaves the site.
+        labels: for ``images``, a table with the columns ``file``, ``class`` and optionally ``group``, to which
+            ``columns``, ``values`` and ``sheet`` apply. It replaces the class directories.
+        held_out_labels: the table of labels for the directory ``held_out``.
     """
 
     source: SourceName = "digits"
@@ -404,6 +407,14 @@ class Data(Section, frozen=True):
     date_format: str | UnsetType = UNSET
     node_config: dict[str, str | int | float | bool] | UnsetType = UNSET
     sheet: str | UnsetType = UNSET
+    labels: Path | UnsetType = UNSET
+    held_out_labels: Path | UnsetType = UNSET
+
+    @property
+    def paths(self) -> list[Path]:
+        """The configured files and directories: the data, its validation set, and their tables of labels."""
+        paths = (self.path, self.held_out, self.labels, self.held_out_labels)
+        return [path for path in paths if isinstance(path, Path)]
 
 
 class Envelopes(Section, frozen=True):

@@ -75,10 +75,7 @@ class Inputs(Struct, frozen=True):
         """Return the paths of these datasets and of their validation sets."""
         paths = []
         for data in datasets:
-            if data.path:
-                paths.append(data.path)
-            if data.held_out:
-                paths.append(data.held_out)
+            paths += data.paths
         return cls(paths=tuple(paths))
 
     @classmethod
