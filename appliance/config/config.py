@@ -1,6 +1,7 @@
 """Node configuration: an immutable, typed object loaded from ``node.toml``."""
 
 import datetime
+import math
 import os
 import re
 from collections.abc import Callable
@@ -304,6 +305,8 @@ def _validate_data(config: Config, reject: _Reject) -> None:
         if data.date_format is not msgspec.UNSET and not _is_date_format(data.date_format):
             reject(f"data.{name}.date_format", 'must be a strptime format with a year, such as "%d/%m/%Y"')
 
+        _validate_conversions(name, data, reject)
+
         if data.columns is msgspec.UNSET:
             continue
         for column, local_name in data.columns.items():
@@ -318,6 +321,26 @@ def _validate_labels(name: DataName, data: Data, reject: _Reject) -> None:
     needs_second_table = data.labels and data.held_out
     if data.held_out_labels and not needs_second_table:
         reject(f"data.{name}.held_out_labels", "needs labels, and the directory of its images as held_out")
+
+
+def _validate_conversions(name: str, data: Data, reject: _Reject) -> None:
+    scales = data.scale or {}
+    offsets = data.offset or {}
+    if scales and data.source != "table":
+        reject(f"data.{name}.scale", "has no effect, because the source is not a table")
+
+    for column, by_unit in scales.items():
+        for unit, scale in by_unit.items():
+            if scale == 0 or not math.isfinite(scale):
+                reject(f"data.{name}.scale.{column}.{unit}", "must be a finite number other than 0")
+
+    for column, by_unit in offsets.items():
+        for unit, offset in by_unit.items():
+            key = f"data.{name}.offset.{column}.{unit}"
+            if not math.isfinite(offset):
+                reject(key, "must be a finite number")
+            if unit not in scales.get(column, {}):
+                reject(key, f"needs scale.{column}.{unit}, which may be 1")
 
 
 def _is_date_format(text: str) -> bool:

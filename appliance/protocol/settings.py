@@ -387,6 +387,8 @@ class Data(Section, frozen=True):
             differential privacy, it is the decimal mark of all columns.
         date_format: for ``table``, the ``strptime`` format of dates that are ambiguous or look like numbers.
         sheet: for ``table``, the sheet of a workbook.
+        scale, offset: for ``table``, by a study's column and then by a unit. A study that expects the column in that
+            unit reads ``value * scale + offset``.
         node_config: a Flower app's ``context.node_config``. None of it leaves the site.
         labels: for ``images``, a table with the columns ``file``, ``class`` and optionally ``group``, to which
             ``columns``, ``values`` and ``sheet`` apply. It replaces the class directories.
@@ -407,6 +409,8 @@ class Data(Section, frozen=True):
     date_format: str | UnsetType = UNSET
     node_config: dict[str, str | int | float | bool] | UnsetType = UNSET
     sheet: str | UnsetType = UNSET
+    scale: dict[str, dict[str, float]] | UnsetType = UNSET
+    offset: dict[str, dict[str, float]] | UnsetType = UNSET
     labels: Path | UnsetType = UNSET
     held_out_labels: Path | UnsetType = UNSET
 

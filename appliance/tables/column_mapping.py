@@ -1,15 +1,20 @@
 """Maps a study's column names and values to a site's, as configured under ``[data.NAME]`` in ``node.toml``."""
 
 import copy
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
+from appliance.tables.column_units import Conversion, choose_conversion, read_conversions
 from appliance.tables.value_matching import CodeList, normalize_value
 
 _MAX_VALUE_CHARS = 30
 """Values in reports are truncated to this many characters."""
+_CENSORED = re.compile(r"(?:[<>]=?|[≤≥])\s*(-?\d*[.,]?\d+)")
+"""A value beyond a limit, such as <100 in a laboratory's result or >89 for an age."""
 
 
 class ColumnMapping:
@@ -19,12 +24,16 @@ class ColumnMapping:
         decimal, date_format: the site's settings for ambiguous numbers and dates; empty if not set.
         sheet: the name of a workbook's sheet; empty for the first sheet.
         is_legacy: whether to read values as release 0.3 does. A study keeps the reading rules that it started with.
+        hides_few: see ``apply_range``.
     """
 
     def __init__(self, data: Data | None = None) -> None:
         self.has_dataset = data is not None
         self.is_legacy = False
         self._optional_columns = frozenset[str]()
+        self.hides_few = False
+        self._expectations: Mapping[str, Expectation] = {}
+        self._conversions = {} if data is None else read_conversions(data)
 
         self.sheet = ""
         self.decimal = ""
@@ -60,6 +69,38 @@ class ColumnMapping:
         result = copy.copy(self)
         result._optional_columns = frozenset(columns)
         return result
+
+    def with_expectations(self, expectations: Mapping[str, Expectation], *, hides_few: bool) -> "ColumnMapping":
+        """Return a copy with the units and ranges of a study."""
+        result = copy.copy(self)
+        result._expectations = expectations
+        result.hides_few = hides_few
+        return result
+
+    def expectation(self, column: str) -> Expectation:
+        """Return what the study states about a column, which may be nothing."""
+        return self._expectations.get(column, Expectation())
+
+    def conversions(self, column: str) -> Mapping[str, Conversion]:
+        """Return this site's conversions of a column, by the unit that they give."""
+        return self._conversions.get(normalize_value(column), {})
+
+    def conversion(self, column: str) -> Conversion | None:
+        """See ``choose_conversion``."""
+        return choose_conversion(column, self.expectation(column), self.conversions(column))
+
+    def describe_units(self) -> Iterator[str]:
+        """Yield a line for each column with a unit or a range, and say whether this site converts it."""
+        for column, expectation in sorted(self._expectations.items()):
+            if self.name_at_site(column) is None:
+                continue
+
+            line = f"{escape_unprintable(column)}: expected {expectation.describe()}"
+            if conversion := self.conversion(column):
+                line += f"; read as {conversion.describe()}"
+            elif expectation.unit:
+                line += "; not converted"
+            yield line
 
     def may_lack(self, column: str) -> bool:
         """Return whether a file may lack a study column: the column is optional, and node.toml does not map it."""
@@ -101,16 +142,18 @@ class ColumnMapping:
             if local and name != skipped and not has_column(str(local)):
                 yield escape_unprintable(f"columns.{name} in node.toml has no effect: the table has no column {local}")
 
-        for name in self._values_by_code:
+        entries = [("values", name) for name in self._values_by_code]
+        entries += [("scale", name) for name in self._conversions]
+        for key, name in entries:
             if name == skipped or name in self._site_names:
                 continue
             if name in self._study_names:
-                problem = f"use the study's name of the column, values.{self._study_names[name]}"
+                problem = f"use the study's name of the column, {key}.{self._study_names[name]}"
             elif not has_column(name):
                 problem = f"the table has no column {name}"
             else:
                 continue
-            yield escape_unprintable(f"values.{name} in node.toml has no effect: {problem}")
+            yield escape_unprintable(f"{key}.{name} in node.toml has no effect: {problem}")
 
 
 def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
@@ -119,6 +162,20 @@ def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
     suggestion = truncate_value(similar[0]) if similar else "..."
     example = f'values."{escape_unprintable(column)}" = {{ "{truncate_value(value)}" = "{suggestion}" }}'
     return f"If this site uses different codes for the listed values, map them in node.toml, under this data: {example}"
+
+
+def censored_value_hint(column: str, cell: str) -> str:
+    """Return a hint on mapping a cell such as <100 to a number; "" for any other cell."""
+    match = _CENSORED.fullmatch(cell)
+    if match is None:
+        return ""
+
+    example = f'values."{column}" = {{ "{cell}" = NUMBER }}'
+    limit = match[1]
+    return escape_unprintable(
+        f"Reading it as missing would drop the extreme rows, so agree with the other sites on a number, such as "
+        f"{limit}, and set it in node.toml, under this data: {example}"
+    )
 
 
 def truncate_value(value: str) -> str:

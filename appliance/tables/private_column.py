@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.column_mapping import ColumnMapping, censored_value_hint
 from appliance.tables.column_types import decode_dictionary, is_number, is_text, matches
 from appliance.tables.date_parsing import has_format, is_numeric_format, looks_like_date, parse_day
 from appliance.tables.number_parsing import TRAILING_PLUS, NotANumberError, number_readings
@@ -206,6 +206,8 @@ class PrivateColumn(NumericColumn):
             if readings:
                 return self._choose_reading(text, readings, unit, decimal)
 
+        if hint := censored_value_hint(self._name, text):
+            return _Cell(problem=f"is not a number: {text[:40]!r}. {hint}")
         if not (is_date or looks_like_date(text)):
             remedy = f"if that is a code, {_SETTING}, set {self._missing_value_setting(text)}"
             return _Cell(problem=f"is not a number: {text[:40]!r}; {remedy}")
