@@ -1,6 +1,5 @@
 """Decodes an image file to RGB values from 0 to 1, or says why it can't."""
 
-import re
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from appliance.common.clock import Clock, system_clock
 from appliance.common.data_problems import DataError
 from appliance.config.image_options import BitDepth
 from appliance.tables.report_lines import warning_line
+from appliance.trainer.images import headers
 from appliance.trainer.images.directory import format_examples
 
 MAX_PIXELS = 80_000_000
@@ -22,9 +22,9 @@ SURVEY_TIMEOUT_S = 30.0
 _FORMATS = ("JPEG", "PNG", "TIFF", "BMP", "GIF", "WEBP", "PPM", "JPEG2000", "AVIF")
 """The formats that are read. Pillow knows many more formats, and runs Ghostscript for one of them."""
 _OVERSIZED = f"has over {MAX_PIXELS // 10**6} megapixels; scale it down, or cut it into tiles"
-_PHOTOMETRIC_TAG = 262
-_WHITE_IS_ZERO = 0
-_16_BIT_COLOUR_MODE = re.compile(r"(RGB[AaX]?|LA|CMYK);16")
+_MAX_DARK_VALUE = 16
+"""Of 255: the brightest 12-bit value in a 16-bit file."""
+_MAX_DARK_SHARE = 0.1
 _DICOM_PREAMBLE_BYTES = 128
 _DICOM_MAGIC = b"DICM"
 
@@ -45,9 +45,12 @@ def read_image(path: Path, size: int, bit_depth: BitDepth) -> tuple[NDArray[np.f
         with (
             warnings.catch_warnings(action="ignore"),
             path.open("rb") as file,  # given a path, Pillow maps the file, and garbles a rotated TIFF
-            Image.open(file, formats=formats) as image,
         ):
-            return _decode(image, size, bit_depth)
+            header = headers.read_header(file)
+            with Image.open(file, formats=formats) as image:
+                return _decode(image, header, size, bit_depth)
+    except FileNotFoundError as error:
+        reason = f"was removed after it was listed, or is a broken link ({error.strerror}); restore it, or try again"
     except ImageError as error:
         reason = str(error)
     except Image.DecompressionBombError:
@@ -70,28 +73,34 @@ def _is_dicom(path: Path) -> bool:
     return header[_DICOM_PREAMBLE_BYTES:] == _DICOM_MAGIC
 
 
-def _decode(image: Image.Image, size: int, bit_depth: BitDepth) -> tuple[NDArray[np.float32], float | None]:
+def _decode(
+    image: Image.Image, header: bytes, size: int, bit_depth: BitDepth
+) -> tuple[NDArray[np.float32], float | None]:
     """Return the result of ``read_image`` for an open image. The message of an ImageError lacks the file's name."""
+    if not headers.select_only_page(image):
+        raise ImageError("has several pages or frames; save each as a file")
     if image.width * image.height > MAX_PIXELS:
         raise ImageError(_OVERSIZED)
-    if image.format != "MPO" and getattr(image, "is_animated", False):  # MPO is a camera's JPEG with previews
-        raise ImageError("has several pages or frames; save each as a file")
+    if not headers.is_supported(image):
+        raise ImageError(
+            "has a TIFF encoding that can't be read reliably; convert it to PNG, or to little-endian TIFF without "
+            "separate planes"
+        )
 
-    # Only some of Pillow's image classes have these attributes.
-    tiles = getattr(image, "tile", "")
-    tiff_tags = getattr(image, "tag_v2", {})
-    has_16_bit_colour = _16_BIT_COLOUR_MODE.search(str(tiles)) is not None
-    is_inverted = tiff_tags.get(_PHOTOMETRIC_TAG) == _WHITE_IS_ZERO
+    # A transposed image no longer has its header.
+    has_16_bits = headers.has_16_bits(image, header)
+    is_inverted = headers.is_inverted(image)
+    is_unsigned = headers.is_unsigned(image)
 
     image.draft(mode=None, size=(4 * size, 4 * size))  # decodes a large JPEG several times faster
     image = ImageOps.exif_transpose(image)
     if image.mode.startswith(("I", "F")):
-        return _decode_deep_grey(image, size, bit_depth, is_inverted=is_inverted)
+        return _decode_deep_grey(image, size, bit_depth, is_inverted=is_inverted, is_unsigned=is_unsigned)
 
     if image.has_transparency_data:
         image = _on_white_background(image)
     image = image.convert("RGB")
-    if has_16_bit_colour:
+    if has_16_bits:
         _require_full_range(image, bit_depth)
 
     resized = image.resize((size, size), Image.Resampling.BILINEAR)
@@ -101,10 +110,13 @@ def _decode(image: Image.Image, size: int, bit_depth: BitDepth) -> tuple[NDArray
 
 
 def _decode_deep_grey(
-    image: Image.Image, size: int, bit_depth: BitDepth, *, is_inverted: bool
+    image: Image.Image, size: int, bit_depth: BitDepth, *, is_inverted: bool, is_unsigned: bool
 ) -> tuple[NDArray[np.float32], float]:
     """Return a grey image of more than 8 bits as [3, size, size], and its largest value before scaling."""
-    values = np.array(image, np.float32)
+    stored = np.asarray(image)
+    if is_unsigned:  # Pillow reads all 32-bit integers as signed
+        stored = stored.astype(np.uint32)
+    values = stored.astype(np.float32)
     peak = float(values.max())
 
     scaled = Image.fromarray(_scale(values, bit_depth, is_float=image.mode == "F"))
@@ -122,7 +134,7 @@ def _on_white_background(image: Image.Image) -> Image.Image:
 def _require_full_range(upper_bits: Image.Image, bit_depth: BitDepth) -> None:
     """Raise ImageError unless the upper 8 bits of a 16-bit colour image are enough to represent it."""
     if bit_depth == 16:
-        is_nearly_black = 0 < np.asarray(upper_bits).max() < 16
+        is_nearly_black = 0 < np.asarray(upper_bits).max() <= _MAX_DARK_VALUE
         if not is_nearly_black:
             return
     raise ImageError(
@@ -159,12 +171,14 @@ class Survey:
     Attributes:
         count: the number of images that were tried.
         errors: the message for each unusable image.
-        peak: the largest value in the images of more than 8 bits, or 0.
+        peaks: the largest value in each grey image of more than 8 bits.
+        dark: the paths of the other images that are nearly black.
     """
 
     count: int = 0
     errors: list[str] = field(default_factory=list)
-    peak: float = 0.0
+    peaks: list[float] = field(default_factory=list)
+    dark: list[str] = field(default_factory=list)
 
     def read(self, path: Path, size: int, bit_depth: BitDepth) -> NDArray[np.float32] | None:
         """Record an image, and return its pixels if it is usable."""
@@ -176,33 +190,51 @@ class Survey:
             return None
 
         if peak is not None:
-            self.peak = max(self.peak, peak)
+            self.peaks.append(peak)
+        elif 0 < round(255 * float(pixels.max())) <= _MAX_DARK_VALUE:
+            self.dark.append(str(path))
         return pixels
 
     @property
+    def peak(self) -> float:
+        """The largest value in the images of more than 8 bits, or 0."""
+        return max(self.peaks, default=0.0)
+
+    @property
     def bit_depth(self) -> int:
-        """The smallest usual depth that holds ``peak``. Floating-point images, from 0 to 1, don't count."""
-        for bits in (8, 10, 12, 14):
-            if 1 < self.peak < 2**bits:
-                return bits
-        return 16
+        return _smallest_depth(self.peak)
 
     def depth_warnings(self, bit_depth: BitDepth) -> list[str]:
-        """Return a warning if the images use so little of this depth that they are nearly black."""
+        """Return warnings if more than a few images are nearly black at this depth."""
+        lines: list[str] = []
+        if len(self.dark) > _MAX_DARK_SHARE * self.count:
+            text = f"{len(self.dark)} of {self.count} images are nearly black; check how they were exported"
+            lines.append(warning_line(f"{text}: {format_examples(sorted(self.dark))}"))
         if bit_depth == "min-max":
-            return []
-        is_nearly_black = 1 < self.peak < 2 ** (bit_depth - 3)
-        if not is_nearly_black:
-            return []
+            return lines
 
-        white = 2**bit_depth - 1
-        text = f"the 16-bit images reach only {self.peak:g} of {white}, so they are nearly black"
-        return [warning_line(f'{text}; they need bit_depth = {self.bit_depth}, or "min-max" if the sites differ')]
+        dark_peaks = [peak for peak in self.peaks if 1 < peak < 2 ** (bit_depth - 3)]
+        if len(dark_peaks) > _MAX_DARK_SHARE * len(self.peaks):
+            peak = max(dark_peaks)
+            text = (
+                f"{len(dark_peaks)} of {len(self.peaks)} 16-bit images reach only {peak:g} of {2**bit_depth - 1}, so "
+                f'they are nearly black; they need bit_depth = {_smallest_depth(peak)}, or "min-max" if depths differ'
+            )
+            lines.append(warning_line(text))
+        return lines
 
     @property
     def error_text(self) -> str:
         examples = format_examples(self.errors, separator=". ")
         return f"{len(self.errors)} of {self.count} images can't be used: {examples}"
+
+
+def _smallest_depth(peak: float) -> int:
+    """Return the smallest usual depth that holds a value. Floating-point images, from 0 to 1, don't count."""
+    for bits in (8, 10, 12, 14):
+        if 1 < peak < 2**bits:
+            return bits
+    return 16
 
 
 def survey_images(paths: Sequence[Path], bit_depth: BitDepth, clock: Clock = system_clock) -> Survey:
