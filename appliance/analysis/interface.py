@@ -28,13 +28,20 @@ class Rows(Protocol):
         """Return each row's index in ``values``, or -1 if its value is missing. Any other value is an error."""
 
 
-class SiteRows(Rows, Protocol):
-    """The rows, plus what the built-in analysis needs. These additions too may affect the result only through sums."""
-
-    site: str
+class DatedRows(Rows, Protocol):
+    """The rows, plus what conditions and cuts need to compare dates."""
 
     def holds_dates(self, column: str) -> bool:
         """Return whether a column that ``numbers`` has returned holds dates."""
+
+    def local_times(self, column: str) -> NDArray[np.float64]:
+        """Return a column of dates like ``numbers``, but in the column's own time zone instead of UTC."""
+
+
+class SiteRows(DatedRows, Protocol):
+    """The rows, plus what the built-in analysis needs. These additions too may affect the result only through sums."""
+
+    site: str
 
     def warn(self, text: str) -> None:
         """Tell this site's operator, and nobody else."""
@@ -47,6 +54,9 @@ class EmptyRows:
 
     def holds_dates(self, column: str) -> bool:  # noqa: ARG002 - implements SiteRows
         return False
+
+    def local_times(self, column: str) -> NDArray[np.float64]:
+        return self.numbers(column)
 
     def warn(self, text: str) -> None:
         pass

@@ -47,7 +47,7 @@ class _Sizes:
 def statistics(rows: Rows, options: dict[str, Any], version: int = VERSION) -> Sums[dict[str, ResultTable]]:
     """Compute the tables of each entry of ``analyses``. Raises OperatorError for an invalid value in ``rows``."""
     parsed = parse_options(options, version)
-    columns = read_columns(rows, parsed)
+    columns = read_columns(cast(SiteRows, rows), parsed)
     if version == 1:
         return (yield from version_1.statistics(columns))
 

@@ -8,8 +8,8 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from appliance.analysis.interface import MISSING, Rows
-from appliance.analysis.statistics.conditions import Condition, Range, to_number
+from appliance.analysis.interface import MISSING, DatedRows
+from appliance.analysis.statistics.conditions import Condition, Range, is_local_time, to_number
 from appliance.analysis.statistics.methods import Cox, Method, Poisson, Regression, Survival
 from appliance.analysis.statistics.options import Options
 from appliance.common.errors import OperatorError
@@ -29,11 +29,13 @@ class Columns:
 
     Attributes:
         index: each row's position in the site's table.
+        local_times: the columns of dates in their own time zones, with all rows of the site's table.
     """
 
     options: Options
     arrays: dict[str, NDArray[Any]]
     index: NDArray[np.int64]
+    local_times: dict[str, NDArray[np.float64]]
 
     def __getitem__(self, column: str) -> NDArray[Any]:
         return self.arrays[column]
@@ -46,10 +48,11 @@ class Columns:
             return self
 
         arrays = {name: values[mask] for name, values in self.arrays.items()}
-        return Columns(options=self.options, arrays=arrays, index=self.index[mask])
+        return Columns(options=self.options, arrays=arrays, index=self.index[mask], local_times=self.local_times)
 
     def only(self, columns: Iterable[str]) -> "Columns":
-        return Columns(options=self.options, arrays={name: self[name] for name in columns}, index=self.index)
+        arrays = {name: self[name] for name in columns}
+        return Columns(options=self.options, arrays=arrays, index=self.index, local_times=self.local_times)
 
     def has_values(self, columns: Iterable[str]) -> Mask:
         """Return a mask of the rows that have a value in each of the columns."""
@@ -84,15 +87,24 @@ class Columns:
             values = self[column]
             if isinstance(condition, Range):
                 low, high = condition.limits
-                mask &= (low <= values) & (values <= high)
+                mask &= self._compared_with(column, condition.low) >= low
+                mask &= self._compared_with(column, condition.high) <= high
             elif column in self.options.numbers:
-                admitted = [to_number(value) for value in condition]
-                mask &= np.isin(values, admitted)
+                is_listed = np.zeros(len(self), bool)
+                for value in condition:
+                    is_listed |= self._compared_with(column, value) == to_number(value)
+                mask &= is_listed
             else:
                 is_admitted = [level in condition for level in self.options.levels(column)]
                 is_admitted.append(False)  # for the code of a missing value
                 mask &= np.array(is_admitted)[values]
         return mask
+
+    def _compared_with(self, column: str, bound: object) -> NDArray[Any]:
+        """Return a numeric column for a comparison with a bound: in local time if the bound is."""
+        if column in self.local_times and is_local_time(bound):
+            return self.local_times[column][self.index]
+        return self[column]
 
     def select(self, where: dict[str, Condition]) -> "Columns":
         """Return the rows that meet all conditions. Categories keep only the admitted levels, with new codes."""
@@ -104,7 +116,7 @@ class Columns:
             is_admitted = [value in options.levels(column) for value in self.options.levels(column)]
             new_codes = np.cumsum(is_admitted) - 1
             arrays[column] = new_codes[arrays[column]]
-        return Columns(options=options, arrays=arrays, index=selected.index)
+        return Columns(options=options, arrays=arrays, index=selected.index, local_times=self.local_times)
 
     def groups(self, by: str | None) -> tuple[NDArray[np.int64], int]:
         """Return each row's group, and the number of groups. With ``by``, the last group holds the missing values."""
@@ -120,20 +132,31 @@ class Columns:
         return np.bincount(groups, minlength=group_count)
 
 
-def read_columns(rows: Rows, options: Options) -> Columns:
-    """Return the rows that match the study's ``where``.
-
-    Raises OperatorError for an invalid value, before the first sum, so that the site can still correct its table.
-    """
+def read_all_rows(rows: DatedRows, options: Options) -> Columns:
+    """Return the declared and the derived columns of all rows, for an analysis or for training."""
     arrays: dict[str, NDArray[Any]] = {column: rows.numbers(column) for column in options.declared_numbers}
     for column, values in options.declared_categories.items():
         codes = rows.categories(column, values)
         arrays[column] = np.where(codes == MISSING, len(values), codes)
+
+    local_times = {}
+    for column, bound in options.bounds():
+        if column not in local_times and is_local_time(bound) and rows.holds_dates(column):
+            local_times[column] = rows.local_times(column)
     for name, derived in options.derived.items():
-        arrays[name] = derived.compute(arrays, options.categories)
+        arrays[name] = derived.compute(arrays, options.categories, local_times)
 
     row_count = max(len(array) for array in arrays.values())
-    columns = Columns(options=replace(options, where={}), arrays=arrays, index=np.arange(row_count))
+    unselected = replace(options, where={})
+    return Columns(options=unselected, arrays=arrays, index=np.arange(row_count), local_times=local_times)
+
+
+def read_columns(rows: DatedRows, options: Options) -> Columns:
+    """Return the rows that match the study's ``where``.
+
+    Raises OperatorError for an invalid value, before the first sum, so that the site can still correct its table.
+    """
+    columns = read_all_rows(rows, options)
 
     # Validate before the conditions on derived columns, which would drop an undefined value unnoticed.
     on_declared, on_derived = _split_conditions(options.where, options)

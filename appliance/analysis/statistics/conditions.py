@@ -66,6 +66,11 @@ def to_number(bound: Any) -> float:
     return float(bound) if is_number(bound) else math.nan
 
 
+def is_local_time(bound: object) -> bool:
+    """Return whether a valid bound is a date or time without a zone, which applies in the zone of its column."""
+    return isinstance(bound, str) and datetime.fromisoformat(bound).tzinfo is None
+
+
 def parse_conditions(where: Mapping[str, Any]) -> dict[str, Condition]:
     """Return the conditions by sorted column. Raises ValueError, whose text begins with the key."""
     return {column: _parse_condition(column, condition) for column, condition in sorted(where.items())}

@@ -8,7 +8,7 @@ import numpy as np
 from msgspec import UNSET, Meta, UnsetType
 from numpy.typing import NDArray
 
-from appliance.analysis.statistics.conditions import Value, format_value, is_value_list, to_number
+from appliance.analysis.statistics.conditions import Value, format_value, is_local_time, is_value_list, to_number
 from appliance.protocol.settings import Section
 
 _TRANSFORMS = {"log": np.log, "log2": np.log2, "log10": np.log10, "sqrt": np.sqrt, "square": np.square}
@@ -131,7 +131,12 @@ class Derived(Section, frozen=True):
                 values = _TRANSFORMS[self.transform](values)
             return np.asarray(values, np.float64)
 
-    def compute(self, arrays: Mapping[str, NDArray[Any]], categories: Mapping[str, list[Value]]) -> NDArray[Any]:
+    def compute(
+        self,
+        arrays: Mapping[str, NDArray[Any]],
+        categories: Mapping[str, list[Value]],
+        local_times: Mapping[str, NDArray[np.float64]],
+    ) -> NDArray[Any]:
         """Return the column. A category holds indices into its values, and a missing value has the next index."""
         if self.merge:
             group_codes = [_group_code(value, self.merge) for value in categories[self.of]]
@@ -143,8 +148,11 @@ class Derived(Section, frozen=True):
         if not self.cuts:
             return values
 
-        bounds = [to_number(cut) for cut in self.cuts]
-        codes = np.searchsorted(bounds, values, side="right")
+        local_values = local_times.get(self.of, values)
+        codes = np.zeros(len(values), np.int64)
+        for cut in self.cuts:
+            compared = local_values if is_local_time(cut) else values
+            codes += compared >= to_number(cut)
         missing_code = len(self.cuts) + 1
         return np.where(np.isnan(values), missing_code, codes)
 

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from appliance.aggregation.column_comparison import MAX_Z_SCORE, ColumnComparison, compare_column, is_outlying
 from appliance.analysis.interface import AnalysisError, SiteRows, Sums
 from appliance.analysis.statistics.columns import MAX_MAGNITUDE, Columns
-from appliance.analysis.statistics.conditions import Value, bounds_of
 from appliance.analysis.statistics.differencing import SITE_COMPARISON, RowSet, column_families
 from appliance.analysis.statistics.methods import Count, Cox, Glm, Summary, Survival
 from appliance.analysis.statistics.options import MIN_ROWS, Options
@@ -67,34 +66,20 @@ def count_sites(rows: SiteRows, columns: Columns, options: Options) -> Sums[Cove
     with_values = dict(zip(names, value_totals.tolist(), strict=True))
     with_dates = dict(zip(names, date_totals.tolist(), strict=True))
 
-    for column, bound in _bounds(options):
+    for column, bound in options.bounds():
         holds_dates = bool(with_dates.get(column))
         if isinstance(bound, str):
             if not holds_dates:
                 raise AnalysisError(f"the study compares {column} with the date {bound}, but no site has dates in it")
-        elif holds_dates:
-            looks_like_date = _MIN_YEAR <= bound <= _MAX_YEAR or bound >= _MIN_DIGIT_DATE
-            if looks_like_date:
-                raise AnalysisError(f'{column} holds dates; instead of {bound}, write a date such as "2021-01-01"')
+        elif holds_dates and looks_like_date(bound):
+            raise AnalysisError(f'{column} holds dates; instead of {bound}, write a date such as "2021-01-01"')
 
     return Coverage(sites=int(sites), with_values=with_values, with_dates=with_dates)
 
 
-def _bounds(options: Options) -> Iterator[tuple[str, Value]]:
-    """Yield a numeric column and a value for each comparison in the study's conditions and cuts."""
-    conditions = list(options.where.items())
-    for analysis in options.analyses:
-        conditions += analysis.where.items()
-
-    for column, condition in conditions:
-        if column in options.numbers:
-            for bound in bounds_of(condition):
-                yield column, bound
-
-    for derived in options.derived.values():
-        if derived.cuts and not derived.is_computed:
-            for cut in derived.cuts:
-                yield derived.of, cut
+def looks_like_date(bound: float) -> bool:
+    """Return whether a number is more likely a year, or a date without hyphens, than a number of days since 1970."""
+    return _MIN_YEAR <= bound <= _MAX_YEAR or bound >= _MIN_DIGIT_DATE
 
 
 def comparison_sets(options: Options, rows: Mapping[str, Columns]) -> dict[str, RowSet]:

@@ -125,6 +125,10 @@ class TableRows:
         """See ``SiteRows``."""
         return any(column in table.dates for table in self._tables)
 
+    def local_times(self, column: str) -> NDArray[np.float64]:
+        """See ``DatedRows``."""
+        return self._read(f"{column!r} in local time", lambda table: table.to_local_time(column, table.numbers(column)))
+
     def warn(self, text: str) -> None:
         """See ``SiteRows``."""
         self.findings.append(escape_unprintable(text))
