@@ -27,6 +27,7 @@ class Schema(Struct, frozen=True, omit_defaults=True):
         numbers: the numeric features.
         categories: the categorical features, each with its values or its number of hash buckets.
         unlisted_buckets: the number of codes for the values that a category's list lacks.
+        derived: the definition of each feature or label that the study derives from other columns.
     """
 
     label: str = ""
@@ -34,6 +35,7 @@ class Schema(Struct, frozen=True, omit_defaults=True):
     categories: dict[str, tuple[str, ...] | int] = {}
     classes: tuple[str, ...] = ()
     unlisted_buckets: int = 1
+    derived: dict[str, str] = {}
 
     def to_metadata(self) -> Metadata:
         """Return the safetensors metadata, which is empty for an empty schema. Raises OperatorError."""
@@ -98,6 +100,13 @@ def _differences(model: Schema, study: Schema) -> Iterator[str]:
         else:
             remedy = f"set unlisted_buckets = {model.unlisted_buckets}"
         yield f"the model and the study encode unlisted category values differently; {remedy}"
+
+    if are_tabular:
+        for name in {**model.derived, **study.derived}:
+            in_model = model.derived.get(name, "a column of the table")
+            in_study = study.derived.get(name, "a column of the table")
+            if key(in_model) != key(in_study):
+                yield f"the model's {name} is {in_model}, but the study's is {in_study}; change task.options.derived"
 
 
 def _fold_name(name: str) -> str:

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -13,6 +13,7 @@ from appliance.aggregation.model_schema import Schema
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.cohort_options import CohortOptions, derived_errors, describe_derived, parse_cohort
 from appliance.protocol.settings import Section
 from appliance.protocol.tree_settings import TreeSettings
 from appliance.tables.value_matching import listed_keys, normalize_value
@@ -94,6 +95,7 @@ class Options(Section, frozen=True):
         calibrate: whether a network's prediction interval is calibrated on the validation rows.
         optional: feature columns that a site's table may lack. All their values are then missing.
         reader: the version of the rules for reading tables. If unset, the rules of release 0.3 apply.
+        where, derived: the conditions on the study's rows, and its derived columns, as in an analysis; see ``cohort``.
     """
 
     label: str
@@ -114,6 +116,8 @@ class Options(Section, frozen=True):
     calibrate: bool | UnsetType = UNSET
     optional: tuple[str, ...] | UnsetType = UNSET
     reader: Literal[2] | UnsetType = UNSET
+    where: dict[str, Any] | UnsetType = UNSET
+    derived: dict[str, Any] | UnsetType = UNSET
 
     @property
     def mixed_type_columns(self) -> list[str]:
@@ -157,8 +161,21 @@ class Options(Section, frozen=True):
         return self.range or (None, None)
 
     @property
+    def cohort(self) -> CohortOptions:
+        """``where`` and the derived columns in use, with the columns that they read."""
+        return parse_cohort(self.where or {}, self.derived or {}, self.columns)
+
+    @property
     def schema(self) -> Schema:
         """The schema of the models that these options define."""
+        cohort = self.cohort
+        names = [self.label, *self.numbers, *self.categories]
+        derived = {name: describe_derived(cohort, name) for name in names if name in cohort.derived}
+        return msgspec.structs.replace(self.columns, derived=derived)
+
+    @property
+    def columns(self) -> Schema:
+        """The label and the features, without the definitions of derived columns."""
         categories: dict[str, tuple[str, ...] | int] = {}
         for name, encoding in self.categories.items():
             categories[name] = encoding if isinstance(encoding, int) else tuple(encoding)
@@ -189,7 +206,7 @@ class Options(Section, frozen=True):
     @property
     def protocol_4_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.4 can't read."""
-        added_options: dict[str, object] = {}
+        added_options: dict[str, object] = {"where": self.where, "derived": self.derived}
         if self.split:
             added_options["split.columns"] = self.split.columns
             added_options["split.fallback"] = self.split.fallback
@@ -252,12 +269,25 @@ def parse_options(options: Mapping[str, object]) -> Options:
     if parsed.class_weights is not None and len(parsed.class_weights) != len(parsed.classes):
         raise OperatorError(f"task.options.class_weights: must be {len(parsed.classes)} numbers, one for each class")
 
+    _validate_cohort(parsed)
+
     features = {*parsed.numbers, *parsed.categories}
     optional = set(parsed.optional or ())
     if unknown := optional - features:
         column = escape_unprintable(min(unknown))
         raise OperatorError(f"task.options.optional: {column} is not a feature column")
     return parsed
+
+
+def _validate_cohort(options: Options) -> None:
+    if problem := next(derived_errors(options.cohort, options.columns), ""):
+        raise OperatorError(f"task.options.{escape_unprintable(problem)}")
+
+    split = options.split or Split()
+    split_columns = {split.group, split.time, *(split.columns or ())}
+    for name in options.derived or ():
+        if name in split_columns:
+            raise OperatorError(f"task.options.split: can't use {escape_unprintable(name)}, which is derived")
 
 
 def _reject_duplicates(key: str, names: list[str], *, ignores_case: bool) -> None:
@@ -341,8 +371,20 @@ def _find_split_columns_error(split: Split) -> str:
     return ""
 
 
+def find_cohort_conflict(options: Options) -> str:
+    """Return why differential privacy does not allow the study's selection of rows; empty if it does."""
+    # Other sites see whether a site has rows to train on, and no noise hides that.
+    if options.where:
+        return "task.options.where: can't be used with privacy.epsilon; export the cohort as a dataset of its own"
+    if options.label in options.cohort.derived:
+        return "task.options.derived: can't define the label with privacy.epsilon; add the label to the table"
+    return ""
+
+
 def find_privacy_conflict(options: Options) -> str:
     """Return the reason why these options can't be used with differential privacy; empty if they can."""
+    if conflict := find_cohort_conflict(options):
+        return conflict
     if not options.classes and None in options.bounds:
         return (
             "task.options.range: regression with privacy.epsilon needs both bounds of the target, "

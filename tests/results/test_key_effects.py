@@ -99,6 +99,7 @@ STUDY_CHANGES = [
 ]
 BY_TIME = {"task.options.split.time": "days"}
 LISTED = {"task.options.categories": {"ward": ["p", "q"]}}
+DERIVED = {"task.options.numbers": ["b", "c"], "task.options.derived": {"c": {"of": "a", "per": 10}}}
 TABULAR_CHANGES = [
     Change("task.options.numbers", ["a"]),
     Change("task.options.categories", {"ward": ["p", "q"]}),
@@ -116,6 +117,8 @@ TABULAR_CHANGES = [
     Change("task.options.unlisted_buckets", 8, given=LISTED),
     Change("task.options.unlisted_buckets", 8, given={"task.options.categories": {"ward": 4}}),
     Change("task.options.calibrate", value=True),
+    Change("task.options.where", {"b": {"from": -1}}),
+    Change("task.options.derived", {"c": {"of": "a", "transform": "square"}}, given=DERIVED),
 ]
 CLASS_CHANGES = [Change("task.options.label", "z"), Change("task.options.classes", ["yes", "no"])]
 REGRESSION_CHANGES = [Change("task.options.label", "days"), Change("task.options.classes", ["no", "yes"])]

@@ -66,14 +66,24 @@ def parse_options(options: Mapping[str, object], version: int = VERSION) -> Opti
     declared = Options(
         numbers=content.numbers,
         categories=dict(sorted(content.categories.items())),
-        where=_conditions(content.where, prefix=""),
+        where=parse_where(content.where, prefix=""),
         analyses=analyses,
         derived={},
         captions=content.labels,
         version=version,
     )
 
-    parsed = _add_derived(declared, content)
+    parsed = _add_derived(declared, content.derived)
+    _require_none(_errors(parsed))
+    return parsed
+
+
+def parse_columns(
+    numbers: list[str], categories: dict[str, Any], where: Mapping[str, Any], derived: Mapping[str, Any]
+) -> Options:
+    """Validate the keys that define columns and rows, and return options without analyses. Raises OperatorError."""
+    declared = Options(numbers=numbers, categories=categories, where=parse_where(where, prefix=""), analyses=[])
+    parsed = _add_derived(declared, derived)
     _require_none(_errors(parsed))
     return parsed
 
@@ -95,7 +105,7 @@ def _parse_analyses(entries: list[Any]) -> list[Method]:
             number = unnamed_counts[method]
             name = method if number == 1 else f"{method}-{number}"
 
-        where = _conditions(analysis.where, prefix)
+        where = parse_where(analysis.where, prefix)
         analyses.append(replace(analysis, name=name, where=where))
     return analyses
 
@@ -150,7 +160,7 @@ def _convert(content: Mapping[str, object], target: type[T], prefix: str) -> T:
         raise _error(prefix + format_validation_error(error, content, target)) from None
 
 
-def _conditions(where: Mapping[str, Any], prefix: str) -> dict[str, Condition]:
+def parse_where(where: Mapping[str, Any], prefix: str) -> dict[str, Condition]:
     try:
         return parse_conditions(where)
     except ValueError as error:
@@ -161,15 +171,22 @@ def _duplicates(items: Iterable[T]) -> list[T]:
     return [item for item, count in Counter(items).items() if count > 1]
 
 
-def _add_derived(options: Options, content: _Content) -> Options:
+def parse_derived(name: str, entry: object) -> Derived:
+    """Parse an entry of ``derived``, without regard to other columns. Raises OperatorError."""
+    if not isinstance(entry, Mapping):
+        raise _error(f'derived.{name}: must be a table such as {{ of = "age", per = 10 }}')
+    return _convert(entry, Derived, f"derived.{name}.")
+
+
+def _add_derived(options: Options, entries: Mapping[str, Any]) -> Options:
     _require_none(_column_errors(options))
 
     derived = {}
     levels = {column: options.levels(column) for column in options.categories}
-    for name, entry in sorted(content.derived.items()):
-        if name in options or not isinstance(entry, Mapping):
-            raise _error(f'derived.{name}: must be a new name, with a table such as {{ of = "age", per = 10 }}')
-        derived[name] = _convert(entry, Derived, f"derived.{name}.")
+    for name, entry in sorted(entries.items()):
+        if name in options:
+            raise _error(f"derived.{name}: must be a new name, and can't be the source of a derived column")
+        derived[name] = parse_derived(name, entry)
         _require_none(derived[name].errors(options.numbers, levels), f"derived.{name}.")
 
     numbers = list(options.numbers)

@@ -3,7 +3,7 @@
 from appliance.aggregation.model_schema import Schema
 from appliance.common.errors import OperatorError
 from appliance.config.study_keys import KeyRule, KeyRules, option_keys
-from appliance.config.tabular_options import find_privacy_conflict, parse_options
+from appliance.config.tabular_options import find_cohort_conflict, find_privacy_conflict, parse_options
 from appliance.config.task_types.base import TaskType
 from appliance.protocol.settings import SourceName
 from appliance.protocol.study import Study
@@ -17,6 +17,18 @@ def _lists_no_values(study: Study) -> bool:
     return not any(isinstance(values, list) for values in categories.values())
 
 
+def _has_unused_derived(study: Study) -> bool:
+    try:
+        options = parse_options(study.task.options)
+    except OperatorError:
+        return False
+    return len(options.cohort.derived) < len(options.derived or ())
+
+
+_NEEDS_USE = KeyRule(
+    text="defines a column that is ignored, because label, numbers, categories and where do not name it",
+    holds=_has_unused_derived,
+)
 _NEEDS_LIST = KeyRule(text="has no effect, because no column in categories lists its values", holds=_lists_no_values)
 _NEEDS_CLASSES = KeyRule(
     text="has no effect on a regression, whose model is rolled back once it is no better than the initial one; only "
@@ -35,7 +47,10 @@ class Tabular(TaskType):
     has_feature_columns = True
 
     def validate(self, study: Study) -> None:
-        parse_options(study.task.options)
+        options = parse_options(study.task.options)
+        cohort_conflict = find_cohort_conflict(options)
+        if cohort_conflict and study.privacy.epsilon is not None:
+            raise OperatorError(cohort_conflict)
 
     def validate_privacy(self) -> None:
         super().validate_privacy()
@@ -60,7 +75,8 @@ class Tabular(TaskType):
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
         rules |= option_keys("label", "classes", "numbers", "categories", "optional", "reader")
-        rules |= option_keys("model", "held_out", "split", "class_weights", "range")
+        rules |= option_keys("model", "held_out", "split", "class_weights", "range", "where")
+        rules["task.options.derived"] = (_NEEDS_USE,)
         rules["task.options.unlisted_buckets"] = (_NEEDS_LIST,)
         rules["aggregation.most_drop"] += (_NEEDS_CLASSES,)
         return rules
