@@ -1287,6 +1287,8 @@ class Audit:
         self._last_entry: Json = {}
         self._is_trained = False
         self._initial_models: list[Json] = []
+        self._data_states: dict[str, Json] = {}
+        self._changed_after: dict[str, int] = {}
         self._seen_requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
         self._approved_in_round: set[str] = set()
@@ -1331,7 +1333,10 @@ class Audit:
 
         if entry["type"] == "Demanded":  # the wire tag of a signed request
             request, deadline = history.verify_request(index, entry)
-            self._on_request(index, request, deadline)
+            if request["change"]["type"] == "ReportData":
+                self._on_data_report(index, request, deadline)
+            else:
+                self._on_request(index, request, deadline)
         else:
             require(f"entry {index} is neither a request nor a model", ok=entry["type"] == "GlobalModel")
             self._on_version(entry, voters=history.at(index).names)
@@ -1377,6 +1382,28 @@ class Audit:
             self._stop_reason = f"{site} has withdrawn"
 
         self.stale_signers.add((site, deadline))  # ``add`` removes the pair again unless the deadline has passed
+
+    def _on_data_report(self, index: int, request: Json, deadline: float) -> None:
+        """Apply a site's report on the state of its data. ``deadline`` belongs to its key."""
+        site = request["by"]
+        report = request["change"]
+        require(f"entry {index} belongs to another study", ok=report["digest"] == self.digest)
+
+        previous = self._data_states.get(site, {})
+        if report["state"].get("changes") != previous.get("changes"):
+            self._changed_after[site] = self._lineage.last.get("version", 0)
+        self._data_states[site] = report["state"]
+        self.stale_signers.add((site, deadline))
+
+    def data_lines(self) -> Iterator[str]:
+        """Yield what the sites have reported about their data."""
+        for site, state in sorted(self._data_states.items()):
+            if site in self._changed_after:
+                yield f"{site} reports that its data changed, last after version {self._changed_after[site]}"
+            if state.get("lacks_validation"):
+                yield f"{site} reports too few validation rows for metrics"
+            if state.get("uses_fallback"):
+                yield f"{site} reports that it used the split's fallback"
 
     def _on_version(self, model: Json, voters: list[str]) -> None:
         name = f"version {model['version']}"
@@ -1836,6 +1863,7 @@ def _report_lines(
     yield from reported_membership(evidence.get("membership", {}))
     yield from _require_signed(unconfirmed_decisions, unsigned_versions, keys.root)
     yield from _decision_lines(audit.decisions | unconfirmed_decisions, label)
+    yield from audit.data_lines()
     yield from _version_lines(audit, lineage, label)
 
     results = {header["result"] for header in headers if "result" in header}

@@ -20,7 +20,7 @@ from appliance.evidence.store import EvidenceStore, Start, StoredEvidence, decod
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.members import MemberRecord, member_fingerprint
 from appliance.protocol.model_metadata import GlobalModel
-from appliance.protocol.operator_requests import SetApproval, SetStudyState, SiteRequest
+from appliance.protocol.operator_requests import ReportData, SetApproval, SetStudyState, SiteRequest
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.system.checksummed import Absent
@@ -229,6 +229,8 @@ class _Export:
         change = payload.change
         if isinstance(change, SetStudyState):
             return not self._request.study.kind.has_model
+        if isinstance(change, ReportData):
+            return change.digest == self._digest
 
         is_start = index == self._start_index
         is_decision = isinstance(change, SetApproval) and change.digest == self._digest

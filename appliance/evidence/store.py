@@ -33,6 +33,7 @@ from appliance.protocol.operator_requests import (
     Demote,
     Promote,
     RemoveMember,
+    ReportData,
     SetApproval,
     SetStudyState,
     SignedRequest,
@@ -125,7 +126,7 @@ def decode_audited_entry(entry: Entry) -> AuditedEntry | None:
     match request.change:
         case StartStudy(study):
             return AuditedEntry(study=study.name, payload=request, at=payload.at)
-        case SetApproval(name):
+        case SetApproval(name) | ReportData(name):
             return AuditedEntry(study=name, payload=request, at=payload.at)
         case SetStudyState(name, differing=differing) if differing:
             return AuditedEntry(study=name, payload=request, at=payload.at)

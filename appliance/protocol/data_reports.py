@@ -28,6 +28,10 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     lacks_validation: bool = False
     uses_fallback: bool = False
 
+    def has_validation_set_of(self, other: "DataState") -> bool:
+        """Return whether the site validates on the same rows in both states."""
+        return self.validation_changes == other.validation_changes and self.lacks_validation == other.lacks_validation
+
 
 class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The body of ``PUT /v1/work/NUMBER/data``. Only ``state`` may leave the site.

@@ -5,8 +5,9 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
-from appliance.common.ids import Digest, NodeName, RequestId, StudyName, Term, Version
+from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, Term, Version
 from appliance.protocol.base import decode_with
+from appliance.protocol.data_reports import DataState
 from appliance.protocol.members import MemberRecord
 from appliance.protocol.model_metadata import WallTime
 from appliance.protocol.settings import Host, Member, Port
@@ -129,6 +130,20 @@ class AuthorizeRollback(_Request, frozen=True, tag="AuthorizeRollback"):
     version: Version
 
 
+class ReportData(_Request, frozen=True, tag="ReportData"):
+    """A site's new data state. Its node commits the report before it sends an update from that data. From protocol 4.
+
+    Attributes:
+        digest: the study's digest.
+        round: the round of that update. The report is valid in no other round.
+    """
+
+    study: StudyName
+    digest: Digest
+    round: Round
+    state: DataState
+
+
 ProtocolNumber = Annotated[int, Meta(ge=1, le=1000)]
 
 
@@ -155,6 +170,7 @@ Change = (
     | UpdateMember
     | Demote
     | AcceptAnchors
+    | ReportData
 )
 """The changes that a site can sign."""
 

@@ -12,6 +12,9 @@ the newest one that is not worse than that value by more than both margins.
 
 If the study shares site metrics, the sites' vote decides instead (``appliance.federation.studies.site_metrics``).
 
+When a site's validation set changes, the pooled metrics so far are outdated. Selection restarts with the next evaluated
+model, unless the sites with unchanged validation sets can still vote.
+
 An operator who rolls back to a model has information that the metrics lack. From then on, only that model and the ones
 committed after the rollback are candidates.
 """
@@ -109,6 +112,7 @@ class SavedTracker(Struct, frozen=True, forbid_unknown_fields=True):
     reference_group: int
     evaluations: list[tuple[_SavedEvaluation, bool]]
     rollback_targets: dict[Digest, int]
+    is_outdated: bool | UnsetType = UNSET
 
 
 ResultLookup = Callable[[Version], tuple[Digest, Metrics] | None]
@@ -280,6 +284,12 @@ class BestModelTracker:
     def __init__(self, monitored: MetricSpec, noise: MetricNoise | None = None) -> None:
         self._monitored = monitored
         self._noise = noise
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget all evaluations."""
+        self.is_outdated = False
+        """Whether a site's validation set has changed since the best model was evaluated."""
         self._reset()
 
     def _reset(self) -> None:
@@ -344,6 +354,7 @@ class BestModelTracker:
             reference_group=self._reference_group,
             evaluations=evaluations,
             rollback_targets=dict(self._rollback_targets),
+            is_outdated=self.is_outdated or UNSET,
         )
 
     def restore(self, saved: SavedTracker, lookup: ResultLookup) -> None:
@@ -359,6 +370,7 @@ class BestModelTracker:
         self._evaluations = evaluations
 
         self._rollback_targets = Counter(saved.rollback_targets)
+        self.is_outdated = bool(saved.is_outdated)
 
     @property
     def _ranking(self) -> _Ranking:
@@ -466,7 +478,7 @@ class BestModelTracker:
         # The returned text is committed to the log as ``GlobalModel.because``, and validators recompute and compare it,
         # including those of other releases. It must stay byte for byte.
         group = self._find_rollback_group(head)
-        if group is None:
+        if group is None or self.is_outdated:
             return ""
         best = group.ranking.best
         if best is None or best is not self.best:

@@ -29,16 +29,16 @@ _RETAINED_ROLLBACKS = 20
 
 
 class SavedLineage(Struct, frozen=True, forbid_unknown_fields=True):
-    """What a thinned lineage knows beyond its entries, in a snapshot.
+    """What a lineage knows beyond its entries after a thinning or a change of the validation set, in a snapshot.
 
     Attributes:
-        thinned_at: the newest version at the last thinning.
+        thinned_at: the newest version at the last thinning; None if there was none.
         metrics: the metrics of each evaluated version whose successor was dropped.
         study_rounds: the training round of each version, up to the first version after the last gap.
         untrained: the digests of newly initialized networks.
     """
 
-    thinned_at: Version
+    thinned_at: Version | None
     metrics: dict[Version, Metrics]
     study_rounds: dict[Version, int | None]
     untrained: list[Digest]
@@ -82,6 +82,8 @@ class Lineage:
         self._untrained_versions = untrained_versions
         self._retained_cache: tuple[Models, frozenset[Digest]] | None = None
         self._thinned_at: Version | None = None
+        self._needs_saving = saved is not None
+        """Whether the entries no longer suffice to rebuild the tracker."""
         self._metrics_before_gaps: dict[Version, Metrics] = {}
         self.study_rounds: dict[Version, int | None] = {}
         """The training round of each version for which a gap makes it impossible to count the rounds."""
@@ -114,6 +116,10 @@ class Lineage:
         metrics = successor.judged
         if metrics is not None:
             self._last_evaluated = model.version, metrics
+            if self._restarts_selection(successor):
+                self.tracker.restart()
+            elif self.tracker.is_outdated and successor.is_better is UNSET:
+                metrics = None  # they can't be compared with the best model's
         elif is_protocol_2_result and successor.digest == model.digest:
             # The round left the model unchanged. Reusing its metrics counts the round towards ``rounds.patience``.
             metrics = self.tracker.get_metrics(model.digest)
@@ -136,6 +142,24 @@ class Lineage:
                 self.tracker.on_operator_rollback(successor.digest)
             elif successor.digest != successor.base:
                 self.tracker.on_automatic_rollback(successor.digest)
+
+    def _restarts_selection(self, entry: GlobalModel) -> bool:
+        """Return whether the model that an entry evaluates replaces all models with outdated metrics."""
+        if not self.tracker.is_outdated:
+            return False
+        if self.tracker.best is None:
+            return True
+        if entry.is_better is not UNSET:
+            return entry.is_better
+        # In the final evaluation, the last model would become the best without any comparison.
+        return not entry.is_tally
+
+    def with_outdated_metrics(self) -> "Lineage":
+        """Return a copy that compares no pooled metrics so far with later ones, because a validation set changed."""
+        other = self.copy()
+        other.tracker.is_outdated = True
+        other._needs_saving = True
+        return other
 
     def _awaits_statistics(self, model: GlobalModel) -> bool:
         """Return whether an entry commits or restores an initial model that its next round leaves untrained."""
@@ -307,6 +331,7 @@ class Lineage:
         other.tracker.retain(digests, detailed_digests)
         other._untrained &= digests
         other._thinned_at = self.next_version - 1
+        other._needs_saving = True
         other._retained_cache = None
         return other
 
@@ -327,8 +352,8 @@ class Lineage:
         return versions
 
     def save(self) -> SavedLineage | None:
-        """Return what a snapshot needs besides ``entries``; None unless the lineage was thinned."""
-        if self._thinned_at is None:
+        """Return what a snapshot needs besides ``entries``; None if they suffice."""
+        if not self._needs_saving:
             return None
 
         results = {model.version: self._get_result(model.version) for model in self._models}

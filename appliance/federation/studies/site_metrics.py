@@ -95,6 +95,24 @@ class SiteHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
         """Forget the best model's metrics. The restored model is evaluated next, and provides new metrics."""
         return replace(self, reference={}, peaks={})
 
+    def after_validation_change(self, site: NodeName) -> "SiteHistory":
+        """Forget a site's metrics of earlier models. It votes again once it has evaluated the best model."""
+
+        def without_site(by_site: dict[NodeName, Metrics]) -> dict[NodeName, Metrics]:
+            return {name: metrics for name, metrics in by_site.items() if name != site}
+
+        return replace(
+            self,
+            reference=without_site(self.reference),
+            untrained=without_site(self.untrained),
+            peaks=without_site(self.peaks),
+        )
+
+    def has_enough_references(self, reports: dict[NodeName, SiteReport], members: int) -> bool:
+        """Return whether enough sites for a vote have evaluated the best model on their present validation sets."""
+        voters = _site_metrics(reports).keys() & self.reference.keys()
+        return len(voters) >= max(MIN_VOTING_SITES, max_byzantine(members) + 1)
+
     def vote(
         self,
         reports: dict[NodeName, SiteReport],

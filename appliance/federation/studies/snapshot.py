@@ -11,7 +11,7 @@ from appliance.protocol.study import InitialModel, Study
 
 
 class _Thinning(Struct, frozen=True, forbid_unknown_fields=True):
-    """The state of a study whose lineage was thinned. ``cohorts`` lists each cohort once, with its base models."""
+    """The state of a study with a ``SavedLineage``. ``cohorts`` lists each cohort once, with its base models."""
 
     lineage: SavedLineage
     retention_limit: int

@@ -12,10 +12,12 @@ from msgspec.structs import replace
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Version
 from appliance.federation.studies.best_model import MAX_FAILED_ROUNDS, EvaluatedModel
+from appliance.federation.studies.data_history import MAX_FREQUENT_RESTARTS, DataHistory
 from appliance.federation.studies.lineage import RETAINED_ENTRIES, Lineage, SavedLineage
 from appliance.federation.studies.rollback_reasons import TIMEOUT_REASONS
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.site_metrics import MIN_RETAINED_ROUNDS, SiteHistory, Vote
+from appliance.protocol.data_reports import DataState
 from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.metric_noise import MetricNoise, metric_noise
 from appliance.protocol.model_metadata import (
@@ -24,6 +26,7 @@ from appliance.protocol.model_metadata import (
     STATISTICS_ROUND,
     TRAINING_ROUND,
     GlobalModel,
+    MaskedSum,
     RoundKind,
     WallTime,
 )
@@ -70,7 +73,7 @@ class Origin(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True
 
 
 class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The part of a study's state that protocols 2 and 3 add.
+    """The part of a study's state that protocols 2 to 4 add.
 
     Attributes:
         untrained: the number of versions that do not count towards ``rounds.last``: rollbacks, and repeats of the
@@ -84,6 +87,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
         members: the voters and demoted members when the study started; empty if the study names its sites, or started
             before protocol 3.
         joined: for each member that was admitted later, the round in which it first approved the study.
+        data: what the sites have reported about their data.
     """
 
     untrained: int = 0
@@ -95,6 +99,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     origin: Origin | None = None
     members: tuple[NodeName, ...] = ()
     joined: dict[NodeName, Round] = {}
+    data: DataHistory = DataHistory()
 
 
 @dataclass(slots=True)
@@ -253,6 +258,20 @@ class StudyState:
         if not approves and site in progress.analysis.sites:
             self.fail_analysis(f"{site} has withdrawn, and sums without it would reveal its numbers")
 
+    def record_data(self, site: NodeName, reported: DataState) -> None:
+        """Record the state of a site's data in the open round. Changes no object that a copy of this state shares."""
+        previous = self.progress.data.state_of(site)
+        data = self.progress.data.with_report(site, reported, study_round=self.trained_rounds + 1)
+        sites = self.progress.sites
+
+        has_metrics = self.lineage.last_evaluated is not None
+        if has_metrics and not reported.has_validation_set_of(previous):
+            data = data.with_validation_change(self.lineage.models[-1].version)
+            sites = sites.after_validation_change(site)
+            self.lineage = self.lineage.with_outdated_metrics()
+
+        self.progress = replace(self.progress, data=data, sites=sites)
+
     def update_analysis(self, **changes: object) -> None:
         """Replace the named fields of ``progress.analysis``."""
         analysis = replace(self.progress.analysis, **changes)
@@ -383,6 +402,8 @@ class StudyState:
         tracker = self.lineage.tracker
         if rounds.patience and tracker.since_best >= rounds.patience:
             return f"{tracker.metric.name} has not improved for {_format_rounds(rounds.patience)}"
+        if self.progress.data.frequent_restarts >= MAX_FREQUENT_RESTARTS:
+            return f"its validation set changed {MAX_FREQUENT_RESTARTS} times, too often for rounds.patience"
         return ""
 
     @property
@@ -394,6 +415,19 @@ class StudyState:
         if head is not None and self._needs_statistics(head):
             return STATISTICS_ROUND
         return FINAL_EVALUATION if self.stop_reason else TRAINING_ROUND
+
+    def vote(self, masked_sum: MaskedSum) -> Vote | None:
+        """Return the sites' vote on the base model of a sum; None if too few sites can vote."""
+        if not masked_sum.reports:
+            return None
+
+        reports = self.study.of_training_sites(masked_sum.reports)
+        history = self.progress.sites
+        tracker = self.lineage.tracker
+        members = masked_sum.site_count
+        if tracker.is_outdated and not history.has_enough_references(reports, members):
+            return None
+        return history.vote(reports, self.study, members, is_constant=tracker.is_constant, noise=self.noise)
 
     def rollback_reason(self, head: EvaluatedModel, vote: Vote | None) -> str:
         """Return the reason to roll back from ``head`` to the best model; empty if none is due."""
@@ -420,6 +454,7 @@ class StudyState:
         failures = self._count_failures(model, previous_best)
         history = self._updated_site_history(model, plan, previous_best)
         self.progress = replace(self.progress, untrained=untrained, failures=failures, sites=history, is_resumed=False)
+        self._count_restart(plan)
 
         recent = self.lineage.models[-MAX_FAILED_ROUNDS:]
         keeps_rolling_back = all(_is_automatic_rollback(entry) for entry in recent)
@@ -429,6 +464,14 @@ class StudyState:
         if self.state == "open" and self.next_round_kind != FINAL_EVALUATION:
             self.state = "paused"
             self.state_reason = PAUSED_AFTER_FAILURES
+
+    def _count_restart(self, plan: RoundPlan) -> None:
+        """Count a round that has reset ``rounds.patience`` without a comparison, so that no site can do so for ever."""
+        patience = self.study.rounds.patience
+        has_restarted = plan.has_outdated_metrics and not self.lineage.tracker.is_outdated
+        if patience and has_restarted and plan.vote is None:
+            data = self.progress.data.with_restart(self.trained_rounds, patience)
+            self.progress = replace(self.progress, data=data)
 
     def _count_failures(self, model: GlobalModel, previous_best: EvaluatedModel | None) -> int:
         """Return the value of ``Progress.failures`` after the lineage has accepted ``model``."""

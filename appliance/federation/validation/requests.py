@@ -15,6 +15,7 @@ from appliance.protocol.operator_requests import (
     Change,
     Promote,
     ProtocolUpgrade,
+    ReportData,
     SetStudyState,
     SignedRequest,
     SiteRequest,
@@ -89,6 +90,9 @@ def _validate_study_request(by: NodeName, change: Change, context: Context) -> N
             require(is_current, "the members have changed meanwhile; start the study again")
         case SetStudyState():
             _validate_state_change(by, change, context)
+        case ReportData():
+            error = context.studies.find_report_error(by, change)
+            require(not error, error)
         case AuthorizeRollback(study=digest):
             state = _get_study_by_digest(digest, context)
             _require_control(by, "roll back", state, context)

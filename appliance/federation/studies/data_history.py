@@ -1,0 +1,61 @@
+"""The replicated record of what a study's sites have reported about their data. Its size is bounded."""
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from appliance.common.ids import NodeName, Version
+from appliance.protocol.data_reports import DataState
+
+RETAINED_SITE_CHANGES = 5
+RETAINED_VALIDATION_CHANGES = 100
+MAX_FREQUENT_RESTARTS = 10
+"""A study ends once model selection has restarted this often in a row before ``rounds.patience`` could expire."""
+
+
+class SiteData(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A site's latest report, and the latest training rounds before which its data changed."""
+
+    state: DataState = DataState()
+    rounds: tuple[int, ...] = ()
+
+
+class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The reports of a study's sites. Immutable: each change returns a copy.
+
+    Attributes:
+        sites: the sites that had anything to report.
+        validation_changes: the latest versions that were the first to be evaluated on a changed validation set.
+        restarted_at: the number of trained rounds at the latest restart of model selection.
+        frequent_restarts: the number of consecutive restarts that were at most ``rounds.patience`` rounds apart.
+        is_incomplete: whether the study began before protocol 4, when sites could not report.
+    """
+
+    sites: dict[NodeName, SiteData] = {}
+    validation_changes: tuple[Version, ...] = ()
+    restarted_at: int = 0
+    frequent_restarts: int = 0
+    is_incomplete: bool = False
+
+    def state_of(self, site: NodeName) -> DataState:
+        return self.sites.get(site, SiteData()).state
+
+    def with_report(self, site: NodeName, state: DataState, study_round: int) -> "DataHistory":
+        previous = self.sites.get(site, SiteData())
+        rounds = previous.rounds
+        if state.changes != previous.state.changes and study_round not in rounds:
+            rounds = (*rounds, study_round)
+
+        record = SiteData(state=state, rounds=rounds[-RETAINED_SITE_CHANGES:])
+        return replace(self, sites={**self.sites, site: record})
+
+    def with_validation_change(self, version: Version) -> "DataHistory":
+        if version in self.validation_changes:
+            return self
+        versions = (*self.validation_changes, version)
+        return replace(self, validation_changes=versions[-RETAINED_VALIDATION_CHANGES:])
+
+    def with_restart(self, trained_rounds: int, patience: int) -> "DataHistory":
+        """Record a restart of model selection."""
+        is_frequent = trained_rounds - self.restarted_at <= patience
+        count = self.frequent_restarts + 1 if is_frequent else 1
+        return replace(self, restarted_at=trained_rounds, frequent_restarts=count)
