@@ -7,6 +7,7 @@ from typing import Any, cast
 import numpy as np
 from msgspec.structs import replace
 
+from appliance.aggregation.share_comparison import ADVICE
 from appliance.analysis.interface import AnalysisError, Rows, SiteRows, Sums, together, with_error
 from appliance.analysis.result import Layout, ResultTable
 from appliance.analysis.statistics import version_1
@@ -18,6 +19,7 @@ from appliance.analysis.statistics.methods import Count, Cox, Logistic, Method, 
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.plans import finish_table
+from appliance.analysis.statistics.shares import missing_findings
 from appliance.analysis.statistics.site_differences import CAUTION, Coverage, compare_sites, count_sites
 from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
 from appliance.analysis.versions import VERSION
@@ -86,6 +88,8 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
     }
     computed = yield from together(computing)
     tables: dict[str, ResultTable] = computed["tables"]
+    for finding in _share_findings(columns, cohorts, computed["sizes"]):
+        rows.warn(f"{finding}; {ADVICE}. {CAUTION}")
 
     for analysis in options.analyses:
         warnings = list(_warnings(analysis, options, coverage, computed["differing"]))
@@ -100,6 +104,21 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
             table = replace(table, warnings=warnings + table.warnings)
             tables[name] = _with_sizes(table, analysis, computed["sizes"])
     return tables
+
+
+def _share_findings(columns: Columns, cohorts: Cohorts, sizes: Mapping[str, _Sizes]) -> list[str]:
+    """Return how this site differs in its shares of values, and of the incomplete rows that each table leaves out."""
+    findings: list[str] = []
+    for analysis in columns.options.analyses:
+        plan = cohorts.plans[analysis.name]
+        if isinstance(plan, Plan):
+            findings += plan.findings
+
+        required = sorted(cohorts.required[analysis.name])
+        selected = columns.only(required).subset(columns.matches(analysis.where))
+        totals = sizes[analysis.name]
+        findings += missing_findings(selected, required, totals.selected, totals.rows)
+    return list(dict.fromkeys(findings))
 
 
 def _run_plans(plans: Mapping[str, Plan | str], options: Options) -> Sums[dict[str, ResultTable]]:

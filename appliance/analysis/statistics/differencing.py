@@ -6,7 +6,7 @@ lattice. Pairwise (Lagrange) reduction finds every such pair, and most larger co
 """
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
@@ -78,10 +78,15 @@ class RowSet:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """A table that has enough rows: the sets of rows whose values it would sum, and the generator that sums them."""
+    """A table that has enough rows: the sets of rows whose values it would sum, and the generator that sums them.
+
+    Attributes:
+        findings: how this site's counts differ from the totals; ``compute`` may add more. They stay at the site.
+    """
 
     sets: list[RowSet]
     compute: Callable[[], Sums[ResultTable]]
+    findings: list[str] = field(default_factory=list)
 
 
 def column_families(columns: Columns, names: Iterable[str]) -> tuple[Hashable, ...]:

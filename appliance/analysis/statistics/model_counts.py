@@ -11,6 +11,7 @@ from appliance.analysis.interface import AnalysisError, Sums
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson, outcome_column
 from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.shares import value_findings
 from appliance.analysis.statistics.suppression import MERGE, is_few
 
 _CHUNK_ROWS = 2**14
@@ -41,8 +42,11 @@ class _Value:
     index: int
 
 
-def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int]]:
-    """Return the numbers of rows and of events. Raises AnalysisError unless the model's sums may be computed."""
+def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int, list[str]]]:
+    """Return the numbers of rows and of events, and ``Plan.findings``.
+
+    Raises AnalysisError unless the model's sums may be computed.
+    """
     options = columns.options
     used = [outcome_column(analysis)]
     used += [term for term in analysis.terms if term in options]
@@ -64,8 +68,15 @@ def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, i
     if problem := next(problems, ""):
         raise AnalysisError(problem)
 
+    findings: list[str] = []
+    for name in used:
+        indices = [value.index for value in values if value.column == name]
+        totals = pairs.diagonal()[indices]
+        if totals.sum() == rows:  # a category, or a number that is always 0 or 1
+            findings += value_findings(columns, name, totals)
+
     events = int(pairs[_OUTCOME_1, _OUTCOME_1])
-    return rows, events
+    return rows, events, findings
 
 
 def _number_sources(names: list[str], options: Options) -> list[str]:

@@ -48,14 +48,14 @@ def plan_regression(
         "coded": find_coded_numbers(analysis, columns),
     }
     results = yield from together(parts)
-    rows, events = results["counts"]
+    rows, events, findings = results["counts"]
     coded = results["coded"]
 
     scope = scope or analysis.name
     sets = list(_summed_sets(analysis, columns, rows, coded, scope=scope, present=present))
     if isinstance(analysis, Cox):
-        return Plan(sets=sets, compute=partial(_cox_table, analysis, columns, rows, events))
-    return Plan(sets=sets, compute=partial(_glm_table, analysis, columns, rows, events))
+        return Plan(sets=sets, compute=partial(_cox_table, analysis, columns, rows, events), findings=findings)
+    return Plan(sets=sets, compute=partial(_glm_table, analysis, columns, rows, events), findings=findings)
 
 
 def _summed_sets(

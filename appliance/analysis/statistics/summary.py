@@ -1,7 +1,7 @@
 """Counts of rows, and the summary table ("Table 1")."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -15,6 +15,7 @@ from appliance.analysis.statistics.differencing import GROUP_MEAN, OVERALL_MEAN,
 from appliance.analysis.statistics.methods import Count, Summary
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.quartiles import quartiles
+from appliance.analysis.statistics.shares import category_findings, missing_findings, value_findings
 from appliance.analysis.statistics.suppression import Shown, is_few, show_count, suppress_margin, suppress_table
 
 _STATISTICS = ("mean", "sd", "q1", "median", "q3")
@@ -35,7 +36,8 @@ def plan_count(analysis: Count, columns: Columns) -> Sums[Plan]:
         rows = _size_rows(groups, sizes)
         return ResultTable(columns=_to_columns(rows, keys=("group", "count")), details={"by": analysis.by})
 
-    return Plan(sets=[], compute=compute)
+    findings = list(category_findings(columns, analysis.by, sizes))
+    return Plan(sets=[], compute=compute, findings=findings)
 
 
 def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
@@ -56,7 +58,24 @@ def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
                 sets[name, group] = _row_set(analysis, columns, name, group)
 
     compute = partial(_summary_table, analysis, columns, sizes, counts, sets)
-    return Plan(sets=list(sets.values()), compute=compute)
+    findings = list(category_findings(columns, by, sizes))
+    for name in variables:
+        findings += _variable_findings(columns, name, counts[name].sum(axis=1), total_rows=int(sizes.sum()))
+    return Plan(sets=list(sets.values()), compute=compute, findings=findings)
+
+
+def _variable_findings(columns: Columns, name: str, totals: NDArray[np.int64], total_rows: int) -> Iterator[str]:
+    """Compare this site with the ``totals`` of a variable's ``_count_values`` over all groups."""
+    if name in columns.options.numbers:
+        present, not_zero, not_one = totals[:3].tolist()
+        value_totals = np.array([present - not_zero, present - not_one])
+    else:
+        present = int(totals.sum())
+        value_totals = totals
+
+    if value_totals.sum() == present:  # a category, or a number that is always 0 or 1
+        yield from value_findings(columns, name, value_totals)
+    yield from missing_findings(columns, [name], total_rows, present)
 
 
 def _row_set(analysis: Summary, columns: Columns, name: str, group: int) -> RowSet:

@@ -14,6 +14,7 @@ from appliance.analysis.statistics.differencing import Plan, RowSet
 from appliance.analysis.statistics.methods import Survival
 from appliance.analysis.statistics.newton import SingularError, dot, invert, multiply
 from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.analysis.statistics.shares import value_findings
 from appliance.analysis.statistics.suppression import HIDDEN, MERGE, SMALL, Shown, show_count
 
 _COLUMNS = ("group", "time", "at_risk", "events", "censored", "survival", "std_error")
@@ -41,7 +42,12 @@ def plan_survival(analysis: Survival, columns: Columns) -> Sums[Plan]:
     for code in range(len(names)):
         levels = ((by, code),) if by else ()
         sets.append(RowSet(columns=columns, families=(family,), scope=analysis.name, levels=levels))
-    return Plan(sets=sets, compute=partial(_survival_table, analysis, columns, names, sizes))
+
+    findings: list[str] = []
+    if by:
+        findings += value_findings(columns, by, sizes)
+    compute = partial(_survival_table, analysis, columns, names, sizes, findings)
+    return Plan(sets=sets, compute=compute, findings=findings)
 
 
 def _grid(analysis: Survival) -> list[float]:
@@ -56,14 +62,17 @@ def _grid(analysis: Survival) -> list[float]:
 
 
 def _survival_table(
-    analysis: Survival, columns: Columns, names: list[str], sizes: NDArray[np.int64]
+    analysis: Survival, columns: Columns, names: list[str], sizes: NDArray[np.int64], findings: list[str]
 ) -> Sums[ResultTable]:
-    """Return the curves of the groups in ``names``, whose total numbers of rows are ``sizes``."""
+    """Return the curves of the groups in ``names``, whose total numbers of rows are ``sizes``. Adds to ``findings``."""
     grid = _grid(analysis)
     totals = yield _count_exits(analysis, columns, grid, group_count=len(names))
     exits_by_kind = totals[0]
     exits = exits_by_kind.sum(axis=2)
     at_risk = sizes[:, None] - exits.cumsum(axis=1) + exits  # at the start of each step
+
+    is_observed = columns[analysis.time] * (1 - _TOLERANCE) <= grid[-1]
+    findings.extend(value_findings(columns.subset(is_observed), analysis.event, exits_by_kind.sum(axis=(0, 1))))
 
     if columns.options.version > 1:
         exits_at_end = totals[1]  # the rows that leave at exactly a step's end are still at risk then

@@ -1,0 +1,93 @@
+"""Compares a column's shares of values, and of missing values, at one site with the shares at the other sites.
+
+Sites differ in their patients, so a significant difference is no finding. It must also be large, or look like a swap.
+"""
+
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+ADVICE = "check whether this site's codes are swapped or mean something else, and whether its export is complete"
+_MIN_ROWS = 20
+_MIN_Z_SCORE = 4.0
+_MARGIN_Z_SCORE = 2.0
+_LARGE_GAP = 0.5
+"""If a faulty site has up to half of the other sites' rows, it can't move their share by more than this."""
+_SWAP_GAP = 0.3
+_SWAP_TOLERANCE = 0.05
+_MISSING_GAP = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The rows that have some property, among this site's rows and among the other sites' rows."""
+
+    count: float
+    rows: float
+    other_count: float
+    other_rows: float
+
+    @property
+    def own(self) -> float:
+        return self.count / self.rows
+
+    @property
+    def other(self) -> float:
+        return min(max(self.other_count / self.other_rows, 0), 1)  # the totals of trees are noisy
+
+    @property
+    def standard_error(self) -> float:
+        """The standard error of the difference, by Agresti and Caffo."""
+        variance = 0.0
+        for share, rows in ((self.own, self.rows), (self.other, self.other_rows)):
+            adjusted = (share * rows + 1) / (rows + 2)
+            variance += adjusted * (1 - adjusted) / (rows + 2)
+        return math.sqrt(variance)
+
+    def differs_by(self, gap: float) -> bool:
+        """Return whether the two shares differ significantly, and by more than ``gap`` beyond their sampling error."""
+        if min(self.rows, self.other_rows) < _MIN_ROWS:
+            return False
+
+        difference = abs(self.own - self.other)
+        is_significant = difference > _MIN_Z_SCORE * self.standard_error
+        return is_significant and difference > gap + _MARGIN_Z_SCORE * self.standard_error
+
+    def describe(self) -> str:
+        return f"in {100 * self.own:.0f} % of the rows here and {100 * self.other:.0f} % at the other sites"
+
+
+def compare_missing(column: str, missing: Share) -> Iterator[str]:
+    """Yield a finding if this site lacks far more values. The reader already warns of a column without any value."""
+    if missing.differs_by(_MISSING_GAP) and missing.other < missing.own < 1:
+        yield f"{column} is missing {missing.describe()}"
+
+
+def compare_values(column: str, values: Sequence[str], own: Sequence[float], others: Sequence[float]) -> Iterator[str]:
+    """Yield at most one finding, given each value's count at this site and at the other sites."""
+    rows = sum(own)
+    other_rows = sum(others)
+    differing = []
+    for value, count, other_count in zip(values, own, others, strict=True):
+        share = Share(count=count, rows=rows, other_count=other_count, other_rows=other_rows)
+        if share.differs_by(_SWAP_GAP):
+            differing.append((value, share))
+
+    for (value, share), (_, counterpart) in itertools.product(differing, repeat=2):
+        if share.own < share.other or _identifies_site(share, value_count=len(values)):
+            continue
+        if share.differs_by(_LARGE_GAP) or _are_swapped(share, counterpart):
+            yield f"{column} is {value} {share.describe()}"
+            return
+
+
+def _identifies_site(share: Share, value_count: int) -> bool:
+    """Return whether all rows of this site have one of several values, as in a column of hospitals or countries."""
+    return value_count > 2 and share.own == 1
+
+
+def _are_swapped(first: Share, second: Share) -> bool:
+    """Return whether each of two values has the share here that the other value has at the other sites."""
+    tolerance = _SWAP_TOLERANCE + _MARGIN_Z_SCORE * first.standard_error
+    return abs(first.own - second.other) < tolerance and abs(second.own - first.other) < tolerance
