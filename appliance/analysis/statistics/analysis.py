@@ -23,6 +23,7 @@ from appliance.analysis.statistics.shares import missing_findings
 from appliance.analysis.statistics.site_differences import CAUTION, Coverage, compare_sites, count_sites
 from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
 from appliance.analysis.versions import VERSION
+from appliance.protocol.expectations import describe_expectations
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,6 +238,10 @@ def _annotate(
 
     used = [*options.used_columns(analysis), *options.where, *analysis.where]
     notes += [f"{name} is {derived.describe()}." for name, derived in options.derived.items() if name in used]
+    sources = {source for name in used for source in options.sources(name)}
+    if expected := {name: options.expect[name] for name in sources & options.expect.keys()}:
+        notes.append(f"Valid values: {describe_expectations(expected)}.")
+
     details = dict(table.details)
     if note := " ".join(notes).strip():
         details["note"] = note

@@ -37,6 +37,7 @@ from appliance.analysis.versions import VERSION
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.expectations import Expectation, expectation_errors
 from appliance.protocol.settings import Section
 
 MAX_COLUMNS = 100
@@ -57,6 +58,7 @@ class _Content(Section, frozen=True):
     where: dict[str, Any] = field(default_factory=dict)
     derived: dict[str, Any] = field(default_factory=dict)
     labels: dict[str, Any] = field(default_factory=dict)
+    expect: dict[str, Expectation] = field(default_factory=dict)
 
 
 def parse_options(options: Mapping[str, object], version: int = VERSION) -> Options:
@@ -71,6 +73,7 @@ def parse_options(options: Mapping[str, object], version: int = VERSION) -> Opti
         derived={},
         captions=content.labels,
         version=version,
+        expect=content.expect,
     )
 
     parsed = _add_derived(declared, content.derived)
@@ -222,6 +225,7 @@ def _errors(options: Options) -> Iterator[str]:
     yield from _column_errors(options)
     yield from _where_errors(options.where, options)
     yield from _label_errors(options)
+    yield from expectation_errors(options.expect, options.declared_numbers)
 
     taken_names = set[str]()
     total_steps = 0

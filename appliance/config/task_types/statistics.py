@@ -4,7 +4,7 @@ from appliance.analysis.statistics.option_parsing import parse_options, version_
 from appliance.config.study_keys import KeyRules, option_keys
 from appliance.config.task_types.analysis import Analysis
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import ANALYSIS_2_VERSION
+from appliance.protocol.versioning import ANALYSIS_2_VERSION, DATASET_RULES_VERSION
 
 
 class Statistics(Analysis):
@@ -19,7 +19,11 @@ class Statistics(Analysis):
         parse_options(study.task.options)
 
     def protocol_features(self) -> dict[str, int]:
-        return {f"task.options.{key}": ANALYSIS_2_VERSION for key in version_2_keys(self.task.options)}
+        features = {f"task.options.{key}": ANALYSIS_2_VERSION for key in version_2_keys(self.task.options)}
+        if "expect" in self.task.options:
+            features["task.options.expect"] = DATASET_RULES_VERSION
+        return features
 
     def key_rules(self) -> KeyRules:
-        return super().key_rules() | option_keys("analyses", "numbers", "categories", "where", "derived", "labels")
+        options = option_keys("analyses", "numbers", "categories", "where", "derived", "labels", "expect")
+        return super().key_rules() | options

@@ -2,7 +2,7 @@
 
 import copy
 import hashlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -11,8 +11,10 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from appliance.analysis.interface import MISSING, Category
+from appliance.analysis.statistics.conditions import format_value
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.csv_reader import CsvFile
@@ -36,15 +38,28 @@ class TableRows:
         site, findings: the site's name, and the warnings of the analysis about these rows (``SiteRows``).
     """
 
-    def __init__(self, data: Data, columns: Collection[str] | None = None, *, is_legacy: bool = False) -> None:
-        """``columns`` names the columns that will be needed. With None, all are read, to parse the file only once."""
+    def __init__(
+        self,
+        data: Data,
+        columns: Collection[str] | None = None,
+        *,
+        is_legacy: bool = False,
+        expect: Mapping[str, Expectation] | None = None,
+        labels: Mapping[str, str] | None = None,
+    ) -> None:
+        """``columns`` names the columns that will be needed. With None, all are read, to parse the file only once.
+
+        ``expect`` and ``labels`` are the study's keys of these names.
+        """
         if data.path is None or data.source == "mnist":
             raise OperatorError(f'an analysis needs a table, not {data.source}: set source = "table" and a path')
         if data.alpha is not None:
             raise OperatorError("alpha partitions data by its label, and an analysis has none; remove alpha")
 
         self.site = ""
+        self._labels = labels or {}
         mapping = ColumnMapping(data).with_rules(is_legacy=is_legacy)
+        mapping = mapping.with_expectations(expect or {}, hides_few=True)
         self._tables = [_ExactTable(path, mapping, columns) for path in (data.path, data.held_out) if path]
         digests = {table.digest for table in self._tables}
         if len(digests) < len(self._tables):
@@ -69,6 +84,7 @@ class TableRows:
         self.findings: list[str] = []
         self.column_digests: dict[str, str] = {}
         self._missing: dict[str, int] = {}
+        self._value_counts: dict[str, dict[str, int]] = {}
 
     def split(self, shards: int, seed: int = 0) -> list[Self]:
         """Return all shards of the whole table, which share the parsed columns."""
@@ -113,7 +129,29 @@ class TableRows:
             if missing:
                 line += f", {missing} missing"
             lines.append(line)
+            lines += self._describe_values(column)
+
+        lines += self._tables[0].mapping.describe_units()
         return lines
+
+    def _describe_values(self, column: str) -> list[str]:
+        """Return a line for each value of a labelled category, such as "sex: 1 (male) 262".
+
+        No statistic finds swapped codes that are equally frequent, but the site's operator may know the counts.
+        """
+        counts = self._value_counts.get(column, {})
+        keys = [column, *(f"{column}={value}" for value in counts)]
+        if not any(key in self._labels for key in keys):
+            return []
+
+        lines = []
+        if column in self._labels:
+            lines.append(f"{column}: labelled {self._labels[column]}")
+        for value, count in counts.items():
+            label = self._labels.get(f"{column}={value}")
+            name = f"{value} ({label})" if label else f"{value} (no label)"
+            lines.append(f"{column}: {name} {count}")
+        return [escape_unprintable(line) for line in lines]
 
     def numbers(self, column: str) -> NDArray[np.float64]:
         """See ``Rows``. A date is a number of days since 1970."""
@@ -138,6 +176,8 @@ class TableRows:
         listed = [str(value) for value in values]
         array = self._read(f"{column!r} as {listed!r}", lambda table: table.categories(column, listed))
         self._missing[column] = int((array == MISSING).sum())
+        counts = np.bincount(array[array != MISSING], minlength=len(values)).tolist()
+        self._value_counts[column] = dict(zip(map(format_value, values), counts, strict=True))
         return array
 
     def _read(self, key: str, read: Callable[["_ExactTable"], NDArray[Any]]) -> NDArray[Any]:
@@ -239,6 +279,7 @@ class _ExactTable(Table):
             shown = self._marks_in_file() if column.ambiguous_mark else set()
             self._choose_decimal(column, shown)
             values: NDArray[np.float64] = column.to_numpy(pa.float64())
+            values = self._in_study_unit(name, column, values)
             is_infinite = np.isinf(values)
             if is_infinite.any():
                 row = int(is_infinite.argmax())
