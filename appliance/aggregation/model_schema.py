@@ -27,6 +27,7 @@ class Schema(Struct, frozen=True, omit_defaults=True):
         numbers: the numeric features.
         categories: the categorical features, each with its values or its number of hash buckets.
         unlisted_buckets: the number of codes for the values that a category's list lacks.
+        units: the unit of each column for which the study states one.
         derived: the definition of each feature or label that the study derives from other columns.
     """
 
@@ -35,6 +36,7 @@ class Schema(Struct, frozen=True, omit_defaults=True):
     categories: dict[str, tuple[str, ...] | int] = {}
     classes: tuple[str, ...] = ()
     unlisted_buckets: int = 1
+    units: dict[str, str] = {}
     derived: dict[str, str] = {}
 
     def to_metadata(self) -> Metadata:
@@ -100,6 +102,17 @@ def _differences(model: Schema, study: Schema) -> Iterator[str]:
         else:
             remedy = f"set unlisted_buckets = {model.unlisted_buckets}"
         yield f"the model and the study encode unlisted category values differently; {remedy}"
+
+    if are_tabular:
+        yield from _unit_differences(model, study)
+
+
+def _unit_differences(model: Schema, study: Schema) -> Iterator[str]:
+    """Yield a message for each unit of the model that the study does not state: the sites would not convert to it."""
+    study_units = {_fold_name(column): unit for column, unit in study.units.items()}
+    for column, unit in model.units.items():
+        if study_units.get(_fold_name(column)) != unit:
+            yield f'the model has {column} in {unit}, so the study must state expect.{column}.unit = "{unit}"'
 
     if are_tabular:
         for name in {**model.derived, **study.derived}:

@@ -68,6 +68,9 @@ def format_validation_error(
             return f"{path}: has {count} entries; at most {limit} are allowed"
         return f"{path}: has {count} entries; at least {limit} are needed"
 
+    if re.fullmatch(r"data\..+\.(scale|offset)\.[^.]+", path) and problem.startswith("Expected `object`"):
+        return f"{path}: must name the study's unit to which it converts, as in {parts[-2]}.weight.kg = 0.4536"
+
     return f"{path}: {_reword(problem)}"
 
 

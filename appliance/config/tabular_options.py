@@ -14,6 +14,7 @@ from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.cohort_options import CohortOptions, derived_errors, describe_derived, parse_cohort
+from appliance.protocol.expectations import Expectation, expectation_errors
 from appliance.protocol.settings import Section
 from appliance.protocol.tree_settings import TreeSettings
 from appliance.tables.value_matching import listed_keys, normalize_value
@@ -95,6 +96,7 @@ class Options(Section, frozen=True):
         calibrate: whether a network's prediction interval is calibrated on the validation rows.
         optional: feature columns that a site's table may lack. All their values are then missing.
         reader: the version of the rules for reading tables. If unset, the rules of release 0.3 apply.
+        expect: the unit and the range of numeric columns. A value outside its range is missing.
         where, derived: the conditions on the study's rows, and its derived columns, as in an analysis; see ``cohort``.
     """
 
@@ -116,6 +118,7 @@ class Options(Section, frozen=True):
     calibrate: bool | UnsetType = UNSET
     optional: tuple[str, ...] | UnsetType = UNSET
     reader: Literal[2] | UnsetType = UNSET
+    expect: dict[str, Expectation] | UnsetType = UNSET
     where: dict[str, Any] | UnsetType = UNSET
     derived: dict[str, Any] | UnsetType = UNSET
 
@@ -185,12 +188,15 @@ class Options(Section, frozen=True):
         if has_lists and self.unlisted_buckets:
             unlisted = self.unlisted_buckets
 
+        expectations = self.expect or {}
+        units = {name: expected.unit for name, expected in sorted(expectations.items()) if expected.unit}
         return Schema(
             label=self.label,
             numbers=self.numbers,
             categories=categories,
             classes=tuple(self.classes),
             unlisted_buckets=unlisted,
+            units=units,
         )
 
     @property
@@ -206,7 +212,7 @@ class Options(Section, frozen=True):
     @property
     def protocol_4_keys(self) -> list[str]:
         """The options in use that the trainers of version 0.4 can't read."""
-        added_options: dict[str, object] = {"where": self.where, "derived": self.derived}
+        added_options: dict[str, object] = {"expect": self.expect, "where": self.where, "derived": self.derived}
         if self.split:
             added_options["split.columns"] = self.split.columns
             added_options["split.fallback"] = self.split.fallback
@@ -276,7 +282,18 @@ def parse_options(options: Mapping[str, object]) -> Options:
     if unknown := optional - features:
         column = escape_unprintable(min(unknown))
         raise OperatorError(f"task.options.optional: {column} is not a feature column")
+
+    _validate_expectations(parsed)
     return parsed
+
+
+def _validate_expectations(options: Options) -> None:
+    numbers = set(options.typed_numbers)
+    if not options.classes:
+        numbers.add(options.label)
+
+    if problem := next(expectation_errors(options.expect or {}, numbers), ""):
+        raise OperatorError(f"task.options.{problem}")
 
 
 def _validate_cohort(options: Options) -> None:
@@ -390,6 +407,15 @@ def find_privacy_conflict(options: Options) -> str:
             "task.options.range: regression with privacy.epsilon needs both bounds of the target, "
             "such as range = [0, 100000]; choose them without looking at the data"
         )
+
+    # Rows without a label are left out, and the number of rows gets no noise.
+    expectations = options.expect or {}
+    for name in [options.label]:
+        if name in expectations and expectations[name].has_range:
+            return (
+                f"task.options.expect.{escape_unprintable(name)}: with privacy.epsilon, a range can't decide which "
+                "rows have a label; remove from and to"
+            )
 
     split = options.split
     if split and split.may_use_columns and not split.copies:

@@ -103,6 +103,7 @@ DERIVED = {"task.options.numbers": ["b", "c"], "task.options.derived": {"c": {"o
 TABULAR_CHANGES = [
     Change("task.options.numbers", ["a"]),
     Change("task.options.categories", {"ward": ["p", "q"]}),
+    Change("task.options.expect", {"a": {"from": 0}}),
     Change("task.options.hidden", [8]),
     Change("task.options.held_out", 0.4),
     Change("task.options.class_weights", [1, 5]),
@@ -137,6 +138,7 @@ IMAGE_CHANGES = [
 STATISTICS_CHANGES = [
     Change("task.options.analyses", [{"method": "count"}]),
     Change("task.options.numbers", ["b"]),
+    Change("task.options.expect", {"a": {"from": 0}}),
     Change("task.options.categories", {"y": ["no", "yes"]}),
     Change("task.options.where", {"a": {"from": 0}}),
     Change("task.options.derived", {"tens": {"of": "a", "per": 10}}),

@@ -23,6 +23,7 @@ from appliance.config.exported_model import converted_metadata
 from appliance.config.initial_schema import model_schema
 from appliance.config.tabular_options import parse_options
 from appliance.config.task_types.registry import task_type
+from appliance.protocol.expectations import describe_expectations
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 
@@ -74,6 +75,9 @@ class Export:
     def convert(self, *, complete: bool, adapter_config: Path | None) -> bytes | dict[str, bytes]:
         """Return the file, or a directory's files by name."""
         task_type(self.study.task).validate_export(self.study, self.form)
+        if self._expected_inputs:
+            self.notes.append(self._expected_inputs)
+
         if self.own and self._is_regression:
             raise OperatorError("a regression has no personalized model; remove --own")
         if self.form in PROGRAM_FORMATS:
@@ -223,6 +227,20 @@ class Export:
         return export_onnx(task, predictor, files)
 
     @property
+    def _expected_inputs(self) -> str:
+        """The note on the study's units and ranges; empty if it states none."""
+        if not task_type(self.study.task).has_feature_columns:
+            return ""
+        expectations = parse_options(self.study.task.options).expect
+        if not expectations:
+            return ""
+
+        return (
+            f"The model expects {describe_expectations(expectations)}. The file converts no unit and applies no "
+            "range: pass a value outside its range as missing, as p2pfl_node.read_features does."
+        )
+
+    @property
     def _is_regression(self) -> bool:
         schema = self._schema
         if not schema:
@@ -270,6 +288,8 @@ class Export:
         }
         if self._schema:
             metadata["schema"] = self._schema
+        if self._expected_inputs:
+            metadata["expect"] = self._expected_inputs
         metadata.update(extra)
         if self.own:
             metadata["warning"] = _LOCAL_MODEL_WARNING

@@ -74,7 +74,7 @@ class Tabular(TaskType):
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
-        rules |= option_keys("label", "classes", "numbers", "categories", "optional", "reader")
+        rules |= option_keys("label", "classes", "numbers", "categories", "optional", "reader", "expect")
         rules |= option_keys("model", "held_out", "split", "class_weights", "range", "where")
         rules["task.options.derived"] = (_NEEDS_USE,)
         rules["task.options.unlisted_buckets"] = (_NEEDS_LIST,)

@@ -167,6 +167,7 @@ def format_report(table: Table, options: Options) -> list[str]:
     omitted = len(lines) - _MAX_LINES
     if omitted > 1:
         lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
+    lines += table.mapping.describe_units()
     return [*map(warning_line, table.warnings), *lines]
 
 
