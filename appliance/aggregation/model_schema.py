@@ -104,6 +104,13 @@ def _differences(model: Schema, study: Schema) -> Iterator[str]:
         yield f"the model and the study encode unlisted category values differently; {remedy}"
 
     if are_tabular:
+        for name in {**model.derived, **study.derived}:
+            in_model = model.derived.get(name, "a column of the table")
+            in_study = study.derived.get(name, "a column of the table")
+            if key(in_model) != key(in_study):
+                yield f"the model's {name} is {in_model}, but the study's is {in_study}; change task.options.derived"
+
+    if are_tabular:
         yield from _unit_differences(model, study)
 
 
@@ -113,13 +120,6 @@ def _unit_differences(model: Schema, study: Schema) -> Iterator[str]:
     for column, unit in model.units.items():
         if study_units.get(_fold_name(column)) != unit:
             yield f'the model has {column} in {unit}, so the study must state expect.{column}.unit = "{unit}"'
-
-    if are_tabular:
-        for name in {**model.derived, **study.derived}:
-            in_model = model.derived.get(name, "a column of the table")
-            in_study = study.derived.get(name, "a column of the table")
-            if key(in_model) != key(in_study):
-                yield f"the model's {name} is {in_model}, but the study's is {in_study}; change task.options.derived"
 
 
 def _fold_name(name: str) -> str:
