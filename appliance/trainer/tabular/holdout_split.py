@@ -6,11 +6,8 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.tables.cell_hashes import GOLDEN_GAMMA, Hashes, splitmix64, text_hash
 from appliance.trainer.evaluation.sample_keys import earlier_copies
-
-_GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)
-_MIX_MULTIPLIER_1 = np.uint64(0xBF58476D1CE4E5B9)
-_MIX_MULTIPLIER_2 = np.uint64(0x94D049BB133111EB)
 
 
 def validation_mask(
@@ -36,6 +33,12 @@ def validation_mask(
         mask[scores.argmin()] = True
         mask[scores.argmax()] = False
     return mask
+
+
+def hash_mask(hashes: Hashes, copy_numbers: NDArray[np.int64], fraction: float, seed: int) -> NDArray[np.bool_]:
+    """Return a mask of the validation rows, in which a row's side depends only on its hash and its copy number."""
+    salt = np.uint64(text_hash(f"held out {seed}"))
+    return _numbered_scores(hashes ^ salt, copy_numbers) < fraction
 
 
 def group_mask(names: Sequence[str], groups: NDArray[np.int64], fraction: float, seed: int) -> NDArray[np.bool_]:
@@ -91,14 +94,10 @@ def _row_scores(rows: NDArray[np.float32], labels: NDArray[np.unsignedinteger], 
     hashes = np.einsum("ij,j->i", words, factors[1:], dtype=np.uint64, casting="unsafe")
     hashes = hashes + labels * factors[0]
 
-    copy_numbers = earlier_copies(hashes).astype(np.uint64)
-    numbered_hashes = _splitmix64(hashes) + _GOLDEN_GAMMA * copy_numbers
-    return _splitmix64(numbered_hashes) / 2.0**64
+    return _numbered_scores(hashes, earlier_copies(hashes))
 
 
-def _splitmix64(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Apply the SplitMix64 mixing function (Steele, Lea and Flood 2014), so that each bit depends on all input bits."""
-    values = values + _GOLDEN_GAMMA
-    values = (values ^ (values >> np.uint64(30))) * _MIX_MULTIPLIER_1
-    values = (values ^ (values >> np.uint64(27))) * _MIX_MULTIPLIER_2
-    return values ^ (values >> np.uint64(31))
+def _numbered_scores(hashes: Hashes, copy_numbers: NDArray[np.int64]) -> NDArray[np.float64]:
+    """Return a pseudorandom number in [0, 1] for each pair of a hash and a copy number."""
+    numbered_hashes = splitmix64(hashes) + GOLDEN_GAMMA * copy_numbers.astype(np.uint64)
+    return splitmix64(numbered_hashes) / 2.0**64

@@ -1,0 +1,63 @@
+"""Counts the rows of a table that repeat an earlier row. The result stays at the site."""
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Literal
+
+import numpy as np
+
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.tables.equal_rows import are_equal_by_chance, combine_codes, encode_cells
+from appliance.tables.row_identity import identifying_codes
+from appliance.tables.table import Table
+
+MAX_DISTINCT_SHARE = 0.5
+"""In a table with few distinct rows, at most this share of the rows is distinct."""
+
+
+@dataclass(frozen=True, slots=True)
+class Copies:
+    """The copies in one table.
+
+    Attributes:
+        count: the number of rows that equal an earlier row.
+        are_expected: whether the columns have so few values that different people have equal rows.
+        rule: the value of ``split.copies`` that suits the table.
+        warnings: what the site is told; empty if there are no copies, or if they are expected.
+    """
+
+    count: int = 0
+    are_expected: bool = False
+    rule: Literal["together", "separate"] = "together"
+    warnings: list[str] = field(default_factory=list)
+
+
+def count_copies(table: Table, columns: Collection[str] | None = None) -> Copies:
+    """Compare the rows in some study columns; by default, in all except row numbers and export dates."""
+    if columns is None:
+        codes = identifying_codes(table)
+    else:
+        names = list(table.find_columns(columns).values())
+        codes = {name: encode_cells(column) for name, column in table.raw_columns(names)}
+    if not codes:
+        return Copies()
+
+    rows = table.filled_rows()
+    compared = [column[rows] for column in codes.values()]
+    _, originals = np.unique(combine_codes(compared), return_index=True)
+    copies = np.delete(rows, originals)
+    if not len(copies):
+        return Copies()
+
+    if are_equal_by_chance(compared):
+        has_few_rows = len(originals) <= MAX_DISTINCT_SHARE * len(rows)
+        return Copies(count=len(copies), are_expected=True, rule="separate" if has_few_rows else "together")
+
+    text = f"{len(copies)} of {len(rows)} rows are copies of other rows"
+    if ignored := [name for name in table.names if name not in codes]:
+        text += f", apart from {escape_unprintable(', '.join(ignored))[:100]}"
+    warning = (
+        f"{text}; the first is {table.location(int(copies[0]))}. Each copy counts as a case. "
+        "If an export ran twice, or a join or several snapshots repeat rows, export the table again"
+    )
+    return Copies(count=len(copies), warnings=[warning])
