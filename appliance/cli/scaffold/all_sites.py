@@ -12,15 +12,15 @@ _THIS_SITE = 0
 """The index of this site's table."""
 
 
-def infer_columns(tables: Sequence[Table], label: str, *, is_complete: bool, has_protocol_3: bool) -> list[Column]:
-    """Infer all columns but the label.
+def infer_columns(tables: Sequence[Table], *, is_complete: bool, has_protocol_3: bool) -> list[Column]:
+    """Infer all columns, including the label.
 
     This site's table is the first of ``tables``. ``is_complete`` says that they include the table of every site.
     """
     versions_by_name = dict[str, list[Column]]()
     unnamed = list[Column]()
     for index, table in enumerate(tables):
-        for column in _infer_table_columns(table, label):
+        for column in _infer_table_columns(table):
             if column.kind != Kind.BAD_NAME:
                 versions = versions_by_name.setdefault(normalize_value(column.name), [])
                 versions.append(replace(column, table=index))
@@ -40,9 +40,8 @@ def infer_columns(tables: Sequence[Table], label: str, *, is_complete: bool, has
     return columns + unnamed
 
 
-def _infer_table_columns(table: Table, label: str) -> list[Column]:
-    names = [name for name in table.names if name != table.column_name_in_file(label)]
-    readable = [infer_column(table, name, table.mapping.name_in_study(name)) for name in names]
+def _infer_table_columns(table: Table) -> list[Column]:
+    readable = [infer_column(table, name, table.mapping.name_in_study(name)) for name in table.names]
     unreadable = [Column(name=name, kind=Kind.UNREADABLE) for name in table.unreadable]
     return readable + unreadable
 
@@ -60,7 +59,7 @@ def _merge(versions: Sequence[Column], tables: Sequence[Table], *, is_complete: 
         if column.kind == Kind.CONSTANT:
             kinds.add(kind_elsewhere(tables[column.table], column.name))
     kinds.discard(Kind.CONSTANT)
-    return replace(merged, is_mixed=len(kinds) > 1)
+    return replace(merged, is_mixed=len(kinds) > 1 and not merged.has_codes)
 
 
 def _deciding_column(versions: Sequence[Column]) -> Column:
@@ -69,7 +68,13 @@ def _deciding_column(versions: Sequence[Column]) -> Column:
     kinds = {column.kind for column in versions}
     has_few_values = all(column.distinct <= _MAX_MERGED_VALUES for column in versions)
 
-    if Kind.UNREADABLE in kinds:
+    with_codes = [column for column in versions if column.has_codes]
+    if with_codes:
+        return with_codes[0]
+
+    if Kind.ROW_NUMBER in kinds:  # a site that has filtered its rows has gaps in them
+        kind = Kind.ROW_NUMBER
+    elif Kind.UNREADABLE in kinds:
         kind = Kind.UNREADABLE
     elif kinds == {Kind.NUMBER, Kind.CATEGORY} and has_few_values:
         kind = Kind.CATEGORY  # such as the stages 1 and 2 in one table, and 2a in another

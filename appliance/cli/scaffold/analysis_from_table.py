@@ -25,7 +25,8 @@ from appliance.cli.scaffold.columns import (
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.from_code import render_plugin
-from appliance.cli.scaffold.from_table import format_columns, group_column
+from appliance.cli.scaffold.from_table import format_columns
+from appliance.cli.scaffold.group_column import find_group, repeats
 from appliance.cli.scaffold.label import find_positive, infer_label
 from appliance.cli.scaffold.questions import ask_categories, ask_event, find_event, find_value
 from appliance.cli.scaffold.study_text import Target, comment, pair, render_analysis
@@ -165,7 +166,7 @@ class _Columns:
             if self.table.summary(file_name).minimum is None:
                 continue
             column = self.infer(file_name)
-            if column.kind != Kind.IDENTIFIER:
+            if column.kind not in {Kind.IDENTIFIER, Kind.ROW_NUMBER, Kind.EXPORT_DATE}:
                 return column
         return None
 
@@ -437,6 +438,10 @@ def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Ta
     named = [column.name for column in (outcome, time, *terms) if column]
     _require_distinct(named)
     others = columns.remaining_columns(named)
+    group = find_group(columns.table, [*others, *terms])
+    if group and group in others:
+        others[others.index(group)] = dataclasses.replace(group, kind=Kind.IDENTIFIER)
+
     left_out = []
     if not terms:
         usable = [column for column in others if _is_usable(column)]
@@ -461,7 +466,7 @@ def draft_statistics(name: str, data: Data, choices: AnalysisChoices, target: Ta
     columns.warn_of_doubtful_values(categories)
     columns.report += _report(analyses, terms, by, choices)
     columns.report += [("left out", text) for text in left_out]
-    if group := group_column(others):
+    if group and repeats(group):
         columns.warnings.append(
             f"values of {group.name} repeat. Counts and standard errors treat each row as another person."
         )

@@ -12,11 +12,13 @@ from numpy.typing import NDArray
 from appliance.aggregation.column_statistics import MAX_COLUMNS
 from appliance.cli.jobs.job import Caller
 from appliance.cli.scaffold.all_sites import infer_columns
-from appliance.cli.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind, is_person_key
+from appliance.cli.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.draft_job import DraftJob
+from appliance.cli.scaffold.feature_choice import FeatureChoices, choose_features
 from appliance.cli.scaffold.label import Label, infer_label
 from appliance.cli.scaffold.leakage import leaks_label
+from appliance.cli.scaffold.split_choice import SplitChoices, SplitDraft, draft_split
 from appliance.cli.scaffold.study_text import Target, comment, pair, render
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import MAX_TARGET
@@ -40,7 +42,6 @@ _BINARY = 2
 _NUMERIC = (Kind.NUMBER, Kind.DATE, Kind.UNTYPED)
 _CATEGORICAL = (Kind.CATEGORY, Kind.UNTYPED)
 _SMALL_TABLE_ROWS = 100
-_NEARLY_ALL = 0.95
 _NO_CODE = -1
 _TRAINING_BY_ROWS = (
     (1000, Training(learning_rate=0.002, epochs=5, batch_size=32)),
@@ -67,6 +68,8 @@ class TableChoices:
     is_regression: bool | None = None
     hash_categories: bool = False
     has_trees: bool = False
+    features: FeatureChoices = dataclasses.field(default_factory=FeatureChoices)
+    split: SplitChoices = dataclasses.field(default_factory=SplitChoices)
 
 
 class TableDraftJob(DraftJob, frozen=True):
@@ -99,10 +102,12 @@ def draft_from_table(
     known_sites = max(len(tables), data.shards)
     expected_sites = max(target.members, 2)  # a single node drafts for larger clusters
     is_complete = known_sites >= expected_sites
-    columns = infer_columns(tables, label_name, is_complete=is_complete, has_protocol_3=target.has_protocol_3)
+    columns = infer_columns(tables, is_complete=is_complete, has_protocol_3=target.has_protocol_3)
+    split = draft_split(tables, columns, label_name, choices.split, target)
+    columns = choose_features(tables, split.mark_group(columns), label_name, choices.features)
     if choices.hash_categories:
         columns = [dataclasses.replace(column, values=[]) for column in columns]
-    columns = _fit_size_limit(columns, label, has_trees=has_trees)
+    columns = _fit_size_limit(columns, label, split, has_trees=has_trees)
 
     features = _select(columns, *FEATURE_KINDS)
     if not features:
@@ -113,17 +118,23 @@ def draft_from_table(
     leaks = _find_leaks(tables, features, label)
 
     rows = table.num_rows // data.shards
-    task = _render_task(label, columns, leaks, rows, target, has_trees=has_trees)
+    task = _render_task(label, columns, leaks, rows, target, has_trees=has_trees) + split.render()
     training = None if has_trees else _choose_training(rows)
     watch = _choose_metric(label, has_trees=has_trees)
     text = render(name, task, training, watch, target)
 
-    report = [*_report(tables, label, columns), ("model", _describe_model(target, has_trees=has_trees))]
+    report = [
+        *_report(tables, label, columns),
+        ("split", split.description),
+        ("model", _describe_model(target, has_trees=has_trees)),
+    ]
+    _dismiss_number_warnings(tables, columns)
     warnings = [
         *_table_warnings(table, other_tables),
         *read_warnings,
         *_spelling_warnings(table, label, features),
         *_warnings(label, columns, leaks, target),
+        *split.warnings,
     ]
     return Draft(text=text, report=report, warnings=warnings, copied=_copied_values(label, features, choices))
 
@@ -233,10 +244,10 @@ def _encoded_size(column: Column, *, has_trees: bool) -> int:
     return sum(len(msgspec.msgpack.encode(entry)) for entry in entries)
 
 
-def _fit_size_limit(columns: Sequence[Column], label: Label, *, has_trees: bool) -> list[Column]:
+def _fit_size_limit(columns: Sequence[Column], label: Label, split: SplitDraft, *, has_trees: bool) -> list[Column]:
     """Hash the longest lists of values, and then leave out the last columns, until the study is small enough."""
-    encoded_label = msgspec.msgpack.encode([label.name, label.classes])
-    budget = _MAX_OPTIONS_BYTES - len(encoded_label)
+    other_options = msgspec.msgpack.encode([label.name, label.classes, split.keys])
+    budget = _MAX_OPTIONS_BYTES - len(other_options)
     fitted = [*columns]
     sizes = [_encoded_size(column, has_trees=has_trees) for column in columns]
 
@@ -323,16 +334,6 @@ def _read_feature(table: Table, column: Column) -> NDArray[Any]:
     return np.where(is_value_missing[indices], _NO_CODE, indices)
 
 
-def group_column(columns: Sequence[Column]) -> Column | None:
-    """Return an identifier whose values repeat, such as a patient's ID in a table of visits; None if there is none.
-
-    Of several identifiers, a person's key is preferred, and then the identifier with most distinct values.
-    """
-    identifiers = _select(columns, Kind.IDENTIFIER)
-    repeated = [column for column in identifiers if column.distinct < _NEARLY_ALL * column.present]
-    return max(repeated, key=lambda column: (is_person_key(column.name), column.distinct), default=None)
-
-
 def _render_task(
     label: Label, columns: Sequence[Column], leaks: Sequence[Column], rows: int, target: Target, *, has_trees: bool
 ) -> str:
@@ -348,9 +349,6 @@ def _render_task(
     # A site needs ten validation rows to report metrics.
     validation_fraction = 0.3 if rows < _SMALL_TABLE_ROWS else 0.2
     parts.append(pair("held_out", validation_fraction, "the fraction of rows for validation"))
-    group = group_column(columns)
-    if group and target.has_protocol_2:
-        parts.append(pair("split", {"group": group.name}, "keeps a group's rows together", is_active=False))
 
     if leaks:
         names = ", ".join(column.name for column in leaks)
@@ -449,6 +447,15 @@ def _report(tables: Sequence[Table], label: Label, columns: Sequence[Column]) ->
         yield "left out", f"{format_columns(left_out)} ({kind})"
 
 
+def _dismiss_number_warnings(tables: Sequence[Table], columns: Sequence[Column]) -> None:
+    """Drop the warnings that a cell is no number, for the columns that the study does not read as numbers."""
+    names = {column.name for column in columns if column.has_codes or column.kind in {Kind.EXCLUDED, Kind.IDENTIFIER}}
+    for table in tables:
+        for file_name in table.names:
+            if table.mapping.name_in_study(file_name) in names and not table.has_ambiguous_encoding(file_name):
+                table.dismiss_warnings(file_name)
+
+
 def _table_warnings(table: Table, other_tables: Sequence[Table]) -> Iterator[str]:
     yield from table.warnings
     for other in other_tables:
@@ -483,7 +490,10 @@ def _mapping_warnings(features: Sequence[Column]) -> Iterator[str]:
 
 def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], target: Target) -> Iterator[str]:
     if unreadable := _select(columns, Kind.UNREADABLE):
-        yield f"the study does not use {format_columns(unreadable)}. Correct the table, and repeat this with --force."
+        yield (
+            f"the study does not use {format_columns(unreadable)}. Correct the table or map its placeholders in "
+            "node.toml, and repeat this with --force. For a column of codes, add --category COLUMN."
+        )
     yield from label.warnings
     yield from _mapping_warnings(_select(columns, *FEATURE_KINDS))
 
@@ -497,22 +507,12 @@ def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], 
     for column in leaks:
         yield (
             f"{column.name} alone predicts {label.name} almost perfectly. If it is known only after the outcome "
-            "(label leakage), remove it from the file."
-        )
-
-    if group := group_column(columns):
-        if target.has_protocol_2:
-            remedy = "uncomment split in the file"
-        else:
-            remedy = "a split by group needs protocol 2"
-        yield (
-            f"values of {group.name} repeat. If its rows are in both the training and the validation set, the "
-            f"metrics are too optimistic: {remedy}."
+            "(label leakage), leave it out with --exclude."
         )
 
     if overflow := _select(columns, Kind.OVERFLOW):
         max_study_kib = MAX_STUDY_BYTES // 1024
         yield (
             f"the last {len(overflow)} columns are left out: a study holds {max_study_kib} KiB and "
-            f"{MAX_COLUMNS} numeric columns. Choose the columns in the file, or shorten their names."
+            f"{MAX_COLUMNS} numeric columns. Choose the columns with --feature or --exclude, or shorten their names."
         )

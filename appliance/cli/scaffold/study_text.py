@@ -11,7 +11,12 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.template import Value, format_key, format_value
 from appliance.protocol.settings import MIN_UPDATES, Training
-from appliance.protocol.versioning import PROTOCOL_VERSION, SCHEMA_VERSION, TABULAR_MODELS_VERSION
+from appliance.protocol.versioning import (
+    DATASET_RULES_VERSION,
+    PROTOCOL_VERSION,
+    SCHEMA_VERSION,
+    TABULAR_MODELS_VERSION,
+)
 
 _WIDTH = 80
 _COMMENT_COLUMN = 26
@@ -45,6 +50,10 @@ class Target:
     @property
     def has_protocol_3(self) -> bool:
         return self.protocol >= TABULAR_MODELS_VERSION
+
+    @property
+    def has_protocol_4(self) -> bool:
+        return self.protocol >= DATASET_RULES_VERSION
 
 
 def comment(text: str) -> str:

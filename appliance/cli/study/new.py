@@ -45,6 +45,8 @@ _ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
 """The values of --template and --task with which a dataset of images gives the classes."""
 _STATISTICS_OPTIONS = ("time", "terms", "event", "references", "as_categories", "as_numbers")
+_FEATURE_OPTIONS = ("features", "excluded", "as_categories", "as_numbers")
+_SPLIT_OPTIONS = ("group", "time", "no_group")
 _MAX_SHOWN_VALUES = 20
 
 
@@ -56,6 +58,7 @@ class _Options:
         source: the study file that --from names.
         datasets: the values of --data: first this site's data, and then other sites' data.
         for_statistics, for_images: the values of ``_STATISTICS_OPTIONS`` and ``_IMAGE_OPTIONS``, by name.
+        for_features, for_split: the values of ``_FEATURE_OPTIONS`` and ``_SPLIT_OPTIONS``, by name.
         is_interactive: whether the command may ask the user questions.
     """
 
@@ -74,6 +77,8 @@ class _Options:
     code: CodeOptions
     for_statistics: Mapping[str, Any]
     for_images: Mapping[str, Any]
+    for_features: Mapping[str, Any]
+    for_split: Mapping[str, Any]
     is_interactive: bool
 
     @classmethod
@@ -99,6 +104,8 @@ class _Options:
             code=CodeOptions.parse(values, has_code=has_code),
             for_statistics={key: values[key] for key in _STATISTICS_OPTIONS},
             for_images={key: values[key] for key in _IMAGE_OPTIONS},
+            for_features={key: values[key] for key in _FEATURE_OPTIONS},
+            for_split={key: values[key] for key in _SPLIT_OPTIONS},
             is_interactive=not values["yes"] and sys.stdin.isatty(),
         )
 
@@ -106,6 +113,10 @@ class _Options:
     def own_data(self) -> str | None:
         """The value of --data that names this site's data; None without --data."""
         return self.datasets[0] if self.datasets else None
+
+    @property
+    def is_tabular_model(self) -> bool:
+        return self.label is not None and self.template is None
 
     @property
     def allows_images(self) -> bool:
@@ -129,14 +140,22 @@ class _Options:
     type=click.Choice([*TEMPLATES, *_ANALYSIS_TEMPLATES]),
     help="Also write code: a task, a script, LoRA, or an analysis. statistics needs none.",
 )
-@click.option("--time", metavar="COLUMN", help="Statistics: the follow-up time, for survival curves and Cox.")
+@click.option("--feature", "features", metavar="COLUMN", multiple=True, help="Repeat for each.  [default: all usable]")
+@click.option("--exclude", "excluded", metavar="COLUMN", multiple=True, help="Don't use this column as a feature.")
+@click.option(
+    "--group",
+    metavar="COLUMN|REGEX",
+    help="Split by the patient in this column; for images, by what this finds in the relative path.",
+)
+@click.option("--no-group", is_flag=True, help="Don't split a table by a recognized identifier.")
+@click.option("--time", metavar="COLUMN", help="Validate on the latest rows. Statistics: the follow-up time.")
 @click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
 @click.option("--event", metavar="VALUE", help="Statistics: the label's value that is the event.")
 @click.option(
     "--reference", "references", metavar="COLUMN=VALUE", multiple=True, help="Statistics: a term's reference."
 )
-@click.option("--category", "as_categories", metavar="COLUMN", multiple=True, help="Statistics: a term that has codes.")
-@click.option("--number", "as_numbers", metavar="COLUMN", multiple=True, help="Statistics: a term that has a slope.")
+@click.option("--category", "as_categories", metavar="COLUMN", multiple=True, help="A feature or term that has codes.")
+@click.option("--number", "as_numbers", metavar="COLUMN", multiple=True, help="A feature or term that is a number.")
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
 @click.option("--from", "source", metavar="FILE", type=FILE, help="Copy a study file, and pin the code as it is now.")
 @code_options
@@ -161,7 +180,6 @@ class _Options:
     metavar="PIXELS",
     help="Images: resize to this height and width.  [default: 224; 64 in a PyTorch template]",
 )
-@click.option("--group", metavar="REGEX", help="Images: split by the patient that this finds in the relative path.")
 @click.option("--yes", "-y", is_flag=True, help="Copy values from the data, or code, without asking.")
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
 def new(*, file: Path, name: str, **values: Any) -> None:
@@ -170,6 +188,8 @@ def new(*, file: Path, name: str, **values: Any) -> None:
     With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
     that init got for nodes on this machine. The study suits the cluster of the node's
     configuration; without one, a new cluster of at least three sites. Nothing is sent.
+
+    All studies of one table validate on the same rows, whatever their label and features.
 
     For images, the classes are the subdirectories of this site's directory, and of the others that init got.
 
@@ -264,7 +284,9 @@ class _Drafter:
 
     def _from_table(self, label: str) -> tuple[Draft, list[Data]]:
         """Return the draft of a tabular model, and the other sites' tables."""
-        from appliance.cli.scaffold.from_table import TableChoices, TableDraftJob  # noqa: PLC0415 - needs PyArrow
+        from appliance.cli.scaffold.feature_choice import FeatureChoices  # noqa: PLC0415 - needs PyArrow
+        from appliance.cli.scaffold.from_table import TableChoices, TableDraftJob  # noqa: PLC0415
+        from appliance.cli.scaffold.split_choice import SplitChoices  # noqa: PLC0415
 
         dataset, table = self._find_own_table()
         others = self._find_other_data(dataset, table)
@@ -275,6 +297,8 @@ class _Drafter:
             is_regression=self.options.is_regression,
             hash_categories=self.options.hash_categories,
             has_trees=self.options.model == "trees",
+            features=FeatureChoices(**self.options.for_features),
+            split=SplitChoices(**self.options.for_split),
         )
         job = TableDraftJob(name=self.name, datasets=[table, *others], target=self._target(dataset), choices=choices)
         return _run_draft_job(job, self.site), others
@@ -393,17 +417,30 @@ def _validate_options(options: _Options, *, has_images: bool) -> None:
     """Raise UsageError if an option lacks another option that it needs, or two options exclude each other."""
     if not has_images:
         _validate_options_without_images(options)
+    _validate_column_options(options, has_images=has_images)
     _validate_statistics_options(options)
     if not has_images:
         _require_one_source(options)
     _validate_task_options(options)
 
 
+def _validate_column_options(options: _Options, *, has_images: bool) -> None:
+    if is_given("group") and is_given("no_group"):
+        raise click.UsageError("give only one of --group and --no-group")
+    if options.is_tabular_model:
+        return
+
+    if _is_any_given(("features", "excluded", "no_group")):
+        raise click.UsageError("--feature, --exclude and --no-group need --label, and no --template")
+    if is_given("group") and not has_images:
+        raise click.UsageError("--group needs --label and no --template, or --data images:DIR")
+    if options.template != "statistics" and _is_any_given(("time", "as_categories", "as_numbers")):
+        raise click.UsageError("--time, --category and --number need --label, or --template statistics")
+
+
 def _validate_statistics_options(options: _Options) -> None:
-    if options.template != "statistics" and _is_any_given(_STATISTICS_OPTIONS):
-        raise click.UsageError(
-            "--time, --term, --event, --reference, --category and --number need --template statistics"
-        )
+    if options.template != "statistics" and _is_any_given(("terms", "event", "references")):
+        raise click.UsageError("--term, --event and --reference need --template statistics")
     if is_given("event"):
         if options.label is None or is_given("classes"):
             raise click.UsageError("--event needs --label, and no --class")
@@ -418,17 +455,17 @@ def _validate_statistics_options(options: _Options) -> None:
 
 
 def _validate_options_without_images(options: _Options) -> None:
-    is_tabular_model = options.label is not None and not options.template
-    if len(options.datasets) > 1 and not is_tabular_model:
+    if len(options.datasets) > 1 and not options.is_tabular_model:
         raise click.UsageError("--data can be repeated only for images, or with --label and no --template")
 
     takes_classes = options.label is not None or options.template == "pytorch"
     if is_given("classes") and not takes_classes:
         raise click.UsageError("--class needs --label, images, or --template pytorch")
 
-    if options.task == IMAGE_TASK or _is_any_given(_IMAGE_OPTIONS):
+    only_for_images = [option for option in _IMAGE_OPTIONS if option not in _SPLIT_OPTIONS]
+    if options.task == IMAGE_TASK or _is_any_given(only_for_images):
         raise click.UsageError(
-            f"--task {IMAGE_TASK}, --architecture, --weights, --freeze, --size and --group are for a new study of "
+            f"--task {IMAGE_TASK}, --architecture, --weights, --freeze and --size are for a new study of "
             "images: give --data images:DIR, or the --config of a node that has images"
         )
 
@@ -450,8 +487,7 @@ def _validate_task_options(options: _Options) -> None:
     if options.label is None and _is_any_given(_TABLE_OPTIONS):
         raise click.UsageError("--regression, --classification and --hash-categories need --label")
 
-    is_tabular_model = options.label is not None and not is_given("template")
-    if is_given("model") and not is_tabular_model:
+    if is_given("model") and not options.is_tabular_model:
         raise click.UsageError("--model needs --label, and no --template")
 
     if is_given("classes") and options.is_regression:

@@ -162,7 +162,6 @@ def test_study_is_finite_and_suits_the_cluster(nodes, protocol, labels):
     make_cluster(nodes, protocol)
     run("study", "new", "s", "--label", "Y", *CONFIG)
     file = Path("s.toml")
-    file.write_text(file.read_text().replace("# split =", "split ="))
     study = load_study(file)
     assert study.rounds.last
     assert study.rounds.patience
