@@ -2,6 +2,7 @@
 
 `study new` reads only the largest site's table. The study runs unedited in a simulation, which has a cluster's noise,
 encoding, vote and early stopping. All models use the same training and validation rows, and are scored on test rows.
+LightGBM gets all columns, whatever the study uses: the tables have no identifiers.
 """
 
 import argparse
@@ -70,6 +71,21 @@ def generate_study(table, label, model):
     return load_study(table.with_name("s.toml"))
 
 
+def reference_options(drafted, files):
+    """Return task options with the study's label and split, and with all columns, whose types pandas infers."""
+    frame = pd.concat(map(pd.read_csv, files)).drop(columns=drafted["label"])
+    numbers = []
+    categories = {}
+    for name, column in frame.items():
+        values = column.dropna().astype(str)
+        is_date = values.str.match(r"\d{4}-\d\d-\d\d").all()
+        if column.dtype.kind in "if" or is_date:
+            numbers.append(name)
+        else:
+            categories[name] = sorted(set(values))
+    return {**drafted, "numbers": numbers, "categories": categories}
+
+
 def measure(name, seed, model, folder):
     """Return the losses in percent above pooled LightGBM, and each site's loss minus that of its own LightGBM."""
     files, test_files = public_tables.write(name, seed, folder)
@@ -79,11 +95,13 @@ def measure(name, seed, model, folder):
         simulation = Simulation(study, sites, folder)
         rounds = len([*simulation.run(study.rounds.last, study.aggregation)]) - 1
         best = recalibrate(simulation.best_model, simulation.evaluate(simulation.best_model))
-    tests, answers = [read_dataset(file, options, ColumnMapping(sites[0])) for file in test_files], []
+    reference = reference_options(study.task.options, files)
+    tests = [read_dataset(file, parse_options(reference), ColumnMapping(sites[0])) for file in test_files]
+    answers = []
     for file in test_files:
         predict(study.task.options, best, file, folder / "out.csv")
         answers.append(pd.read_csv(folder / "out.csv").iloc[:, -(len(options.classes) or 3) :].to_numpy())
-    tasks = [tabular(site, study.task.options, folder) for site in sites]
+    tasks = [tabular(site, reference, folder) for site in sites]
     labels, everyone = [test.labels for test in tests], fit_lightgbm(tasks)
     ours = answers if options.classes else [each[:, 0] for each in answers]
     alone = [fit_lightgbm([task])(test.features) for task, test in zip(tasks, tests, strict=True)]
@@ -95,7 +113,7 @@ def measure(name, seed, model, folder):
         "sites": [loss(y, a) - loss(y, b) for y, a, b in zip(labels, ours, alone, strict=True)],
         "rounds": rounds,
         "rollbacks": len(simulation.events.rollbacks),
-        "unused columns": pd.read_csv(files[0], nrows=0).shape[1] - 1 - tests[0].features.shape[1],
+        "unused columns": tests[0].features.shape[1] - len({*options.numbers, *options.categories}),
     }
     if not options.classes:
         _, low, high = np.concatenate(answers).T
