@@ -5,7 +5,7 @@ import unicodedata
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
@@ -25,14 +25,17 @@ class ImageOptions(Section, frozen=True):
     """The table ``task.options`` of a study of images.
 
     Attributes:
-        classes: the names of the class directories.
+        classes: the names of the class directories, or the values in a table of labels.
         architecture: the name of one of torchvision's classification models.
         weights: a safetensors file with pretrained weights, which ``task.files`` pins.
         freeze: whether only the last layer is trained.
         size: the height and width to which each image is resized.
         bit_depth: the bits in use in images of more than 8 bits; ``min-max`` stretches each to its own range.
         held_out: the fraction of a site's images used for validation.
-        group: a regular expression that finds the patient in an image's relative path.
+        group: a regular expression that finds the patient in an image's relative path, or the patients' column in a
+            table of labels.
+        label: the classes' column in a table of labels.
+        copies: with ``together``, an image's content decides its side of the split, and otherwise its path.
     """
 
     classes: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=2, max_length=MAX_CLASSES)]
@@ -44,6 +47,8 @@ class ImageOptions(Section, frozen=True):
     bit_depth: BitDepth = 16
     held_out: Annotated[float, Meta(gt=0, lt=1)] = 0.2
     group: str | None = None
+    label: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
+    copies: Literal["together", "separate"] | UnsetType = UNSET
 
 
 def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> ImageOptions:

@@ -7,6 +7,9 @@ from appliance.config.study_keys import NEEDS_TRAINING, KeyRules, option_keys
 from appliance.config.task_types.base import TaskType
 from appliance.protocol.settings import SourceName
 from appliance.protocol.study import Study
+from appliance.protocol.versioning import DATASET_RULES_VERSION
+
+_PROTOCOL_4_KEYS = ("label", "copies")
 
 
 class Images(TaskType):
@@ -23,12 +26,16 @@ class Images(TaskType):
         if options.freeze and not has_trained_weights:
             raise OperatorError("task.options.freeze: would keep a random backbone; set task.options.weights")
 
+    def protocol_features(self) -> dict[str, int]:
+        return {f"task.options.{key}": DATASET_RULES_VERSION for key in _PROTOCOL_4_KEYS if key in self.task.options}
+
     def schema(self) -> Schema:
         return Schema(classes=parse_image_options(self.task).classes)
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
         rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")
+        rules |= option_keys(*_PROTOCOL_4_KEYS)
         rules["task.options.augment"] = (NEEDS_TRAINING,)
         return rules
 

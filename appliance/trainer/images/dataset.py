@@ -3,7 +3,6 @@
 import hashlib
 import os
 import re
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,22 +20,36 @@ from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.trainer.datasets.sample_datasets import Stored
 from appliance.trainer.datasets.shards import partition
+from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
+from appliance.trainer.evaluation.sample_keys import id_keys
+from appliance.trainer.images.copies import describe_copies, read_ids
 from appliance.trainer.images.decoding import read_image, survey_images
-from appliance.trainer.images.directory import canonical, class_indices, class_names, format_examples, list_images
+from appliance.trainer.images.directory import canonical, class_indices, format_examples
+from appliance.trainer.images.label_query import LabelQuery
+from appliance.trainer.images.layout import describe_patients
+from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
 from appliance.trainer.tabular.holdout_split import group_mask
 
 Transform = Callable[[Tensor], Tensor]
-ID_TIMEOUT_S = 60.0
-_ID_BLOCKS = 32
-_ID_BLOCK_BYTES = 4096
+ID_TIMEOUT_S = 120.0
+SPLIT_ID_TIMEOUT_S = 220.0
+"""The limit if the split needs the IDs. With the survey, it stays below the time after which a task counts as hung."""
 
 
 class LabelledImage(NamedTuple):
-    """An image file. Images with the same ``group`` are on the same side of the split."""
+    """An image file.
+
+    Attributes:
+        group: its patient, whose images are on the same side of the split; empty if it has none.
+        name: its canonical relative path.
+        content_id: its ``image_id``; empty if the dataset took too long to read.
+    """
 
     path: str
     label: int
     group: str
+    name: str = ""
+    content_id: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,17 +78,17 @@ class StoredImages(Stored):
     ) -> None:
         super().__init__(_Decoder(images=images, options=options, transform=transform))
         self.images = images
-        self._ids: list[str] = []
+        self._options = options
+        self._transform = transform
+
+    def with_images(self, images: Sequence[LabelledImage]) -> "StoredImages":
+        """Return a dataset of other images, with the same options and augmentation."""
+        return StoredImages(images, self._options, self._transform)
 
     def sample_ids(self) -> list[str] | None:
-        """See ``Task.sample_ids``. None if reading them takes so long that the trainer would seem to hang."""
-        deadline = time.monotonic() + ID_TIMEOUT_S
-        unread_images = self.images[len(self._ids) :]
-        for image in unread_images:
-            if time.monotonic() > deadline:
-                return None
-            self._ids.append(image_id(image.path))
-        return self._ids
+        """See ``Task.sample_ids``. None if reading them took so long that the trainer would seem to hang."""
+        ids = [image.content_id for image in self.images]
+        return ids if all(ids) else None
 
     def digest(self) -> bytes:
         """Return a digest of the files' names, classes, sizes and modification times."""
@@ -90,22 +103,13 @@ class StoredImages(Stored):
         return hasher.digest()
 
 
-def image_id(path: str) -> str:
-    """Identify a file under any name, by its size and evenly spaced blocks. Reading all of it would be slow."""
-    if not os.path.isfile(path):  # opening a pipe would block
-        return path
+class ImageDatasets(NamedTuple):
+    """A site's shard. ``identity`` is None if the images took too long to identify."""
 
-    try:
-        with open(path, "rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            stride = max(_ID_BLOCK_BYTES, size // _ID_BLOCKS)
-            starts = range(0, size, stride)
-            blocks = b"".join(os.pread(file.fileno(), _ID_BLOCK_BYTES, start) for start in starts)
-    except OSError:
-        return path  # decoding reports it
-
-    digest = hashlib.sha256(blocks).hexdigest()
-    return f"{size} {digest}"
+    training: StoredImages
+    validation: StoredImages
+    notes: list[str]
+    identity: SampleIdentity | None
 
 
 def read_images(
@@ -116,112 +120,215 @@ def read_images(
     Args:
         classes: the study's classes. Subdirectories are matched with them by name.
         transform: augments a training image, float32 [3, size, size] from 0 to 1.
-        options: ``size``, ``bit_depth``, ``held_out`` and ``group``, as for the built-in task.
+        options: ``size``, ``bit_depth``, ``held_out``, ``group``, ``label`` and ``copies``, as for the built-in task.
 
     Raises:
         OperatorError: an option, the directory or an image is unusable.
     """
     settings = TaskSettings(options={**options, "classes": classes})
-    return load_datasets(data, parse_image_options(settings), transform)
+    datasets = load_datasets(data, parse_image_options(settings), transform)
+    return datasets.training, datasets.validation, datasets.notes
 
 
 def load_datasets(
     data: Data, options: ImageOptions, transform: Transform | None, mode: ReadMode = ReadMode.INFERRED
-) -> tuple[StoredImages, StoredImages, list[str]]:
-    """Return the training set, the validation set and the notes of this site's shard. Raises OperatorError.
+) -> ImageDatasets:
+    """Return this site's shard. Raises OperatorError.
 
     In private training an unusable image gives only a warning, because an error would reveal the image.
     """
     if data.path is None:
         raise OperatorError('data: path is missing; set source = "images", and path to the directory')
 
-    training, notes = _list_labelled(data.path, data, options, mode)
-    if data.held_out is None:
-        training, validation = _split_by_group(training, options, mode, data.seed)
-    else:
-        validation, validation_notes = _list_labelled(data.held_out, data, options, mode)
-        notes += validation_notes
-        if options.group:
-            _require_separate_groups(training, validation, data)
-    _require_enough_images(len(training), len(validation), data, options)
+    is_private = mode is not ReadMode.INFERRED
+    query = LabelQuery(classes=options.classes, label=options.label or None, group=options.group, is_private=is_private)
+    listings = list_dataset(data, query)
+    notes: list[str] = []
+    all_training, all_validation = _split(listings, data, options, mode, notes)
+    _require_enough_images(len(all_training), data)
 
     if mode is ReadMode.PRIVATE and data.shards > 1:
         notes.append(warning_line("one image can move others between shards, so privacy.epsilon does not hold"))
-    labels = np.array([image.label for image in training])
+    labels = np.array([image.label for image in all_training])
     shards = partition(labels, data.shards, data.alpha, data.seed)
-    training = [training[index] for index in shards[data.shard]]
-    validation = validation[data.shard :: data.shards]
+    training = [all_training[index] for index in shards[data.shard]]
+    validation = all_validation[data.shard :: data.shards]
 
     notes += _check_images([*training, *validation], options, mode)
     present_labels = {image.label for image in training}
     absent_classes = [name for label, name in enumerate(options.classes) if label not in present_labels]
     if absent_classes:
         notes.append(f"no training image of {format_examples(absent_classes)}")
-    return StoredImages(training, options, transform), StoredImages(validation, options), notes
+    if not validation:
+        notes.append(warning_line("no image validates; add images, or a separate directory (held_out in node.toml)"))
+
+    identity = None
+    if all_training[0].content_id:
+        group_source = listings[0].group_column or options.group or ""
+        identity = SampleIdentity(
+            training=_keys(training, group_source),
+            validation=_keys(validation, group_source),
+            other_training=_other_keys(all_training, training, group_source),
+            other_validation=_other_keys(all_validation, validation, group_source),
+            group_source=group_source,
+            has_validation_file=data.held_out is not None,
+        )
+    return ImageDatasets(
+        training=StoredImages(training, options, transform),
+        validation=StoredImages(validation, options),
+        notes=notes,
+        identity=identity,
+    )
 
 
-def _split_by_group(
-    images: Sequence[LabelledImage], options: ImageOptions, mode: ReadMode, seed: int
+def _keys(images: Sequence[LabelledImage], group_source: str) -> SampleKeys:
+    rows = id_keys(image.content_id for image in images)
+    if not group_source:
+        return SampleKeys(rows=rows)
+    return SampleKeys(rows=rows, groups=id_keys(image.group or image.name for image in images))
+
+
+def _other_keys(images: list[LabelledImage], shard: list[LabelledImage], group_source: str) -> SampleKeys | None:
+    """Return the keys of the images outside this site's shard; None if there are none."""
+    own = set(shard)
+    others = [image for image in images if image not in own]
+    return _keys(others, group_source) if others else None
+
+
+def _split(
+    listings: Sequence[Listing], data: Data, options: ImageOptions, mode: ReadMode, notes: list[str]
 ) -> tuple[list[LabelledImage], list[LabelledImage]]:
-    """Return the training images and the validation images."""
-    groups = [image.group for image in images]
-    mask = group_mask(groups, np.arange(len(images)), options.held_out, seed)
-    may_move_image = options.group is None and mode is ReadMode.INFERRED
-    if may_move_image and not mask.any():
-        mask[:1] = True  # the first image becomes the validation set
+    """Return the training images and the validation images of all shards. Adds to ``notes``."""
+    images = _label_images(listings[0], options, mode, notes)
+    notes += _describe_groups(images, data, mode)
+
+    if data.held_out is None:
+        has_groups = bool(listings[0].group_column or options.group)
+        by_content = options.copies == "together" and not has_groups
+        images = _identify(images, notes, is_required=by_content)
+        keys = [image.content_id if by_content else image.group or image.name for image in images]
+        mask = group_mask(keys, np.arange(len(images)), options.held_out, data.seed)
+
+        may_move_image = not has_groups and not by_content and mode is ReadMode.INFERRED
+        if may_move_image and not mask.any():
+            mask[:1] = True  # the first image becomes the validation set
+    else:
+        held_out = _label_images(listings[1], options, mode, notes)
+        if shared := _shared_groups(images, held_out):
+            text = f"{data.path} and {data.held_out} have the same groups: {format_examples(shared)}"
+            _report(DataError(text), mode, notes)
+        mask = np.arange(len(images) + len(held_out)) >= len(images)
+        images = _identify(images + held_out, notes, is_required=False)
 
     training = [image for image, is_held_out in zip(images, mask, strict=True) if not is_held_out]
     validation = [image for image, is_held_out in zip(images, mask, strict=True) if is_held_out]
-    return training, validation
+    return training, _check_shared_copies(training, validation, options, mode, notes)
 
 
-def _require_separate_groups(training: list[LabelledImage], validation: list[LabelledImage], data: Data) -> None:
-    training_groups = {image.group for image in training}
-    validation_groups = {image.group for image in validation}
-    if shared := sorted(training_groups & validation_groups):
-        raise DataError(f"{data.path} and {data.held_out} have the same groups: {format_examples(shared)}")
+def _report(error: DataError, mode: ReadMode, notes: list[str]) -> None:
+    """Raise an error, or in private training add it to ``notes``."""
+    if mode is not ReadMode.PRIVATE:
+        raise error
+    notes.append(warning_line(str(error)))
 
 
-def _require_enough_images(training_count: int, validation_count: int, data: Data, options: ImageOptions) -> None:
-    """Raise DataError unless each shard can have a training image and a validation image."""
-    if min(training_count, validation_count) >= data.shards:
+def _describe_groups(images: Sequence[LabelledImage], data: Data, mode: ReadMode) -> list[str]:
+    has_groups = any(image.group for image in images)
+    ungrouped = "" if has_groups else describe_patients([image.name for image in images])
+    if mode is not ReadMode.INFERRED and (has_groups or ungrouped):
+        return [warning_line("privacy.epsilon protects one image, not all images of a patient")]
+    if ungrouped and data.held_out is None:
+        return [warning_line(ungrouped)]
+    return []
+
+
+def _identify(images: list[LabelledImage], notes: list[str], *, is_required: bool) -> list[LabelledImage]:
+    """Return the images with their IDs, and add their copies to ``notes``. Raises DataError."""
+    timeout_s = SPLIT_ID_TIMEOUT_S if is_required else ID_TIMEOUT_S
+    ids = read_ids([image.path for image in images], timeout_s)
+    if ids is not None:
+        notes += describe_copies([image.name for image in images], ids, [image.label for image in images])
+        return [image._replace(content_id=content_id) for image, content_id in zip(images, ids, strict=True)]
+
+    text = f"copies can't be found, because comparing the images takes over {timeout_s:g} s; use a faster disk"
+    if is_required:
+        raise DataError(f'{text}, or a study with task.options.group or copies = "separate"', "other")
+    notes.append(warning_line(text))
+    return images
+
+
+def _check_shared_copies(
+    training: list[LabelledImage],
+    validation: list[LabelledImage],
+    options: ImageOptions,
+    mode: ReadMode,
+    notes: list[str],
+) -> list[LabelledImage]:
+    """Warn of the validation images that are copies of training images. Return the images that validate."""
+    trained = {image.content_id for image in training if image.content_id}
+    shared = [image.name for image in validation if image.content_id in trained]
+    if not shared:
+        return validation
+
+    text = f"{len(shared)} validation images are copies of training images ({format_examples(shared, limit=3)})"
+    if options.copies != "together":
+        text += '; remove them, or set task.options.copies = "together"'
+    elif mode is ReadMode.INFERRED:
+        text += ", and are left out"
+        validation = [image for image in validation if image.content_id not in trained]
+    else:  # with privacy, no image may affect another
+        text += "; remove them"
+    notes.append(warning_line(text))
+    return validation
+
+
+def _shared_groups(training: list[LabelledImage], validation: list[LabelledImage]) -> list[str]:
+    training_groups = {image.group for image in training if image.group}
+    return sorted(training_groups.intersection(image.group for image in validation))
+
+
+def _require_enough_images(training_count: int, data: Data) -> None:
+    """Raise DataError unless each shard can have a training image."""
+    if training_count >= data.shards:
         return
 
     shard_noun = "shards" if data.shards > 1 else "shard"
-    lacking = "groups" if options.group else "images"
     raise DataError(
-        f"{data.path}: the split gives {training_count} training and {validation_count} validation images, too few "
-        f"for {data.shards} {shard_noun}; it needs more {lacking}, or a separate directory (held_out in node.toml)",
+        f"{data.path}: the split gives {training_count} training images, too few for {data.shards} {shard_noun}; it "
+        "needs more labelled images or groups, or a separate directory (held_out in node.toml)",
         "other",
     )
 
 
-def _list_labelled(
-    root: Path, data: Data, options: ImageOptions, mode: ReadMode
-) -> tuple[list[LabelledImage], list[str]]:
-    """Return the images of the study's classes below ``root``, and notes on the files that are left out."""
-    directory = list_images(root)
-    notes = list(directory.notes)
-    names = class_names(directory.files, data)
-    labels = class_indices(names, options.classes)
+def _label_images(listing: Listing, options: ImageOptions, mode: ReadMode, notes: list[str]) -> list[LabelledImage]:
+    """Return the listed images of the study's classes. Adds to ``notes``."""
+    notes += listing.notes
+    notes += [warning_line(f"{text}; {LAYOUT_REMEDY}") for text in listing.objections]
+    for text in listing.errors:
+        _report(DataError(text), mode, notes)
 
+    root = listing.root
+    names = [image.class_name for image in listing.images]
+    labels = class_indices(names, options.classes)
     unknown = sorted({name for name, label in zip(names, labels, strict=True) if label < 0})
     if unknown:
         text = (
-            f"{root}: the study has no class {format_examples(unknown)}, only {format_examples(options.classes)}; "
-            "rename or move the directory, map it with values.class in node.toml, or list it in a new study"
+            f"{root}: the study has no class {format_examples(unknown)}, only {format_examples(options.classes)}, so "
+            "its images can't be used; remove them, map it with values.class in node.toml, or list it in a new study"
         )
-        if mode is not ReadMode.PRIVATE:
-            raise DataError(text, "unknown-class")
-        notes.append(warning_line(f"{text}. Its images are left out"))
+        _report(DataError(text, "unknown-class"), mode, notes)
 
     images = []
-    for file, label in zip(directory.files, labels, strict=True):
-        if label >= 0:
-            name = canonical(file)
-            group = name if options.group is None else _find_group(root, name, options.group)
-            images.append(LabelledImage(path=os.path.join(root, file), label=label, group=group))
-    return images, notes
+    for image, label in zip(listing.images, labels, strict=True):
+        if label < 0:
+            continue
+
+        name = canonical(image.file)
+        group = image.group
+        if options.group is not None and not listing.group_column:
+            group = _find_group(root, name, options.group)
+        images.append(LabelledImage(path=os.path.join(root, image.file), label=label, group=group, name=name))
+    return images
 
 
 def _find_group(root: Path, file: str, pattern: str) -> str:
@@ -235,7 +342,10 @@ def _find_group(root: Path, file: str, pattern: str) -> str:
         group = match[0]
 
     if not group:
-        raise DataError(f"{root}: task.options.group finds no patient in {format_examples([file])}; rename the file")
+        raise DataError(
+            f"{root}: task.options.group finds no patient in {format_examples([file])}; "
+            "rename the file, or name the patients' column of a table of labels (columns.group in node.toml)"
+        )
     return group
 
 

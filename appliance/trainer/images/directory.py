@@ -21,7 +21,7 @@ _DOCUMENT = re.compile(
 )
 """Any other file in a class directory must be a readable image, so that no unknown format is skipped."""
 _IMAGE = re.compile(r"(?i).*\.(jpe?g|jfif|png|tiff?|bmp|gif|webp|avif|hei[cf]|jp2|p[bgp]m|dcm|dicom)")
-_SPLIT_NAME = re.compile(r"(?i)(train(ing)?|val(id(ation)?)?|test(ing)?)([ _-]?set)?")
+SPLIT_NAME = re.compile(r"(?i)(train(ing)?|val(id(ation)?)?|test(ing)?)([ _-]?set)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +71,10 @@ def canonical(name: str) -> str:
     return unicodedata.normalize("NFC", to_text(name))
 
 
+def has_image_suffix(name: str) -> bool:
+    return _IMAGE.fullmatch(name) is not None
+
+
 def list_images(root: Path, *, needs_classes: bool = True) -> ImageDirectory:
     """List the images at any depth, following symbolic links. Raises OperatorError."""
     try:
@@ -98,14 +102,18 @@ def list_images(root: Path, *, needs_classes: bool = True) -> ImageDirectory:
 
 def _validate_class_directories(root: Path, nested_files: list[str], loose_files: list[str]) -> None:
     """Raise DataError if an image is directly in ``root``, or if all subdirectories have names like train and test."""
-    if loose_images := [name for name in loose_files if _IMAGE.fullmatch(name)]:
-        raise DataError(f"{root}: move each image into the subdirectory of its class: {format_examples(loose_images)}")
+    if loose_images := [name for name in loose_files if has_image_suffix(name)]:
+        raise DataError(
+            f"{root}: give a table of labels (labels in node.toml, or --labels), or move each image into the "
+            f"subdirectory of its class: {format_examples(loose_images)}"
+        )
 
     parents = sorted({_top_directory(name) for name in nested_files})
-    if parents and all(_SPLIT_NAME.fullmatch(parent) for parent in parents):
+    if parents and all(SPLIT_NAME.fullmatch(parent) for parent in parents):
         raise DataError(
             f"{root}: {format_examples(parents)} are splits, not classes; give the directory of the "
-            "training set, and set held_out in node.toml to that of the validation set"
+            "training set, and set held_out in node.toml to that of the validation set. If a table has the classes, "
+            "give it (labels in node.toml, or --labels)"
         )
 
 
@@ -167,6 +175,7 @@ def class_names(files: Iterable[str], data: Data | None) -> list[str]:
     if data is not None and data.values:
         for name, value in data.values.get("class", {}).items():
             mapping[canonical(name)] = str(value)
+    mapping.pop("", None)  # it maps a table's blank cells
 
     names = (canonical(_top_directory(file)) for file in files)
     return [mapping.get(name, name) for name in names]

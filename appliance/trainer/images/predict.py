@@ -9,6 +9,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet
 import torch
+from msgspec import UNSET
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
@@ -21,16 +23,19 @@ from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
 from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
 from appliance.trainer.evaluation.sample_keys import id_keys
-from appliance.trainer.images.dataset import image_id
+from appliance.trainer.images.copies import image_id
 from appliance.trainer.images.decoding import Survey
 from appliance.trainer.images.directory import (
     ImageDirectory,
     class_indices,
     class_names,
     format_examples,
+    has_image_suffix,
     list_images,
     to_text,
 )
+from appliance.trainer.images.label_query import LabelQuery
+from appliance.trainer.images.listing import list_dataset
 from appliance.trainer.images.task import ImageClassification
 from appliance.trainer.loading.task_code import verify_requirements
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
@@ -50,7 +55,7 @@ def predict_images(
     report: Callable[[str], None] = lambda _: None,
     find_trained: FindTrained = lambda keys: (np.zeros(len(keys), np.bool_), ""),
 ) -> tuple[int, dict[str, float]]:
-    """Write each image's path, class directory, predicted class and class probabilities.
+    """Write each image's path, label, predicted class and class probabilities.
 
     Returns the number of images, and the number of predictions of each class. ``tabular.predict.predict`` describes the
     arguments. Raises OperatorError.
@@ -58,7 +63,7 @@ def predict_images(
     verify_requirements(study.task, code_dir)
     task = ImageClassification(study.task, code_dir)
     options = task.options
-    directory = list_images(source, needs_classes=False)
+    directory, names = _list_with_classes(source, data, options)
     if threshold is not None and task.classes != 2:
         raise OperatorError(f"--threshold needs a study with two classes, and this one has {task.classes}")
 
@@ -76,7 +81,6 @@ def predict_images(
         predicted = (rounded[:, 1] >= threshold).astype(np.int64)
 
     files = directory.files
-    names = class_names(files, data)
     labels = np.array(class_indices(names, options.classes))
     _write_predictions(target, files, options.classes, labels=labels, predicted=predicted, probabilities=rounded)
 
@@ -93,6 +97,40 @@ def predict_images(
 
     class_counts = np.bincount(predicted, minlength=task.classes).tolist()
     return len(files), dict(zip(options.classes, class_counts, strict=True))
+
+
+def _list_with_classes(source: Path, data: Data | None, options: ImageOptions) -> tuple[ImageDirectory, list[str]]:
+    """Return the images below ``source``, and each image's class name, which is empty without a label."""
+    directory = list_images(source, needs_classes=False)
+    labelled = _find_labelled_data(source, data)
+    if labelled is None:
+        return directory, class_names(directory.files, data)
+
+    query = LabelQuery(classes=options.classes, label=options.label or None)
+    [listing] = list_dataset(labelled, query)
+    listing.require_valid()
+
+    prefix = source.resolve().relative_to(listing.root.resolve())
+    class_by_path = {Path(image.file): image.class_name for image in listing.images}
+    files = [file for file in directory.files if prefix / file in class_by_path or has_image_suffix(file)]
+    if not files:
+        raise OperatorError(f"{source}: has no images")
+
+    names = [class_by_path.get(prefix / file, "") for file in files]
+    return ImageDirectory(root=source, files=files, notes=listing.notes), names
+
+
+def _find_labelled_data(source: Path, data: Data | None) -> Data | None:
+    """Return the dataset's directory that contains ``source``, with its table of labels; None if there is none."""
+    if data is None or not data.labels:
+        return None
+
+    for root, table in ((data.held_out, data.held_out_labels), (data.path, data.labels)):
+        if root is not None and source.resolve().is_relative_to(root.resolve()):
+            columns = {**(data.columns or {}), "group": False}  # predictions need no patients
+            labels = table or data.labels
+            return replace(data, path=root, labels=labels, columns=columns, held_out=None, held_out_labels=UNSET)
+    return None
 
 
 def _predict_probabilities(

@@ -49,8 +49,10 @@ class ImageClassification(Task):
             no_images = StoredImages((), options)
             super().__init__(no_images, no_images, shard=0)
         else:
-            training, validation, self.notes = load_datasets(data, options, _augmentation(options), mode)
-            super().__init__(training, validation, shard=data.shard)
+            datasets = load_datasets(data, options, _augmentation(options), mode)
+            super().__init__(datasets.training, datasets.validation, shard=data.shard)
+            self.notes = datasets.notes
+            self.identity = datasets.identity
 
     def network(self) -> nn.Module:
         """Return the study's architecture."""

@@ -1,0 +1,19 @@
+"""What a study asks of a site's labels."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LabelQuery:
+    """The options that select images' classes and patients, as in ``ImageOptions``.
+
+    Attributes:
+        classes: empty while a study is drafted.
+        is_private: whether no row of a table may affect how another row is read.
+    """
+
+    classes: Sequence[str] = ()
+    label: str | None = None
+    group: str | None = None
+    is_private: bool = False

@@ -1,0 +1,165 @@
+"""Lists a dataset's images with their classes and patients, which come from directories or from a table."""
+
+import os
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from appliance.common.data_problems import DataError
+from appliance.protocol.settings import Data
+from appliance.tables.report_lines import warning_line
+from appliance.trainer.images.copies import image_id
+from appliance.trainer.images.directory import class_names, format_examples, has_image_suffix, list_images
+from appliance.trainer.images.file_index import FileIndex
+from appliance.trainer.images.label_query import LabelQuery
+from appliance.trainer.images.layout import find_objections
+
+if TYPE_CHECKING:
+    from appliance.trainer.images.label_table import LabelRow
+
+LAYOUT_REMEDY = "list the images and their classes in a table (labels in node.toml, or --labels)"
+
+
+class ListedImage(NamedTuple):
+    """An image's relative path and class. ``group`` is its patient in the table, or empty."""
+
+    file: str
+    class_name: str
+    group: str = ""
+
+
+@dataclass(slots=True, kw_only=True)
+class Listing:
+    """The labelled images below ``root``, sorted by path.
+
+    Attributes:
+        group_column: the table's column of patients; empty if there is none.
+        errors: the messages about invalid rows, whose images are left out.
+        objections: why the class directories seem to give wrong labels.
+        missing: the table's names that match no file.
+    """
+
+    root: Path
+    images: list[ListedImage] = field(default_factory=list)
+    group_column: str = ""
+    notes: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+    objections: list[str] = field(default_factory=list)
+    missing: set[str] = field(default_factory=set)
+
+    def require_valid(self) -> None:
+        """Raise DataError if the table has invalid rows."""
+        if self.errors:
+            raise DataError(". ".join(self.errors))
+
+    def warn(self, names: Sequence[str], problem: str) -> None:
+        """Add a warning with the number of ``names`` and examples, unless there are none."""
+        if names:
+            self.notes.append(warning_line(f"{len(names)} {problem}: {format_examples(names)}"))
+
+    def reject(self, names: Sequence[str], problem: str) -> None:
+        """Like ``warn``, but add an error."""
+        if names:
+            self.errors.append(f"{self.root}: {len(names)} {problem}: {format_examples(names)}")
+
+
+def list_dataset(data: Data, query: LabelQuery) -> list[Listing]:
+    """Return the listing of ``data.path``, and then that of ``data.held_out`` if it is set. Raises OperatorError."""
+    if not data.labels:
+        return [_list_directories(root, data) for root in (data.path, data.held_out) if root]
+
+    sources = [(data.path, data.labels), (data.held_out, data.held_out_labels or data.labels)]
+    listings = [_list_table(root, table, data, query) for root, table in sources if root]
+    if data.held_out and not data.held_out_labels:  # one table lists both directories
+        training, validation = listings
+        training.missing &= validation.missing
+        validation.missing.clear()
+
+    for listing in listings:
+        listing.warn(sorted(listing.missing), "images in the table of labels have no file, and are left out")
+    return listings
+
+
+def _list_directories(root: Path, data: Data) -> Listing:
+    directory = list_images(root)
+    names = class_names(directory.files, data)
+    images = [ListedImage(file=file, class_name=name) for file, name in zip(directory.files, names, strict=True)]
+    objections = [f"{root}: {text}" for text in find_objections(directory.files, names)]
+    return Listing(root=root, images=images, notes=list(directory.notes), objections=objections)
+
+
+def _list_table(root: Path, path: Path, data: Data, query: LabelQuery) -> Listing:
+    from appliance.trainer.images.label_table import LabelTable  # noqa: PLC0415 - needs PyArrow
+
+    table = LabelTable(path, data, query)
+    files = list_images(root, needs_classes=False).files
+    listing = Listing(root=root, group_column=table.group_column, notes=table.notes, errors=table.errors)
+
+    rows_by_file = _match_files(listing, table.rows, FileIndex(root, files))
+    if not rows_by_file:
+        listing.require_valid()
+        examples = format_examples(sorted(listing.missing)) or "it has no rows"
+        raise DataError(f"{path} names no file in {root} ({examples}); check the directory, and the column file")
+
+    unlisted = [file for file in files if file not in rows_by_file and has_image_suffix(file)]
+    listing.warn(unlisted, "images are not in the table of labels, and are left out")
+    _add_images(listing, rows_by_file)
+    return listing
+
+
+def _match_files(listing: Listing, rows: Sequence["LabelRow"], index: FileIndex) -> dict[str, list["LabelRow"]]:
+    """Return the rows that name each file, and record the other rows in the listing."""
+    rows_by_file = defaultdict(list)
+    outside = []
+    ambiguous = []
+    for row in rows:
+        if index.is_outside(row.file):
+            outside.append(row.file)
+            continue
+
+        files = index.find(row.file)
+        if not files:
+            listing.missing.add(row.file)
+        elif len(files) == 1 or _are_copies(listing.root, files):
+            rows_by_file[files[0]].append(row)
+        else:
+            ambiguous.append(" or ".join(files[:2]))
+
+    listing.reject(outside, "paths in the table of labels lead out of this directory; make them relative to it")
+    listing.reject(ambiguous, "names in the table of labels fit different files; give their relative paths")
+    return rows_by_file
+
+
+def _are_copies(root: Path, files: Sequence[str]) -> bool:
+    ids = (image_id(os.path.join(root, file)) for file in files)
+    first = next(ids)
+    return all(other == first for other in ids)
+
+
+def _add_images(listing: Listing, rows_by_file: dict[str, list["LabelRow"]]) -> None:
+    contradictory = []
+    unlabelled = []
+    for file, rows in sorted(rows_by_file.items()):
+        classes = {name for row in rows for name in row.classes}
+        groups = {row.group for row in rows if row.group}
+        if len(classes) > 1 or len(groups) > 1:
+            contradictory.append(file)
+        elif classes:
+            listing.images.append(ListedImage(file=file, class_name=classes.pop(), group=min(groups, default="")))
+        else:
+            unlabelled.append(file)
+
+    listing.reject(
+        contradictory,
+        "images have several classes or patients; correct the table of labels, or choose one of its columns with "
+        "study new --label",
+    )
+    listing.warn(unlabelled, 'images have no label, and are left out unless values.class maps "" to a class')
+
+    repeated = [image.file for image in listing.images if len(rows_by_file[image.file]) > 1]
+    listing.warn(repeated, "images are in several rows of the table of labels, and count once")
+    if listing.group_column:
+        ungrouped = [image.file for image in listing.images if not image.group]
+        listing.warn(ungrouped, "images have no patient, so each is split on its own")
