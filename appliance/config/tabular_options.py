@@ -363,6 +363,8 @@ def _find_split_error(options: Options, given: Mapping[str, object]) -> str:
         return 'split: must name a column, such as { group = "patient" } or { time = "admitted" }; start needs time'
 
     split_columns = {normalize_value(name) for name in (split.group, split.time) if name}
+    if split.columns and len(split.columns) == 1:
+        split_columns.add(normalize_value(split.columns[0]))
     if normalize_value(options.label) in split_columns:
         return "split: can't use the label; name a column of identifiers or of times"
 

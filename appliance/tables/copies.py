@@ -6,6 +6,7 @@ from typing import Literal
 
 import numpy as np
 
+from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.equal_rows import are_equal_by_chance, combine_codes, encode_cells
 from appliance.tables.row_identity import identifying_codes
@@ -30,6 +31,14 @@ class Copies:
     are_expected: bool = False
     rule: Literal["together", "separate"] = "together"
     warnings: list[str] = field(default_factory=list)
+
+
+def copy_warnings(table: Table) -> list[str]:
+    """Return the warnings of ``count_copies``. A damaged column that the study does not use is no error."""
+    try:
+        return count_copies(table).warnings
+    except OperatorError as error:
+        return [f"copies of rows can't be counted: {error}"]
 
 
 def count_copies(table: Table, columns: Collection[str] | None = None) -> Copies:

@@ -105,6 +105,8 @@ def identifying_codes(table: Table) -> dict[str, Codes]:
     names = [name for name in table.names if table.has_header(name) and not is_export_name(name)]
     hashes = np.zeros(table.num_rows, np.uint64)
     for name, column in table.raw_columns(names):
+        if pa.types.is_nested(column.type):  # embeddings would take minutes to compare
+            continue
         if _may_date_snapshots(name, column):
             dates[name] = encode_cells(column)
         elif not _holds_row_numbers(name, column):

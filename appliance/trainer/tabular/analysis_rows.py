@@ -17,6 +17,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
+from appliance.tables.copies import copy_warnings
 from appliance.tables.csv_reader import CsvFile
 from appliance.tables.file_formats import read_errors
 from appliance.tables.number_parsing import NotANumberError
@@ -64,6 +65,9 @@ class TableRows:
         digests = {table.digest for table in self._tables}
         if len(digests) < len(self._tables):
             raise OperatorError(f"{data.held_out} equals {data.path}, so each row would count twice; remove held_out")
+
+        for table in self._tables:
+            table.file.warnings += copy_warnings(table)
 
         self._arrays: dict[str, NDArray[Any]] = {}
         shards = self._partition(data.shards, data.seed)

@@ -5,19 +5,30 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import MAX_TARGET, Options, Split
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
+from appliance.tables.copies import copy_warnings
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.trainer.evaluation.sample_identity import SampleKeys
+from appliance.trainer.evaluation.sample_keys import Keys, content_keys, earlier_copies, id_keys
 from appliance.trainer.tabular import holdout_split
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.schema_check import format_report
+from appliance.trainer.tabular.split_columns import (
+    IdentifiedRows,
+    identify_rows,
+    lacking_column_warnings,
+    uses_fallback,
+)
+from appliance.trainer.task import Samples
 
 Labels = NDArray[Any]
 """Class indices (uint8) or regression targets (float32)."""
@@ -31,7 +42,10 @@ class Dataset:
         notes: the report on the file, for this site's operator.
         group_names: the distinct values of the column ``split.group``.
         groups: each row's index into ``group_names``; None if the study does not split by group.
-        times: the values of the column ``split.time``; None if the study does not split by time.
+        times: each row's ``split.time``, or the earliest of its group; None if the study does not split by time.
+        start: the time at which the validation set begins; None if the study does not split by time.
+        identified: the rows' keys; None without ``split.columns``.
+        uses_fallback: whether the file lacks the column ``split.group``, so that ``groups`` is None.
     """
 
     path: Path
@@ -41,6 +55,19 @@ class Dataset:
     group_names: list[str]
     groups: NDArray[np.int64] | None
     times: NDArray[np.float64] | None
+    start: float | None
+    identified: IdentifiedRows | None
+    uses_fallback: bool
+
+    def sample_keys(self, indices: NDArray[np.int64]) -> SampleKeys:
+        """Return the keys of some rows, and of their groups."""
+        keys = self.identified.keys if self.identified else row_keys(self.features, self.labels)
+        if self.groups is None:
+            return SampleKeys(rows=keys[indices])
+
+        distinct, positions = np.unique(self.groups[indices], return_inverse=True)
+        group_keys = id_keys(self.group_names[group] for group in distinct.tolist())
+        return SampleKeys(rows=keys[indices], groups=group_keys[positions])
 
 
 def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode = ReadMode.INFERRED) -> Dataset:
@@ -62,7 +89,7 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
     groups = None
     times = None
     split_columns = []  # each column's name, and a mask of the rows that have a value
-    if split.group:
+    if split.group and not uses_fallback(table, split):
         group_names, groups = table.identifier_column(split.group)
         is_named = np.array([name != "" for name in group_names])
         split_columns.append((split.group, is_named[groups]))
@@ -71,6 +98,9 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         split_columns.append((split.time, ~np.isnan(times)))
 
     notes = format_report(table, options)
+    notes += map(warning_line, lacking_column_warnings(table, split))
+    notes += map(warning_line, copy_warnings(table))
+
     for column, has_value in split_columns:
         is_left_out = keep & ~has_value
         keep = keep & has_value
@@ -81,6 +111,13 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
             first = table.location(int(is_left_out.argmax()))
             text = f"{is_left_out.sum()} rows without {name} can't be split, and are left out; the first is {first}"
             notes.append(warning_line(text))
+
+    start = None
+    if times is not None:
+        is_counted = keep
+        if split.columns:  # rows without a label count too, so that the sides don't depend on the label
+            is_counted = np.all([has_value for _, has_value in split_columns], axis=0)
+        times, start = _split_times(times, groups, is_counted, options)
 
     rows = slice(None) if keep.all() else keep  # a slice copies nothing
     labels = labels[rows]
@@ -96,28 +133,54 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         group_names=group_names,
         groups=None if groups is None else groups[rows],
         times=None if times is None else times[rows],
+        start=start,
+        identified=identify_rows(table, split, is_used=keep),
+        uses_fallback=uses_fallback(table, split),
     )
+
+
+def row_keys(features: NDArray[np.float32], labels: Labels) -> Keys:
+    """Return the keys that labelled rows have as samples of the task."""
+    samples = select_samples(features, labels, indices=slice(None))
+    return content_keys(samples)
+
+
+def select_samples(features: NDArray[np.float32], labels: Labels, indices: NDArray[np.int64] | slice) -> Samples:
+    """Return some labelled rows as samples of the task."""
+    targets = torch.from_numpy(labels[indices])
+    if not targets.is_floating_point():
+        targets = targets.long()
+    return Samples(features=torch.from_numpy(features[indices]), targets=targets)
 
 
 def validation_mask(
     dataset: Dataset, options: Options, seed: int, mode: ReadMode = ReadMode.INFERRED
 ) -> NDArray[np.bool_]:
     """Return a mask of the rows that belong to the validation set."""
-    if dataset.times is not None:
-        times = _split_times(dataset.times, dataset.groups)
-        split = options.split or Split()
-        start = split.start_time
-        if start is None:
-            start = holdout_split.latest_start(times, options.held_out)
-        return times >= start
+    if dataset.times is not None and dataset.start is not None:
+        return dataset.times >= dataset.start
 
     if dataset.groups is not None:
         return holdout_split.group_mask(dataset.group_names, dataset.groups, options.held_out, seed)
+
+    if dataset.identified:
+        copy_numbers = _copy_numbers(dataset, dataset.identified, mode)
+        return holdout_split.hash_mask(dataset.identified.keys, copy_numbers, options.held_out, seed)
 
     label_bits = dataset.labels if options.classes else dataset.labels.view(np.uint32)
     return holdout_split.validation_mask(
         dataset.features, label_bits, options.held_out, seed, fill_empty=mode is ReadMode.INFERRED
     )
+
+
+def _copy_numbers(dataset: Dataset, rows: IdentifiedRows, mode: ReadMode) -> NDArray[np.int64]:
+    """Return the number that is hashed with each row's key; 0 if copies share a side."""
+    if rows.copy_numbers is None:
+        return np.zeros(len(rows.keys), np.int64)
+    if mode is ReadMode.INFERRED:
+        return rows.copy_numbers
+    # Removing a row renumbers its copies. Differential privacy allows that only among equal samples.
+    return earlier_copies(rows.keys + row_keys(dataset.features, dataset.labels))
 
 
 def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -> list[str]:
@@ -130,20 +193,32 @@ def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -
         if shared := len(training_groups & validation_groups):
             warnings.append(f"{shared} values of {split.group} also occur in the training file")
 
+    if training.identified and validation.identified and training.identified.copy_numbers is None:
+        is_shared = np.isin(validation.identified.keys, training.identified.keys)
+        if is_shared.any():
+            warnings.append(f"{is_shared.sum()} rows equal rows of the training file")
+
     if training.times is not None and validation.times is not None:
-        last = _split_times(training.times, training.groups).max()
-        is_early = _split_times(validation.times, validation.groups) <= last
+        is_early = validation.times <= training.times.max()
         if early := int(is_early.sum()):
             warnings.append(f"{early} rows are no later in {split.time} than the training file")
 
     return [f"{escape_unprintable(text)}, so the metrics may be too optimistic" for text in warnings]
 
 
-def _split_times(times: NDArray[np.float64], groups: NDArray[np.int64] | None) -> NDArray[np.float64]:
-    """Return the time by which each row is split: its own time, or with groups the earliest time of its group."""
-    if groups is None:
-        return times
-    return holdout_split.first_times(times, groups)
+def _split_times(
+    times: NDArray[np.float64], groups: NDArray[np.int64] | None, is_counted: NDArray[np.bool_], options: Options
+) -> tuple[NDArray[np.float64], float]:
+    """Return ``Dataset.times`` for all rows, and ``Dataset.start``. Only the rows ``is_counted`` affect them."""
+    if groups is not None:
+        counted_times = np.where(is_counted, times, np.inf)
+        times = holdout_split.first_times(counted_times, groups)
+
+    split = options.split or Split()
+    start = split.start_time
+    if start is None:
+        start = holdout_split.latest_start(times[is_counted], options.held_out)
+    return times, start
 
 
 def _clip(targets: NDArray[np.float32], options: Options) -> NDArray[np.float32]:
