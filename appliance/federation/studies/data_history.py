@@ -24,6 +24,7 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
 
     Attributes:
         sites: the sites that had anything to report.
+        changed_at: the base version of the latest round in which a site reported a change; 0 if none has.
         validation_changes: the latest versions that were the first to be evaluated on a changed validation set.
         restarted_at: the number of trained rounds at the latest restart of model selection.
         frequent_restarts: the number of consecutive restarts that were at most ``rounds.patience`` rounds apart.
@@ -31,6 +32,7 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     """
 
     sites: dict[NodeName, SiteData] = {}
+    changed_at: Version = 0
     validation_changes: tuple[Version, ...] = ()
     restarted_at: int = 0
     frequent_restarts: int = 0
@@ -39,14 +41,16 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     def state_of(self, site: NodeName) -> DataState:
         return self.sites.get(site, SiteData()).state
 
-    def with_report(self, site: NodeName, state: DataState, study_round: int) -> "DataHistory":
+    def with_report(self, site: NodeName, state: DataState, *, base: Version, study_round: int) -> "DataHistory":
         previous = self.sites.get(site, SiteData())
         rounds = previous.rounds
-        if state.changes != previous.state.changes and study_round not in rounds:
-            rounds = (*rounds, study_round)
+        changed_at = self.changed_at
+        if state.changes != previous.state.changes:
+            rounds = tuple(sorted({*rounds, study_round}))
+            changed_at = base
 
         record = SiteData(state=state, rounds=rounds[-RETAINED_SITE_CHANGES:])
-        return replace(self, sites={**self.sites, site: record})
+        return replace(self, sites={**self.sites, site: record}, changed_at=changed_at)
 
     def with_validation_change(self, version: Version) -> "DataHistory":
         if version in self.validation_changes:

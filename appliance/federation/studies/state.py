@@ -261,12 +261,13 @@ class StudyState:
     def record_data(self, site: NodeName, reported: DataState) -> None:
         """Record the state of a site's data in the open round. Changes no object that a copy of this state shares."""
         previous = self.progress.data.state_of(site)
-        data = self.progress.data.with_report(site, reported, study_round=self.trained_rounds + 1)
+        base = self.lineage.models[-1].version
+        data = self.progress.data.with_report(site, reported, base=base, study_round=self.trained_rounds + 1)
         sites = self.progress.sites
 
         has_metrics = self.lineage.last_evaluated is not None
         if has_metrics and not reported.has_validation_set_of(previous):
-            data = data.with_validation_change(self.lineage.models[-1].version)
+            data = data.with_validation_change(base)
             sites = sites.after_validation_change(site)
             self.lineage = self.lineage.with_outdated_metrics()
 
@@ -432,6 +433,9 @@ class StudyState:
     def rollback_reason(self, head: EvaluatedModel, vote: Vote | None) -> str:
         """Return the reason to roll back from ``head`` to the best model; empty if none is due."""
         tracker = self.lineage.tracker
+        if tracker.best is not None and tracker.best.version < self.progress.data.changed_at:
+            return ""  # a site refuses to train that model again, because the two updates would reveal its changed rows
+
         if vote is None:
             return tracker.rollback_reason(
                 head, self.study.aggregation.most_drop, min_gain=self.study.kind.min_rollback_gain

@@ -48,6 +48,7 @@ INPUTS = {
     "PUT /v1/work/*/metrics": "appliance.node.api.site_server:MetricsReport",
     "PUT /v1/work/*/data-problem": "appliance.node.api.site_server:_DataProblemReport",
     "PUT /v1/work/*/code-failure": "appliance.node.api.site_server:CodeFailure",
+    "PUT /v1/work/*/data": "appliance.protocol.data_reports:DataReport",
     "PUT /v1/work/*/overlap": "appliance.node.api.site_server:_OverlapReport",
     "PUT /v1/work/*/device": "appliance.node.api.site_server:_DeviceReport",
     "PUT /v1/queued-job": "appliance.node.api.site_server:JobDeclaration",

@@ -1,0 +1,64 @@
+"""Commits the new state of this site's data before an update from that data may leave the node."""
+
+import asyncio
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from appliance.common.ids import RequestId
+from appliance.common.random import RandomBytes
+from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.runtime.work_results import empty_statistics, local_counts
+from appliance.node.handlers.operator_requests import REQUEST_ID_BYTES, RETRY_INTERVAL_S
+from appliance.node.handlers.participant_jobs import UnreportedResult
+from appliance.node.handlers.request_processor import POLL_INTERVAL_S
+from appliance.protocol.model_metadata import STATISTICS_ROUND
+from appliance.protocol.operator_requests import ReportData
+from appliance.protocol.versioning import DATASET_RULES_VERSION
+from appliance.site.work_orders import WorkResult
+
+
+class DataReporter(Handler):
+    """Sends this site's ``ReportData`` requests. Runs on the event loop."""
+
+    def __init__(self, context: Context, *, send: Callable[[RequestId, ReportData], bool], random: RandomBytes) -> None:
+        super().__init__(context)
+        self._send = send
+        self._random = random
+
+    async def report(self, unreported: UnreportedResult) -> WorkResult | None:
+        """Wait until the log has the data's state, and return the result to send; None if its round ends first."""
+        if self._core.studies.protocol < DATASET_RULES_VERSION:
+            return _without_incomparable_metrics(unreported)
+
+        order = unreported.assignment.order
+        request = ReportData(
+            study=order.study.name, digest=order.study.digest, round=order.round, state=unreported.state
+        )
+        retry_at: float = self._clock()
+        while self._may_contribute(request):
+            history = self._core.studies.by_name[request.study].progress.data
+            if history.state_of(self._core.node) == request.state:
+                return unreported.result
+
+            if self._clock() >= retry_at:
+                self._send(self._random(REQUEST_ID_BYTES), request)
+                retry_at = self._clock() + RETRY_INTERVAL_S
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return None
+
+    def _may_contribute(self, request: ReportData) -> bool:
+        """Return whether the request's round has not ended, and this site still takes part in its study."""
+        studies = self._core.studies
+        if studies.exclusion_reason(request.study, self._core.node):
+            return False
+        return studies.next_round == request.round and studies.by_name[request.study].digest == request.digest
+
+
+def _without_incomparable_metrics(unreported: UnreportedResult) -> WorkResult:
+    """Keep the metrics of a changed validation set at this site. Protocol 3 would compare them with earlier metrics."""
+    order = unreported.assignment.order
+    result = unreported.result
+    if not unreported.state.validation_changes or order.kind == STATISTICS_ROUND:
+        return result
+    return replace(result, counts=empty_statistics(order).encode(), kept=local_counts(order, result).encode())
