@@ -7,6 +7,7 @@ from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.archival import ArchivedStudy
 from appliance.federation.studies.provenance import epsilon_note
 from appliance.federation.studies.state import Origin
+from appliance.node.status.data_views import with_data
 from appliance.node.status.model_views import evaluation_view, model_view
 from appliance.node.status.privacy_views import guarantee_view, spent_epsilon
 from appliance.node.status.site_participation import site_participation
@@ -58,7 +59,7 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
     if not analysis.has_result:
         site_views |= unapproved_sites(state, sites)
 
-    return StudyView(
+    view = StudyView(
         name=name,
         state="finished",
         text=text,
@@ -83,3 +84,4 @@ def archived_view(name: str, item: ArchiveItem, origin: Origin, wall_now: dateti
         is_archived=True,
         participation=site_participation(state, sites, history) if has_model else {},
     )
+    return with_data(view, state, protocol=1)  # the archive does not say whether the sites could report changes

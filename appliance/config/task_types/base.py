@@ -101,6 +101,10 @@ class TaskType:
         """Return the options in use that the trainers of protocol 1 can't read, each with the version that it needs."""
         return {}
 
+    def split_settings(self) -> dict[str, object] | None:
+        """Return the options that decide which rows validate; None if only the task's code knows the split."""
+        return None
+
     def schema(self) -> Schema | None:
         """Return the columns and classes that the options define; None if only the task's code knows them."""
         return None

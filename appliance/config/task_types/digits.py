@@ -18,6 +18,9 @@ class Digits(TaskType):
         if source == "table":
             raise OperatorError(f"the task {self.task.name} needs images, not a table; remove --task")
 
+    def split_settings(self) -> dict[str, object]:
+        return {}
+
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
         rules["delivery.compression"] = (NEEDS_TRAINING,)  # both networks have large tensors

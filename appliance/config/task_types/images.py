@@ -32,6 +32,13 @@ class Images(TaskType):
     def schema(self) -> Schema:
         return Schema(classes=parse_image_options(self.task).classes)
 
+    def split_settings(self) -> dict[str, object] | None:
+        try:
+            options = parse_image_options(self.task)
+        except OperatorError:
+            return None  # another site may have committed invalid options
+        return {"held_out": options.held_out, "group": options.group, "copies": options.copies or None}
+
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
         rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")

@@ -69,6 +69,20 @@ class Tabular(TaskType):
             features[f"task.options.{key}"] = DATASET_RULES_VERSION
         return features
 
+    def split_settings(self) -> dict[str, object] | None:
+        try:
+            options = parse_options(self.task.options)
+        except OperatorError:
+            return None  # another site may have committed invalid options
+
+        if split := self.task.options.get("split"):
+            return {"held_out": options.held_out, "split": split}
+
+        # Without the key split, a row's encoded features and label decide its side.
+        keys = ("label", "classes", "numbers", "categories", "unlisted_buckets")
+        encoding = [self.task.options.get(key) for key in keys]
+        return {"held_out": options.held_out, "encoding": encoding}
+
     def schema(self) -> Schema:
         return parse_options(self.task.options).schema
 

@@ -1,0 +1,144 @@
+"""Builds the view of the sites' data in a study: its changes, and what decides the validation set."""
+
+import hashlib
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName, Version
+from appliance.config.task_types.registry import task_type
+from appliance.federation.studies.best_model import EvaluatedModel
+from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES
+from appliance.federation.studies.state import StudyState
+from appliance.protocol.data_reports import DataReport
+from appliance.protocol.versioning import DATASET_RULES_VERSION
+from appliance.sdk.views.data import DataView, SiteDataView, ValidationSet
+from appliance.sdk.views.studies import StudyView
+
+
+def with_data(view: StudyView, state: StudyState, *, protocol: int, own: DataReport | None = None) -> StudyView:
+    """Return a study's view with ``data`` and its notes. ``own`` is the latest report of this site's trainer."""
+    history = state.progress.data
+    sites = {}
+    for site, record in sorted(history.sites.items()):
+        sites[site] = SiteDataView(
+            changes=record.state.changes,
+            rounds=record.rounds,
+            lacks_validation=record.state.lacks_validation,
+            uses_fallback=record.state.uses_fallback,
+        )
+
+    notes = list(_shared_notes(state, sites))
+    if own is not None:
+        notes.extend(_own_notes(state, own, protocol))
+
+    data = DataView(
+        sites=sites, notes=notes, validation_changes=history.validation_changes, known_from=_known_from(state, protocol)
+    )
+    data = replace(data, validation_set=_validation_set(state, data))
+    return replace(view, data=data, notes=[*view.notes, *notes])
+
+
+def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Iterator[str]:
+    for site, data in sites.items():
+        if not data.rounds:
+            continue
+        finished_rounds = data.rounds[-1] - 1
+        when = f"after round {finished_rounds}" if finished_rounds else "before round 1"
+        if data.changes > 1:
+            yield f"The data of {site} changed {data.changes} times, last {when}."
+        else:
+            yield f"The data of {site} changed {when}."
+
+    if versions := state.progress.data.validation_changes:
+        yield f"Versions from {versions[-1]} on have another validation set than earlier versions."
+    if lacking := [site for site, data in sites.items() if data.lacks_validation]:
+        yield f"At {format_names(lacking)}, too few validation rows are left, so training there gives no metrics."
+    if ungrouped := [site for site, data in sites.items() if data.uses_fallback]:
+        yield (
+            f"At {format_names(ungrouped)}, the split used its fallback, because the group column is missing. "
+            "One group's rows may be on both sides."
+        )
+
+
+def _own_notes(state: StudyState, own: DataReport, protocol: int) -> Iterator[str]:
+    """Yield what only this site knows."""
+    if own.state.changes and (own.added or own.removed):
+        yield f"This site's data changed; rows added: {own.added:,}, removed: {own.removed:,}."
+    elif own.state.changes:
+        yield "This site's data changed."
+
+    is_private = state.study.privacy.epsilon is not None
+    if protocol >= DATASET_RULES_VERSION and not is_private:
+        return  # the shared notes have the rest
+
+    if own.state.lacks_validation:
+        yield "This site has too few validation rows left, so it trains without metrics."
+    if own.state.uses_fallback:
+        yield "This site's split used its fallback, because the group column is missing."
+    if own.state.validation_changes and not is_private:
+        yield (
+            f"This site shares no more metrics, because protocol {protocol} can't record that its validation set "
+            "changed. To share them again, run p2pfl-node member finalize."
+        )
+
+
+def _known_from(state: StudyState, protocol: int) -> Version | None:
+    """Return the value of ``DataView.known_from``."""
+    history = state.progress.data
+    if protocol < DATASET_RULES_VERSION or history.is_incomplete:
+        return None
+    if state.study.privacy.epsilon is not None or not state.study.task.is_built_in:
+        return None
+    if len(history.validation_changes) == RETAINED_VALIDATION_CHANGES:
+        return history.validation_changes[0]
+    return 0
+
+
+def _validation_set(state: StudyState, data: DataView) -> ValidationSet:
+    best = state.lineage.tracker.best
+    if best is None:
+        return {}
+
+    task = state.study.task
+    conditions = task.options.get("where") or ()
+    derived = task.options.get("derived") if conditions else None
+    has_noisy_counts = state.study.privacy.epsilon is not None
+    return {
+        "dataset": task.data,
+        "split": _digest(task_type(task).split_settings()),
+        "cohort": _digest([conditions, derived]),
+        "sites": _digest(_evaluating_sites(state, best)),
+        "data": _describe_revisions(state, data.last_validation_change(best.version)),
+        "row count": None if has_noisy_counts else str(best.metrics.samples),
+    }
+
+
+def _evaluating_sites(state: StudyState, model: EvaluatedModel) -> list[NodeName] | None:
+    if model.absent is None:
+        return None
+    return [site for site in state.sites(state.approvals) if site not in model.absent]
+
+
+def _describe_revisions(state: StudyState, last_change: Version | None) -> str | None:
+    """Return a value that is equal for studies that have validated on the same revisions of the sites' data."""
+    if last_change is None:
+        return None
+    if last_change:  # after a change, the sides also depend on which rows this study has trained
+        return _digest([state.digest, state.started_at])
+
+    first_revisions = {}
+    for site, record in state.progress.data.sites.items():
+        if revision := record.state.revision - record.state.changes:
+            first_revisions[site] = revision
+    return _digest(first_revisions)
+
+
+def _digest(value: object) -> str | None:
+    """Return a short digest of a part of the replicated state; None for None."""
+    if value is None:
+        return None
+    encoded = msgspec.json.encode(value, order="sorted")
+    return hashlib.sha256(encoded).hexdigest()[:12]

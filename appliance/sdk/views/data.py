@@ -1,0 +1,71 @@
+"""The sites' data in a study, and the comparison of validation sets."""
+
+from collections.abc import Collection
+
+from msgspec import Struct
+
+from appliance.common.ids import NodeName, Version
+
+ValidationSet = dict[str, str | None]
+"""What decides a model's validation rows: for each aspect, such as "split", an opaque value, or None if unknown."""
+
+
+class SiteDataView(Struct, frozen=True, kw_only=True):
+    """What a site has reported about its data in a study.
+
+    Attributes:
+        changes: how often the data has changed during the study.
+        rounds: the latest training rounds before which it changed.
+        lacks_validation: whether the site trains without metrics.
+        uses_fallback: whether the site split its rows without the study's group column.
+    """
+
+    changes: int = 0
+    rounds: tuple[int, ...] = ()
+    lacks_validation: bool = False
+    uses_fallback: bool = False
+
+
+class DataView(Struct, frozen=True, kw_only=True):
+    """The sites' data in a study.
+
+    Attributes:
+        sites: the sites that had anything to report.
+        notes: the sentences of ``StudyView.notes`` that concern the data.
+        validation_changes: the latest versions that were the first to be evaluated on a changed validation set.
+        known_from: the version from which ``validation_changes`` is complete; None if the sites don't report changes.
+        validation_set: the validation set of the best model; empty without a best model.
+    """
+
+    sites: dict[NodeName, SiteDataView] = {}
+    notes: list[str] = []
+    validation_changes: tuple[Version, ...] = ()
+    known_from: Version | None = None
+    validation_set: ValidationSet = {}
+
+    def last_validation_change(self, version: Version) -> Version | None:
+        """Return the first version that was evaluated on the same data as ``version``; None if that is unknown."""
+        if self.known_from is None or version < self.known_from:
+            return None
+        return max((first for first in self.validation_changes if first <= version), default=0)
+
+
+def compare_validation_sets(sets: Collection[ValidationSet]) -> str:
+    """Return a sentence if validation sets differ or may differ, and "" if they are the same."""
+    if len(sets) <= 1:
+        return ""
+
+    different = []
+    unknown = []
+    for aspect in next(iter(sets)):
+        values = {validation_set.get(aspect) for validation_set in sets}
+        if len(values - {None}) > 1:
+            different.append(aspect)
+        elif None in values:
+            unknown.append(aspect)
+
+    if different:
+        return f"The validation sets differ ({', '.join(different)}), so the metrics are not comparable."
+    if unknown:
+        return f"It is unknown whether the validation sets differ ({', '.join(unknown)})."
+    return ""
