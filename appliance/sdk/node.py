@@ -33,6 +33,7 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
+from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
@@ -80,7 +81,7 @@ def site_rows(entry: LineageEntry) -> list[Row]:
     return rows
 
 
-def study_row(details: StudyDetails) -> Row:
+def study_row(details: StudyDetails, validation_note: str = "") -> Row:
     """Convert a study's state and the metrics of its best model to a row."""
     view = details.view
     best = view.best
@@ -112,6 +113,8 @@ def study_row(details: StudyDetails) -> Row:
         "sums": view.sums,
         "has_result": view.has_result,
         "has_failed": view.has_failed,
+        "data_note": " ".join(view.data.notes),
+        "validation_note": validation_note,
     }
 
 
@@ -176,7 +179,9 @@ class Node:
 
     def studies(self) -> list[Row]:
         """Return one row per study, with its state, its progress and the metrics of its best model."""
-        return [study_row(details) for details in self._api.studies()]
+        studies = self._api.studies()
+        notes = compare_studies(studies)
+        return [study_row(details, notes.get(details.view.name, "")) for details in studies]
 
     def members(self) -> list[Row]:
         """Return one row per member, with its address and, if it has its own trust anchor, its fingerprint."""

@@ -111,6 +111,9 @@ def remaining_risks(study: Study) -> Iterator[str]:
         if study.privacy.trusted_sites:
             yield "with privacy.trusted_sites, the leader or the only other site can read this site's histograms"
 
+    if study.privacy.epsilon is None and not study.is_evaluation_only:
+        yield "if this site's data changes, all members are told, and comparing rounds can reveal the changed rows"
+
     if study.privacy.exchange != "sum" or study.is_evaluation_only:
         return
     if not study.privacy.shares_site_metrics:

@@ -185,7 +185,8 @@ def list_(file: Path, *, as_json: bool) -> None:
         click.echo(api.get("/v1/studies"))
         return
 
-    views = [details.view for details in api.studies(archived=True)]
+    studies = api.studies(archived=True)
+    views = [details.view for details in studies]
     if not views:
         click.echo("no studies yet; start one with p2pfl-node study start FILE")
         return

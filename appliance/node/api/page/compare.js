@@ -162,13 +162,24 @@ function definitionCaveat(entries, metric) {
   return note(h("b", {}, "The task's settings differ,"), " so the losses may be defined differently.");
 }
 
+/** Compare the values that the node gives each aspect of a validation set, as `compare_validation_sets` does. */
 function validationCaveat(entries) {
-  const sizes = new Set();
-  for (const { result } of entries) {
-    if (result?.metrics.samples) sizes.add(result.metrics.samples);
+  const sets = entries.filter(({ study }) => study.best).map(({ study }) => study.data.validation_set);
+  if (sets.length <= 1) return null;
+
+  const different = [];
+  const unknown = [];
+  for (const aspect of Object.keys(sets[0])) {
+    const values = new Set(sets.map((set) => set[aspect]));
+    if (values.delete(null)) unknown.push(aspect);
+    if (values.size > 1) different.push(aspect);
   }
-  if (sizes.size <= 1) return null;
-  return note("The numbers of validation rows differ, so these models were not evaluated on the same rows.");
+
+  if (different.length > 0) {
+    return note(`The validation sets differ (${different.join(", ")}), so the metrics are not comparable.`);
+  }
+  if (unknown.length > 0) return note(`It is unknown whether the validation sets differ (${unknown.join(", ")}).`);
+  return null;
 }
 
 function missingCurvesNote(entries, metric) {
