@@ -19,7 +19,7 @@ class ReloadResult:
     """Result of reloading the configuration file.
 
     Attributes:
-        config: the running configuration, with the new values of ``RELOADABLE_KEYS``.
+        config: the running configuration, with the new values of ``[data]`` and ``RELOADABLE_KEYS``.
         applied: descriptions of the applied changes, in the form "section.key: old -> new".
         needs_restart: all other changed keys, which take effect at the next restart.
     """
@@ -39,6 +39,10 @@ def merge_reloadable(old: Config, new: Config) -> ReloadResult:
         new_section = new_sections[name]
         if old_section == new_section:
             continue
+        if name == "data":
+            sections[name] = new_section
+            applied.extend(_describe_data_changes(old, new))
+            continue
         if not isinstance(old_section, msgspec.Struct):
             needs_restart.append(name)
             continue
@@ -54,6 +58,18 @@ def merge_reloadable(old: Config, new: Config) -> ReloadResult:
 
     config = msgspec.structs.replace(old, **sections)
     return ReloadResult(config=config, applied=applied, needs_restart=needs_restart)
+
+
+def _describe_data_changes(old: Config, new: Config) -> Iterator[str]:
+    """Yield the changed datasets and keys. Values are left out, because a mapping may quote the data."""
+    for name in sorted({*old.data, *new.data}):
+        if name not in old.data:
+            yield f"data.{name}: added"
+        elif name not in new.data:
+            yield f"data.{name}: removed"
+        else:
+            for key, _, _ in _changed_keys(old.data[name], new.data[name]):
+                yield f"data.{name}.{key}: changed"
 
 
 def _changed_keys(old: msgspec.Struct, new: msgspec.Struct) -> Iterator[tuple[str, object, object]]:

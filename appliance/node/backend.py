@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import os
 from collections.abc import AsyncIterable, Callable, Iterator
 
 import msgspec
@@ -47,7 +48,9 @@ from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import EventView, ReloadedView, Status
 from appliance.sdk.views.studies import StudyDetails, StudyView
+from appliance.site.client import SOCKET
 from appliance.system.checksummed import Absent
+from appliance.system.files import state_errors
 
 _MAX_VERSION_DIGITS = 19
 """No version has more digits, and parsing a huge number is slow."""
@@ -321,7 +324,13 @@ class Backend:
             log.error("reload: %s; keeping the current configuration: fix the file and reload again", error)
             raise
 
+        # This makes the trainer read [data] again (``trainer.process.data_settings``).
+        socket_directory = (self._config.state / SOCKET).parent
+        with state_errors("write", socket_directory), contextlib.suppress(FileNotFoundError):
+            os.utime(socket_directory)
+
         self._config = result.config
+        self._services.participant_jobs.datasets = result.config.data
         self._services.training_hours.set(result.config.trainer.hours)
         logging.getLogger().setLevel(result.config.logging.level.upper())
 

@@ -18,6 +18,8 @@ from appliance.protocol.study import Study
 from appliance.site.connection import Ending, FailureKind
 
 WorkKind = Literal["first"] | RoundKind
+EXPORT_WAIT = "the trainer waits for a complete export of the data"
+"""Begins the ``Assignment.problem`` of a trainer whose files are being written."""
 UNKNOWN_ORIGIN = "unknown"
 """The key of ``WorkOrder.origins`` for ancestors of the initial model whose studies the node does not know."""
 

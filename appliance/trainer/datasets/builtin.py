@@ -149,7 +149,7 @@ def _cache_path(data: Data, cache: Path) -> Path:
 
 
 def _source_fingerprint(directory: Path | None) -> bytes:
-    """Return the sizes and modification times of the MNIST files. They are part of the cache key.
+    """Return the sizes and times of the MNIST files. They are part of the cache key.
 
     Raises OperatorError if the files are missing, even if the shard is cached.
     """
@@ -166,7 +166,7 @@ def _source_fingerprint(directory: Path | None) -> bytes:
                 f"data.path: {raw / name} can't be read ({error.strerror}); "
                 "data.path must be a directory with the four uncompressed IDX files of MNIST in MNIST/raw"
             ) from None
-        entries.append(f"{name} {status.st_size} {status.st_mtime_ns}")
+        entries.append(f"{name} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}")
     return "\n".join(entries).encode()
 
 

@@ -37,8 +37,12 @@ period_s = 100.0
 accept = "all"
 """
     result = merge_reloadable(old, _config(tmp_path, extra, MINIMAL_CONFIG.replace("10.0.0.1", "10.0.0.9")))
-    assert result.applied == ["trainer.hours: none -> 22:00-06:00, Sat 00:00-24:00", "logging.level: info -> debug"]
-    pending = ["consensus.period_s", "studies.accept", "data", "trainer.threads"]
+    assert result.applied == [
+        "data.digits: added",
+        "trainer.hours: none -> 22:00-06:00, Sat 00:00-24:00",
+        "logging.level: info -> debug",
+    ]
+    pending = ["consensus.period_s", "studies.accept", "trainer.threads"]
     assert result.needs_restart == ["cluster.members", *pending]
     assert result.config.trainer == Machine(hours=("22:00-06:00", "Sat 00:00-24:00"))
     assert (result.config.cluster, result.config.consensus) == (old.cluster, old.consensus)

@@ -1,0 +1,127 @@
+"""The state of a dataset's files, by which a change is noticed without reading them."""
+
+import contextlib
+import hashlib
+import os
+import stat
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+_STAGING_PREFIXES = ("_temporary", ".spark-staging", ".hive-staging")
+"""Spark and Hive remove these directories when an export is complete."""
+_MAX_HASHED_FILES = 2000
+_MAX_HASHED_BYTES = 2**31
+
+_FileState = tuple[int, int, int, int]
+"""A file's inode, size, modification time and change time. Unlike the others, no program can preserve the last."""
+
+
+@dataclass(slots=True)
+class FileSnapshot:
+    """The files at or below some paths, following symbolic links. Missing and unreadable entries are left out.
+
+    Attributes:
+        staging: the directories of unfinished exports.
+        changed_at: the wall time of the latest change of a file or directory.
+    """
+
+    roots: tuple[Path, ...]
+    files: dict[str, _FileState] = field(default_factory=dict)
+    staging: set[str] = field(default_factory=set)
+    changed_at: float = field(default=0.0, compare=False)
+
+    def digest(self) -> str:
+        """Return a digest that changes whenever a file is written or replaced; empty if there are no files."""
+        if not self.files:
+            return ""
+        listing = ascii(sorted(self.files.items()))
+        return hashlib.sha256(listing.encode()).hexdigest()
+
+    def content_digest(self) -> str:
+        """Return a digest that is equal for a copy of the files. Large datasets are known by sizes and times."""
+        total_bytes = sum(size for _, size, _, _ in self.files.values())
+        is_small = len(self.files) <= _MAX_HASHED_FILES and total_bytes <= _MAX_HASHED_BYTES
+
+        hasher = hashlib.sha256()
+        for path, (_, size, modified_ns, _) in sorted(self.files.items()):
+            name = path
+            for index, root in enumerate(self.roots):
+                name = name.replace(str(root), str(index), 1)
+            hasher.update(os.fsencode(name))
+
+            if is_small and os.access(path, os.R_OK):
+                with open(path, "rb") as file:
+                    hasher.update(hashlib.file_digest(file, "sha256").digest())
+            else:
+                hasher.update(f" {size} {modified_ns} ".encode())
+        return hasher.hexdigest()
+
+    def find_open_file(self) -> str | None:
+        """Return a file that another process has open for writing. Only this user's local processes are visible."""
+        paths_by_inode = {state[0]: path for path, state in self.files.items()}
+        if not paths_by_inode:
+            return None
+
+        for descriptor in _writable_descriptors():
+            with contextlib.suppress(OSError):
+                path = paths_by_inode.get(descriptor.stat().st_ino)
+                if path is not None and os.path.samefile(path, descriptor):
+                    return path
+        return None
+
+
+def take_snapshot(roots: Iterable[Path]) -> FileSnapshot:
+    """Return the present state of files and directory trees, with one ``stat`` for each file."""
+    snapshot = FileSnapshot(roots=tuple(roots))
+    for root in snapshot.roots:
+        visited: set[tuple[int, int]] = set()
+        with contextlib.suppress(OSError):  # the dataset's reader reports it
+            for parent in Path(os.path.realpath(root)).parents:  # a link to one of them would list unrelated files
+                status = parent.stat()
+                visited.add((status.st_dev, status.st_ino))
+            _add(snapshot, str(root), root.stat(), visited)
+    return snapshot
+
+
+def _add(snapshot: FileSnapshot, path: str, status: os.stat_result, visited: set[tuple[int, int]]) -> None:
+    snapshot.changed_at = max(snapshot.changed_at, status.st_ctime)
+    if stat.S_ISREG(status.st_mode):
+        snapshot.files[path] = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        return
+
+    identity = (status.st_dev, status.st_ino)
+    if not stat.S_ISDIR(status.st_mode) or identity in visited:
+        return
+    visited.add(identity)
+
+    for name in sorted(os.listdir(path)):
+        child = f"{path}/{name}"
+        if name.startswith(_STAGING_PREFIXES) and "=" not in name:
+            snapshot.staging.add(child)
+        elif not _is_ignored(name):
+            try:
+                _add(snapshot, child, os.stat(child), visited)
+            except OSError:  # the dataset's reader reports it
+                continue
+
+
+def _is_ignored(name: str) -> bool:
+    if "=" in name:  # a Parquet partition
+        return False
+    return name.startswith((".", "__pycache__")) or name.endswith(".log")
+
+
+def _writable_descriptors() -> Iterator[os.DirEntry[str]]:
+    """Yield the entries in /proc for what other processes have open for writing."""
+    for process in os.listdir("/proc"):
+        if not process.isdigit() or int(process) == os.getpid():
+            continue
+
+        descriptors = []
+        with contextlib.suppress(OSError):
+            descriptors = list(os.scandir(f"/proc/{process}/fd"))
+        for descriptor in descriptors:
+            with contextlib.suppress(OSError):
+                if descriptor.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:  # the link has the access mode
+                    yield descriptor

@@ -1,0 +1,121 @@
+"""Notices that a study's dataset has changed, and waits for the end of an export. It serves every kind of study."""
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+from appliance.common.clock import Clock, system_clock
+from appliance.common.errors import OperatorError
+from appliance.common.ids import DataName
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.settings import Data
+from appliance.site.work_orders import EXPORT_WAIT
+from appliance.trainer.datasets.file_snapshot import FileSnapshot, take_snapshot
+
+MIN_AGE_S = 2.0
+"""Files that are older are read at once, unless the trainer has seen them change."""
+QUIET_S = 5.0
+"""The time for which files must stay the same after the trainer has seen them change."""
+EXPORT_TIMEOUT_S = 60.0
+"""After this wait the work fails, so that the round can close without this site. The node retries."""
+POLL_INTERVAL_S = 0.25
+
+
+class ChangedDuringReadError(OperatorError):
+    """What was read may be a mix of two exports."""
+
+
+class DatasetWatch:
+    """Compares a dataset's settings and files with those from which a session loads it.
+
+    Attributes:
+        datasets: the settings of all of the site's datasets, since they may share a privacy budget.
+        snapshot: the dataset's files.
+    """
+
+    def __init__(
+        self, name: DataName, read_datasets: Callable[[], Mapping[DataName, Data]], clock: Clock = system_clock
+    ) -> None:
+        self._name = name
+        self._read_datasets = read_datasets
+        self._clock = clock
+        self.datasets = read_datasets()
+        self.snapshot = self._look()
+
+        # A file server's clock may be ahead, so the age can only shorten the wait.
+        age_s = max(0.0, time.time() - self.snapshot.changed_at)
+        self._quiet_at = clock() + MIN_AGE_S - age_s
+
+    def _look(self) -> FileSnapshot:
+        data = self.datasets.get(self._name, Data())
+        return take_snapshot(_watched_paths(data))
+
+    def has_changed(self) -> bool:
+        """Return whether the data must be loaded again. Raises OperatorError if node.toml is unusable."""
+        return self._read_datasets() != self.datasets or self._look() != self.snapshot
+
+    def find_unfinished_export(self) -> str:
+        """Return why the files of ``snapshot`` must not be read yet, or an empty string."""
+        if self.snapshot.staging:
+            return f"{min(self.snapshot.staging)} exists"
+        if self._clock() < self._quiet_at:
+            return "its files have just changed"
+        if path := self.snapshot.find_open_file():
+            return f"{path} is open for writing"
+        return ""
+
+    def wait_for_export(self, report: Callable[[str], object], sleep: Callable[[float], None] = time.sleep) -> None:
+        """Wait until the files are complete, and make them the ``snapshot``. Data that was loaded before is void.
+
+        ``report`` gets a text for the site's status, which is empty during the usual short wait and at the end. It may
+        raise to end the wait. Raises OperatorError after ``EXPORT_TIMEOUT_S``.
+        """
+        self.datasets = self._read_datasets()
+        began_at = self._clock()
+        while True:
+            snapshot = self._look()
+            if snapshot != self.snapshot:
+                self.snapshot = snapshot
+                self._quiet_at = self._clock() + QUIET_S
+
+            reason = escape_unprintable(self.find_unfinished_export())
+            if not reason:
+                report("")
+                return
+
+            text = f"{EXPORT_WAIT} {self._name}: {reason}; let the export finish, or end it and export the data again"
+            waited_s = self._clock() - began_at
+            if waited_s > EXPORT_TIMEOUT_S:
+                report("")
+                raise OperatorError(text)
+            report(text if waited_s > QUIET_S else "")
+            sleep(POLL_INTERVAL_S)
+
+    @contextlib.contextmanager
+    def reading(self, *, allows_new_files: bool = False) -> Iterator[None]:
+        """Raise ChangedDuringReadError at the end if the files have changed, also instead of a reader's error."""
+        try:
+            yield
+        finally:
+            present = self._look()
+            if allows_new_files:
+                is_intact = self.snapshot.files.items() <= present.files.items()
+            else:
+                is_intact = self.snapshot == present
+
+            if not is_intact:
+                raise ChangedDuringReadError(
+                    f"the data {self._name} changed while it was read; export it under another name and rename it, "
+                    "and let no task write to it"
+                )
+
+
+def _watched_paths(data: Data) -> list[Path]:
+    paths = list(data.paths)
+    if data.source in ("table", "images"):
+        return paths
+    if data.source == "mnist":
+        return [path / "MNIST" / "raw" for path in paths]
+    # A plug-in's own kind of directory may hold millions of files, or the plug-in's output.
+    return [path for path in paths if not path.is_dir()]

@@ -1,0 +1,108 @@
+"""Keeps a site from sending two results on one base model from different rows. Their difference would reveal rows."""
+
+import hashlib
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.model_metadata import FINAL_EVALUATION, STATISTICS_ROUND
+from appliance.protocol.study import Study
+from appliance.site.work_orders import WorkOrder
+from appliance.system.checksummed import read_or_default, write_checksummed
+from appliance.system.files import prepare_directory
+
+SENT_RESULTS_DIR = "sent-results"
+MAX_ROUNDS = 10_000
+_MAGIC = b"p2pfl-node sent results 1\n"
+_KEY_BYTES = 8
+
+
+class SentStatistics(Struct, frozen=True):
+    """What other sites got with a result: the number of training samples, and ``TrainingResult.counts``."""
+
+    samples: int
+    counts: bytes
+
+
+class _Record(Struct, frozen=True):
+    """The results of one start of a study.
+
+    Attributes:
+        rows: the key of each result's rows, by the key of its order, oldest first.
+        latest: the statistics of the last of these results.
+    """
+
+    started_at: float
+    rows: dict[bytes, bytes] = {}
+    latest: SentStatistics | None = None
+
+
+_decoder = msgspec.msgpack.Decoder(_Record)
+
+
+class SentResults:
+    """The rows behind each result that this site has sent in a study. Methods raise StateError."""
+
+    def __init__(self, trainer_dir: Path, study: Study, rows: str) -> None:
+        """``rows`` identifies the loaded training set and validation set."""
+        self._path = trainer_dir / SENT_RESULTS_DIR / study.digest.removeprefix("sha256:")
+        self._rows = _key(rows)
+
+    def validate(self, order: WorkOrder) -> SentStatistics | None:
+        """Raise OperatorError if the order repeats a round on other rows. Return statistics to send again, if any.
+
+        Equal rows in another order would give the statistics of another subset (``aggregation.count_rounding``).
+        """
+        record = self._load(order)
+        key = _order_key(order)
+        if key not in record.rows:
+            return None
+
+        is_latest = key == next(reversed(record.rows))
+        statistics = record.latest if is_latest else None
+        if record.rows[key] == self._rows:
+            return statistics
+
+        # A study that is stopped in a repeated round evaluates that round's base model, and must be able to end.
+        ends_study = order.kind == FINAL_EVALUATION and not order.study_round
+        if ends_study and statistics is not None:
+            return statistics
+
+        name = order.study.name
+        raise OperatorError(
+            f"the data {order.study.task.data} has changed since this site sent a result for the same model, and a "
+            f"second result would reveal the changed rows; restore the data for this round, or run p2pfl-node study "
+            f'stop {name} and start a study with initial = "study:{name}"'
+        )
+
+    def add(self, order: WorkOrder, statistics: SentStatistics) -> None:
+        """Record a result durably. Call this before it leaves the trainer."""
+        rows = self._load(order).rows
+        key = _order_key(order)
+        if key in rows:
+            return
+
+        rows[key] = self._rows
+        if len(rows) > MAX_ROUNDS:
+            del rows[next(iter(rows))]
+
+        record = _Record(started_at=order.started_at, rows=rows, latest=statistics)
+        prepare_directory(self._path.parent)
+        write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(record))
+
+    def _load(self, order: WorkOrder) -> _Record:
+        empty = _Record(started_at=order.started_at)
+        record = read_or_default(empty, self._path, _MAGIC, _decoder.decode)
+        return record if record.started_at == order.started_at else empty
+
+
+def _order_key(order: WorkOrder) -> bytes:
+    """Return one key for training and evaluation, because both send the base model's metrics."""
+    is_statistics = order.kind == STATISTICS_ROUND
+    return _key(f"{order.base} {is_statistics}")
+
+
+def _key(text: str) -> bytes:
+    return hashlib.sha256(text.encode()).digest()[:_KEY_BYTES]
