@@ -8,6 +8,7 @@ import click
 from rich.table import Table
 from rich.text import Text
 
+from appliance.aggregation.share_comparison import ADVICE
 from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.rendering import console, table
@@ -87,6 +88,8 @@ def _print_site_findings(study: Study, runs: Sequence[Events], site_names: Mappi
     for site, name in site_names.items():
         if samples := runs[0].removed_samples.get(site):
             _print_note(f"{name}: {describe_removed(samples)}")
+        for finding in runs[0].shares.get(site, ()):
+            click.echo(format_warning(f"{name}: {finding}; {ADVICE}"), err=True)
     if runs[0].may_overlap:
         click.echo(format_warning(OVERLAP_WARNING), err=True)
 

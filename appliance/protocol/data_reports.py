@@ -7,6 +7,8 @@ from msgspec import Meta, Struct
 from appliance.protocol.model_metadata import SampleCount
 
 ChangeCount = Annotated[int, Meta(ge=0, lt=2**31)]
+ValueCounts = dict[str, list[float]]
+"""The rows with each value, by column; see ``config.value_counts``."""
 
 
 class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -39,9 +41,11 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
     Attributes:
         added, removed: the rows that appeared and vanished in the latest change. An edited row counts in both.
         statistics: the changed table's encoded column statistics, as in a statistics round; empty if it has none.
+        value_counts: the counts in the training rows; empty unless the study has trees.
     """
 
     state: DataState = DataState()
     added: SampleCount = 0
     removed: SampleCount = 0
     statistics: bytes = b""
+    value_counts: ValueCounts = {}

@@ -129,7 +129,7 @@ def count_rows(forest: Forest, rows: Array) -> Integers:
     return np.concatenate(counts)
 
 
-def _by_feature(forest: Forest, counts: Floats) -> dict[int, Floats]:
+def split_by_feature(forest: Forest, counts: Floats) -> dict[int, Floats]:
     """Split a sum of ``count_rows`` into the counts of each feature's cells."""
     sizes = cell_counts(forest)
     ends = np.cumsum(list(sizes.values()))
@@ -140,7 +140,7 @@ def _by_feature(forest: Forest, counts: Floats) -> dict[int, Floats]:
 def find_dense_cells(forest: Forest, counts: Floats) -> Integers:
     """Return ``Forest.dense_cells``, given the first round's sum of ``count_rows``."""
     dense = np.zeros_like(forest.dense_cells)
-    by_feature = _by_feature(forest, counts)
+    by_feature = split_by_feature(forest, counts)
     for feature in range(forest.numeric_features):
         cell_rows = by_feature[feature][1:]  # without the missing values
         total_rows = cell_rows.cumsum()[-1]  # a sequential sum has the same bits on every node
@@ -158,7 +158,7 @@ def choose_bins(forest: Forest, counts: Floats) -> tuple[Integers, Array]:
     bin_counts = forest.bin_counts.clip(min=2)
     bins = forest.bins.copy()
 
-    for feature, cell_rows in _by_feature(forest, counts).items():
+    for feature, cell_rows in split_by_feature(forest, counts).items():
         chosen: Array | Integers  # edges or codes
         if feature < forest.numeric_features:
             last_cells = _quantile_cells(cell_rows[1:].tolist())

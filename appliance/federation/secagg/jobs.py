@@ -4,7 +4,7 @@ Jobs may run on any thread.
 """
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import LazyArray
@@ -28,6 +28,7 @@ from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.secagg.share_store import CohortSecrets
 from appliance.federation.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
+from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
 from appliance.protocol.model_metadata import TRAINING_ROUND, MaskedSum, SiteReport
 from appliance.protocol.secagg_messages import Cohort, Ranges, UnmaskShares
@@ -45,6 +46,7 @@ class UnmaskedSum(AggregationResult):
 
     counts: Counts | None = None
     has_invalid_statistics: bool = False
+    value_counts: ValueCounts = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +203,7 @@ class SecAggJobs:
             samples=result.samples,
             counts=result.counts,
             has_invalid_statistics=result.has_invalid_statistics,
+            value_counts=result.value_counts,
         )
 
     def _decode(

@@ -14,6 +14,7 @@ class Events:
         limited: for each site whose update exceeded the norm limit, the rounds in which it did.
         rejected: for each site whose sealed update was rejected, the latest reason.
         outliers: for each site whose shared metrics stood apart, the latest evidence.
+        shares: by site, how its shares of values differ from the other sites' shares.
         unaccounted: for each site that leaves the privacy guarantee unknown, the epsilon that it reported, or 0.
         removed_samples: by site, the number of validation samples left out because they trained the initial model.
         may_overlap: whether some site can't tell which of its validation samples trained the initial model.
@@ -30,3 +31,4 @@ class Events:
     may_overlap: bool = False
     pause: str = ""
     best_round: int | None = None
+    shares: dict[NodeName, list[str]] = field(default_factory=dict)

@@ -2,11 +2,14 @@
 
 from collections.abc import Iterable, Mapping
 
+from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.norm_limits import limited_sites
 from appliance.aggregation.serialization import Arrays
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.config.tabular_options import parse_options
+from appliance.config.value_counts import share_findings, subtract_own
 from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.runtime.work_results import local_counts, shared_result
 from appliance.federation.secagg.decoding import InvalidSumError
@@ -18,6 +21,7 @@ from appliance.local.simulation.sealed_round import SealedRound
 from appliance.local.simulation.secure_sum import SimulatedSum, SiteBehavior
 from appliance.local.simulation.site import SiteTrainer, Submission
 from appliance.local.simulation.site_group import SiteGroup
+from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.work_orders import WorkOrder
 from appliance.system.temp_files import SpoolFile
@@ -37,6 +41,7 @@ class SimulatedLeader:
         self._sites = sites
         self._behavior = behavior
         self._residuals: dict[NodeName, Arrays] = {}
+        self._value_counts: dict[NodeName, tuple[ValueCounts, int]] = {}  # with the weight of the site
 
     def run_round(self) -> Counts:
         """Run the next round. Return its base model's statistics on all validation samples. Raises OperatorError."""
@@ -110,7 +115,15 @@ class SimulatedLeader:
         except InvalidSumError as error:
             log.commit_invalid_sum(str(error))
             return f"the sum is invalid: {error}"
+
+        if decoded.value_counts:
+            self._compare_shares(decoded.value_counts)
         return log.commit_result(decoded.model, decoded.metrics)
+
+    def _compare_shares(self, totals: ValueCounts) -> None:
+        options = parse_options(self.log.plan.study.task.options)
+        for site, (own, weight) in self._value_counts.items():
+            self.events.shares[site] = share_findings(options, own, subtract_own(totals, own, weight))
 
     def _spool(self, results: _Results) -> dict[NodeName, LocalResult]:
         """Move the updates to a temporary file. No update can be encoded until the ranges of all updates are known."""
@@ -136,6 +149,8 @@ class SimulatedLeader:
             self.events.unaccounted[site] = epsilon
         if submission.removed_samples:
             self.events.removed_samples[site] = submission.removed_samples
+        if submission.value_counts and order.study.trains_at(site):
+            self._value_counts[site] = submission.value_counts, update_weight(order.study, submission.result.samples)
         if submission.may_overlap:
             self.events.may_overlap = True
 

@@ -10,6 +10,7 @@ from appliance.aggregation.initial_model import describe_initial_model, initial_
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import DataName, NodeName, compute_digest
 from appliance.config.base_model import BaseModel
+from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import InitialModel, Study
@@ -50,6 +51,7 @@ class Submission:
     weights: bytes
     may_overlap: bool = False
     removed_samples: int = 0
+    value_counts: ValueCounts = field(default_factory=dict)
 
 
 class SiteTrainer(Protocol):

@@ -82,6 +82,7 @@ class TaskSite:
             weights=done.weights,
             may_overlap=self.history.overlap == "unknown",
             removed_samples=self.history.removed_samples,
+            value_counts=trainer.value_counts(),
         )
 
     def _evaluate_small_set(self, model: bytes) -> bytes:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from appliance.aggregation.column_comparison import compare_columns, is_outlying
 from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
 from appliance.aggregation.serialization import Array
+from appliance.aggregation.share_comparison import ADVICE
 from appliance.common.fault_registry import Fault
 from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
@@ -74,6 +75,11 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
         )
         warnings.append(DataWarning(finding=f"in the study {study.name}, {_list_briefly(outlying)}", advice=advice))
     return warnings
+
+
+def share_warning(study: Study, findings: Sequence[str]) -> DataWarning:
+    """Return the warning about shares of values, or of missing values, that differ at this site."""
+    return DataWarning(finding=f"in the study {study.name}, {_list_briefly(findings)}", advice=ADVICE)
 
 
 def label_warning(study: Study, classes: Collection[int]) -> DataWarning:

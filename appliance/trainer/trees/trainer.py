@@ -17,6 +17,8 @@ from appliance.aggregation.strategies.tree_boosting import SUMS_TENSOR
 from appliance.aggregation.trees.forest import GROWING_TREES, TREES_PER_ROUND, Forest
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.config.tabular_options import Options, parse_options
+from appliance.config.value_counts import count_own_values
+from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import ModelLayout, TensorLayout
 from appliance.protocol.settings import Machine
 from appliance.protocol.study import Study
@@ -95,6 +97,12 @@ class TreeTrainer(Trainer):
 
         self.evaluator.batch_size = CHUNK_ROWS
         self._sums = SiteSums(self.task, self.options)
+        training = self.task.training
+        self._value_counts = count_own_values(self.options, training.features.numpy(), training.targets.numpy())
+
+    def value_counts(self) -> ValueCounts:
+        """See ``Trainer.value_counts``."""
+        return self._value_counts
 
     def _create_model_holder(self) -> TreeNetwork:
         return TreeNetwork(self.options)
