@@ -109,8 +109,6 @@ def _differences(model: Schema, study: Schema) -> Iterator[str]:
             in_study = study.derived.get(name, "a column of the table")
             if key(in_model) != key(in_study):
                 yield f"the model's {name} is {in_model}, but the study's is {in_study}; change task.options.derived"
-
-    if are_tabular:
         yield from _unit_differences(model, study)
 
 

@@ -291,6 +291,10 @@ def _validate_expectations(options: Options) -> None:
     numbers = set(options.typed_numbers)
     if not options.classes:
         numbers.add(options.label)
+    numbers.update(options.cohort.numbers)
+    numbers.difference_update(options.derived or (), options.categories)
+    if options.classes:
+        numbers.discard(options.label)
 
     if problem := next(expectation_errors(options.expect or {}, numbers), ""):
         raise OperatorError(f"task.options.{problem}")
@@ -412,12 +416,11 @@ def find_privacy_conflict(options: Options) -> str:
 
     # Rows without a label are left out, and the number of rows gets no noise.
     expectations = options.expect or {}
-    for name in [options.label]:
-        if name in expectations and expectations[name].has_range:
-            return (
-                f"task.options.expect.{escape_unprintable(name)}: with privacy.epsilon, a range can't decide which "
-                "rows have a label; remove from and to"
-            )
+    if expectations.get(options.label, Expectation()).has_range:
+        return (
+            f"task.options.expect.{escape_unprintable(options.label)}: with privacy.epsilon, a range can't decide "
+            "which rows have a label; remove from and to"
+        )
 
     split = options.split
     if split and split.may_use_columns and not split.copies:

@@ -9,6 +9,8 @@ from msgspec import UNSET, Meta, UnsetType, field
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Section
 
+RANGE_RISK = "two studies whose ranges in expect differ little reveal the values between their bounds"
+
 
 class Expectation(Section, frozen=True):
     """A column's unit, and the inclusive bounds of its valid values in that unit."""

@@ -18,6 +18,7 @@ from appliance.analysis.statistics.methods import (
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.version_1 import describe_cohort
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.expectations import RANGE_RISK
 
 
 def describe_where(options: Options) -> str:
@@ -39,6 +40,8 @@ def describe_totals(options: Options) -> list[str]:
 
     lines.append(f"Members see all counts exactly, also counts of 1. Only the result hides those below {MIN_ROWS}.")
     lines += _describe_risks(options)
+    if any(expectation.has_range for expectation in options.expect.values()):
+        lines.append(f"Risk: {RANGE_RISK}.")
     return [escape_unprintable(line) for line in lines]
 
 

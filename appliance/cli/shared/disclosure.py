@@ -8,6 +8,7 @@ import click
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.protocol.expectations import RANGE_RISK
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
@@ -103,6 +104,8 @@ def remaining_risks(study: Study) -> Iterator[str]:
     """Yield what the study's differential privacy and secure aggregation do not prevent."""
     if study.privacy.epsilon is not None and not study.task.is_built_in:
         yield f"its epsilon is {AS_REPORTED}: nobody can verify the noise"
+    if study.privacy.epsilon is None and study.task.is_built_in and study.task.options.get("expect"):
+        yield RANGE_RISK
 
     if study.kind.sums_histograms and not study.is_evaluation_only:
         yield from _TREE_RISKS
