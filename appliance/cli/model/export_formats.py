@@ -15,6 +15,7 @@ from appliance.aggregation.serialization import Arrays, network_arrays, read_lay
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.cli.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
+from appliance.cli.shared.cohort_disclosure import export_notes
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
@@ -75,6 +76,7 @@ class Export:
     def convert(self, *, complete: bool, adapter_config: Path | None) -> bytes | dict[str, bytes]:
         """Return the file, or a directory's files by name."""
         task_type(self.study.task).validate_export(self.study, self.form)
+        self.notes += export_notes(self.study.task)
         if self._expected_inputs:
             self.notes.append(self._expected_inputs)
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from appliance.analysis.statistics.disclosure import describe_totals, describe_where
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.versions import VERSION, find_version
+from appliance.cli.shared.cohort_disclosure import find_cohort
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -18,7 +19,9 @@ def disclosure_sections(details: StudyDetails, studies: Iterable[StudyDetails], 
     task = details.study.task
     others = []
     for other in studies:
-        if other.study.kind.has_model or other.study.name == details.study.name:
+        cohort = find_cohort(other.study.task)
+        trains_on_all_rows = other.study.kind.has_model and not (cohort and cohort.where)
+        if trains_on_all_rows or other.study.name == details.study.name:
             continue
         if other.study.task.data == task.data:
             others.append(f"{other.study.name}: {_describe_rows(other.study.task)}; at {_describe_sites(other)}")
@@ -48,12 +51,11 @@ def _describe_sites(details: StudyDetails) -> str:
 
 
 def _describe_rows(task: TaskSettings) -> str:
-    if not task_type(task).declares_totals:
-        return f"those that the code of {task.name} selects"
-    try:
-        return describe_where(parse_options(task.options))
-    except OperatorError:
+    if cohort := find_cohort(task):
+        return describe_where(cohort)
+    if task_type(task).declares_totals:
         return "unknown, because its options are invalid"
+    return f"those that the code of {task.name} selects"
 
 
 def _describe_totals(task: TaskSettings, version: int) -> list[str]:

@@ -18,6 +18,7 @@ from appliance.cli.jobs.runner import run_job
 from appliance.cli.shared import disclosure
 from appliance.cli.shared.analysis_disclosure import disclosure_sections
 from appliance.cli.shared.bundles import find_local_bundle
+from appliance.cli.shared.cohort_disclosure import cohort_sections
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_argument, config_option, is_given, with_config
@@ -426,6 +427,8 @@ def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDet
     yield from _section_rows("data shared", disclosure.shared_data(details, site))
     yield from _section_rows("risks", disclosure.remaining_risks(settings))
     all_settings = [other.study for other in studies]
+    for heading, texts in cohort_sections(settings, all_settings).items():
+        yield from _section_rows(heading, map(_fill, texts))
     if repetition := disclosure.repetition_warning(settings, all_settings):
         yield "warning", repetition
 

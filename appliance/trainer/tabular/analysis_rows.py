@@ -24,6 +24,7 @@ from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
+from appliance.tables.table_file import TableFile
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.datasets.shards import partition
 
@@ -195,19 +196,14 @@ class TableRows:
         return array
 
 
-class _ExactTable(Table):
-    """One file, whose rows and values do not depend on which columns are asked for.
+class _ExactColumns(Table):
+    """A table whose columns are read on demand, and without rounding.
 
     Attributes:
-        digest: the SHA-256 of the file, or of the files in a folder.
         dates: the columns that ``numbers`` has read as dates.
     """
 
     def __init__(self, path: Path, mapping: ColumnMapping, columns: Collection[str] | None) -> None:
-        with read_errors(path):
-            self._status = _file_status(path)
-            self.digest = _hash_files(self._status, path)
-
         self.dates: set[str] = set()
         super().__init__(path, numeric_columns=(), text_columns=(), mapping=mapping)
         if columns is None:
@@ -215,36 +211,13 @@ class _ExactTable(Table):
         else:
             self._load(self._indices(columns).values())
 
-    def _select_rows(self, *, keep_empty: bool) -> None:  # noqa: ARG002 - an empty row is never a case
-        super()._select_rows(keep_empty=False)
-
-        first = int(self.is_data.argmax())
-        cells = self.file.cells([first])[first]
-        has_only_dashes = "-" in cells and set(cells) <= {"", "-"}
-        if len(cells) > 1 and has_only_dashes:  # the row would count as a case without values
-            self.is_data[first] = False
-            self.num_rows -= 1
-            (position,) = self.file.positions([first])
-            self.file.warn_left_out("as a row of units", [(position, cells)])
-
-    @property
-    def has_changed(self) -> bool:
-        try:
-            return _file_status(self._path) != self._status
-        except OSError:
-            return True
-
     def _load(self, indices: Collection[int]) -> None:
         if wanted := set(indices) - self._columns.keys():
-            self._columns |= self._read_unchanged(wanted)
+            self._columns |= self._read_more(wanted)
 
-    def _read_unchanged(self, indices: Collection[int]) -> dict[int, pa.ChunkedArray]:
-        """Read some columns. Raises OperatorError if the file has changed, before or during the read."""
+    def _read_more(self, indices: Collection[int]) -> dict[int, pa.ChunkedArray]:
         with read_errors(self._path):
-            columns = {} if self.has_changed else self._read(indices)
-        if self.has_changed:
-            raise OperatorError(f"{self._path} changed while it was read; leave it as it is until the analysis ends")
-        return columns
+            return self._read(indices)
 
     def _locate(self, name: str) -> int | None:
         """Load a study column and return its index. If it is declared absent, warn and return None."""
@@ -263,7 +236,7 @@ class _ExactTable(Table):
         loaded = self.file.likely_numeric & self._columns.keys()
         columns = {index: self._columns[index] for index in loaded}
         if others := self.file.likely_numeric - loaded:
-            columns |= self._read_unchanged(others)
+            columns |= self._read_more(others)
         self._shown = self._decimal_marks(columns)
 
         # Semicolons suggest decimal commas, so the points may belong to codes, such as 250.1.
@@ -328,6 +301,70 @@ class _ExactTable(Table):
         self._column_warnings[index] += _warn_if_empty(row_codes == MISSING)
         self._column_warnings[index] += self.merged_spellings(name, listed)
         return row_codes
+
+
+class _ExactTable(_ExactColumns):
+    """One file, whose rows and values do not depend on which columns are asked for.
+
+    Attributes:
+        digest: the SHA-256 of the file, or of the files in a folder.
+    """
+
+    def __init__(self, path: Path, mapping: ColumnMapping, columns: Collection[str] | None) -> None:
+        with read_errors(path):
+            self._status = _file_status(path)
+            self.digest = _hash_files(self._status, path)
+
+        super().__init__(path, mapping, columns)
+
+    def _select_rows(self, *, keep_empty: bool) -> None:  # noqa: ARG002 - an empty row is never a case
+        super()._select_rows(keep_empty=False)
+
+        first = int(self.is_data.argmax())
+        cells = self.file.cells([first])[first]
+        has_only_dashes = "-" in cells and set(cells) <= {"", "-"}
+        if len(cells) > 1 and has_only_dashes:  # the row would count as a case without values
+            self.is_data[first] = False
+            self.num_rows -= 1
+            (position,) = self.file.positions([first])
+            self.file.warn_left_out("as a row of units", [(position, cells)])
+
+    @property
+    def has_changed(self) -> bool:
+        try:
+            return _file_status(self._path) != self._status
+        except OSError:
+            return True
+
+    def _read_more(self, indices: Collection[int]) -> dict[int, pa.ChunkedArray]:
+        """Read some columns. Raises OperatorError if the file has changed, before or during the read."""
+        with read_errors(self._path):
+            columns = {} if self.has_changed else self._read(indices)
+        if self.has_changed:
+            raise OperatorError(f"{self._path} changed while it was read; leave it as it is until the analysis ends")
+        return columns
+
+
+class ExactView(_ExactColumns):
+    """The rows of an open table, with the values that an analysis reads. The file may lack the ``optional`` columns."""
+
+    def __init__(self, table: Table, columns: Collection[str], optional: Collection[str]) -> None:
+        self._table = table
+        self._optional_columns = optional
+        super().__init__(table.file.path, table.mapping.with_rules(is_legacy=False), columns)
+
+    def _open(self) -> TableFile:
+        return self._table.file
+
+    def _select_rows(self, *, keep_empty: bool) -> None:  # noqa: ARG002 - the table has selected them
+        self.is_data = self._table.is_data
+        self.num_rows = self._table.num_rows
+
+    def _column_index(self, name: str) -> int | None:
+        site_name = self.mapping.name_at_site(name)
+        if name in self._optional_columns and site_name and not self._find(site_name):
+            return None
+        return super()._column_index(name)
 
 
 def _warn_if_empty(is_absent: NDArray[np.bool_]) -> list[str]:

@@ -1,5 +1,6 @@
 """Encodes a table for an exported model, without a node."""
 
+import warnings
 from pathlib import Path
 
 import msgspec
@@ -11,6 +12,7 @@ from appliance.config.tabular_options import parse_options
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.trainer.tabular.cohort_limits import outside_warning
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 
 
@@ -20,6 +22,8 @@ class _ExportMetadata(msgspec.Struct):
 
 def read_features(model: str | Path, table: str | Path, config: str | Path | None = None) -> Array:
     """Return a table's rows as the inputs of an exported model, float32 [rows, features]. Raises OperatorError.
+
+    The rows outside the study's cohort are included, with a ``UserWarning``.
 
     Args:
         model: the file from ``model export --format lightgbm``, ``onnx`` or ``torch``. Only its ``FILE.json`` is read.
@@ -45,4 +49,6 @@ def read_features(model: str | Path, table: str | Path, config: str | Path | Non
         mapping = ColumnMapping(data)
 
     rows = read_table(Path(table), options, mapping, needs_label=False)
+    if outside := outside_warning(rows, options):
+        warnings.warn(f"{outside}; model predict marks them", stacklevel=2)
     return feature_matrix(rows, options)

@@ -27,6 +27,7 @@ from appliance.tables.value_matching import is_missing, listed_keys, normalize_v
 from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
+from appliance.trainer.tabular.cohort_limits import outside_warning
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
@@ -89,7 +90,7 @@ def predict(
 
     lines = prediction_warnings(table, settings)
     if mode is ReadMode.INFERRED:  # with differential privacy, the noise can exceed any threshold
-        lines += map(warning_line, _shift_warnings(rows, settings, model))
+        lines += map(warning_line, _shift_warnings(rows[torch.from_numpy(table.in_cohort)], settings, model))
 
     if settings.classes:
         predicted, probabilities = _classify(outputs, threshold)
@@ -104,9 +105,15 @@ def predict(
         suffixes = ["predicted", "low", "high"]
         columns, summary = _regression_columns(outputs)
 
+    if settings.where:
+        suffixes.append("in_cohort")
+        columns.append(table.in_cohort)
+
     wanted = [f"{settings.label}_{suffix}" for suffix in suffixes]
     names = _unused_names(wanted, table.file.names)
     lines += map(warning_line, _renaming_warnings(wanted, names))
+    if outside := outside_warning(table, settings):
+        lines.append(warning_line(f"{outside}; {escape_unprintable(names[-1])} is false for them"))
     with read_errors(source):
         extra_columns = {name: pa.array(column) for name, column in zip(names, columns, strict=True)}
         write_table(table, target, extra_columns)
@@ -171,7 +178,7 @@ def _shift_warnings(rows: Tensor, settings: Options, model: bytes) -> Iterator[s
     """Yield a warning for each numeric feature that stands apart from the training rows of all sites."""
     count = len(settings.numbers)
     pooled = read_statistics(model)
-    if pooled is None or pooled.shape[1] < 2 * count:
+    if not len(rows) or pooled is None or pooled.shape[1] < 2 * count:
         return
 
     # The first ``count`` columns are the features, and the next ``count`` are their logarithms.
@@ -228,12 +235,13 @@ def _binary_results(
 
     classes = {name: index for index, name in enumerate(listed_keys(settings.classes))}
     is_unknown_value = np.array([value not in classes and not is_missing(value) for value in values])
-    if unknown := is_unknown_value[indices].sum():
+    if unknown := is_unknown_value[indices[table.in_cohort]].sum():
         label = escape_unprintable(settings.label)
         yield warning_line(f"{unknown} values of {label} are not classes of the study, and count as missing")
 
     class_by_value = np.array([classes.get(value, -1) for value in values])
     labels = class_by_value[indices]
+    labels[~table.in_cohort] = -1
     if (labels < 0).all():
         return
     keys = row_keys(features.numpy(), labels)

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.cohort_options import source_columns
 from appliance.config.tabular_options import Options
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text, is_blank, is_text
@@ -53,7 +54,7 @@ class PrivateTable(Table):
         self._is_strict = strict
         self._required = {*numeric_columns, *text_columns, *times} - {optional}
         if options.optional:
-            self._required -= set(options.optional)
+            self._required -= source_columns(options.cohort, options.optional)
         super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
@@ -127,6 +128,16 @@ class PrivateTable(Table):
                 message = f"{location}: {site_name} {cell.problem}"
                 self.report_invalid(int(is_invalid.sum()), message, needs_format=cell.needs_format)
         return converted
+
+    def numbers(self, name: str) -> NDArray[np.float64]:
+        """Return one of the ``text_columns`` as unrounded numbers, with NaN for missing values."""
+        index = self._column_index(name)
+        if index is None:
+            return np.full(self.num_rows, np.nan)
+
+        column = self._scan(name, index, self._columns[index])
+        self._column_warnings[index] = column.warnings
+        return self._in_study_unit(name, column, column.to_numpy(pa.float64()))
 
     def _validate_encoding(self, cells: Sequence[str], unlisted: Sequence[int], indices: NDArray[np.int64]) -> None:
         if not self.file.legacy_rows:

@@ -20,6 +20,7 @@ from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.process.analysis_loader import load_rows
+from appliance.trainer.tabular.cohort_limits import SmallCohortError, cohort_report, require_minimum_counts
 from appliance.trainer.tabular.feature_encoder import read_table
 
 _MAX_EXAMPLES = 3
@@ -134,7 +135,7 @@ def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -
             column=name,
             rows=rows,
             matching=matching,
-            unexpected=tuple(unexpected.most_common()),
+            unexpected=tuple((value, count) for value, count in unexpected.most_common() if count),
             listed=tuple(listed.values()),
             is_present=table.has_column(name),
             hashes_unlisted=bool(options.unlisted_buckets),
@@ -156,6 +157,8 @@ def _labelled_mask(table: Table, options: Options) -> NDArray[np.bool_]:
 def format_report(table: Table, options: Options) -> list[str]:
     """Return the report's lines: the reader's warnings, then the columns of the labelled rows, worst matches first."""
     labelled = _labelled_mask(table, options)
+    cohort_lines = list(cohort_report(table, options, labelled))
+    labelled &= table.in_cohort
     matches = list(check_columns(table, options, labelled))
     good_matches = [match for match in matches if not match.is_poor]
     good_matches.sort(key=lambda match: match.matching)
@@ -168,12 +171,14 @@ def format_report(table: Table, options: Options) -> list[str]:
     if omitted > 1:
         lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
     lines += table.mapping.describe_units()
-    return [*map(warning_line, table.warnings), *lines]
+    return [*map(warning_line, table.warnings), *cohort_lines, *lines]
 
 
 def prediction_warnings(table: Table, options: Options) -> list[str]:
     """Return the warnings of ``format_report`` for a table whose rows need no label."""
-    results = check_columns(table, options, labelled=np.ones(table.num_rows, bool))
+    # New rows may all be outside the cohort, for example by their date.
+    checked = table.in_cohort if table.in_cohort.any() else np.ones(table.num_rows, bool)
+    results = check_columns(table, options, labelled=checked)
     return [*map(warning_line, table.warnings), *_match_warnings(results)]
 
 
@@ -214,9 +219,17 @@ def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMod
             return load_rows(task, data).report
         options = parse_options(task.options)
         table = read_table(data.path, options, ColumnMapping(data), mode)
-        return format_report(table, options)
+        return _review_lines(table, options)
     except OperatorError as error:
         return [str(error)]
+
+
+def _review_lines(table: Table, options: Options) -> list[str]:
+    try:
+        require_minimum_counts(table, options, _labelled_mask(table, options))
+    except SmallCohortError as error:
+        return [*map(warning_line, table.warnings), warning_line(str(error))]
+    return format_report(table, options)
 
 
 def _join_examples(texts: Iterable[str]) -> str:

@@ -1,0 +1,96 @@
+"""The minimum counts of a training cohort. To other members, too few rows must look like no row.
+
+The counts apply at each site, not to the total, because the members see which sites take part in a round.
+"""
+
+from collections.abc import Iterator
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.analysis.statistics.disclosure import describe_where
+from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.analysis.statistics.suppression import is_few
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.tabular_options import Options
+from appliance.tables.report_lines import warning_line
+from appliance.tables.table import Table
+from appliance.tables.value_matching import listed_keys
+
+Mask = NDArray[np.bool_]
+
+
+class SmallCohortError(OperatorError):
+    """A site has too few rows for a study. The message does not tell few rows from none."""
+
+
+def require_minimum_counts(table: Table, options: Options, usable: Mask) -> None:
+    """Raise SmallCohortError unless enough of the ``usable`` rows are in the cohort, in total and in each class."""
+    has_derived_label = options.label in options.cohort.derived
+    if not options.where and not has_derived_label:
+        return
+
+    selected = usable & table.in_cohort
+    counts = {"with a label": np.count_nonzero(selected)}
+    if options.classes:
+        values, indices = table.categorical_column(options.label, options.classes)
+        for name, key in zip(options.classes, listed_keys(options.classes), strict=True):
+            has_class = np.array([value == key for value in values])[indices]
+            # A site may lack a class altogether, which no study can bring about unless it derives the label.
+            if has_class.any() or has_derived_label:
+                counts[f"of the class {escape_unprintable(name)}"] = np.count_nonzero(has_class & selected)
+
+    for rows, count in counts.items():
+        if count < MIN_ROWS:
+            raise SmallCohortError(
+                f"{table.file.path}: the cohort has fewer than {MIN_ROWS} rows {rows}, so this site can't take part. "
+                "Refuse the study, or start one with a wider task.options.where or wider classes"
+            )
+
+
+def cohort_report(table: Table, options: Options, labelled: Mask) -> Iterator[str]:
+    """Yield how many of the labelled rows are in the cohort, for this site's operator."""
+    if not options.where:
+        return
+
+    total = int(labelled.sum())
+    left_out = int(np.sum(labelled & ~table.in_cohort))
+    yield f"the cohort has {total - left_out} of {total} labelled rows"
+    # No error: a site that failed for one such row, but not for none, would disclose that row.
+    if is_few(left_out):
+        yield warning_line(f"the cohort lacks only {left_out} of the rows, which a study of all rows would reveal")
+
+
+def outside_warning(table: Table, options: Options) -> str:
+    """Return a warning if a table to predict has rows outside the cohort; otherwise an empty string."""
+    outside = np.count_nonzero(~table.in_cohort)
+    if not outside:
+        return ""
+    conditions = describe_where(options.cohort)
+    return f"{outside} of {table.num_rows} rows are outside the cohort that trained the model ({conditions})"
+
+
+def merge_small_groups(features: NDArray[np.float32], options: Options) -> list[str]:
+    """Move the rows of each small group of a derived feature to the nearest group, in place. Return warnings.
+
+    Narrow cuts would otherwise give one row an input of its own. Leaving the rows out would show in the row count.
+    """
+    warnings: list[str] = []
+    derived = options.cohort.derived
+    for index, (name, listed) in enumerate(options.categories.items(), start=len(options.numbers)):
+        if name not in derived or isinstance(listed, int):
+            continue
+
+        codes = features[:, index]  # a view; 0 is a missing value
+        counts = {code: int(np.sum(codes == code)) for code in range(1, len(listed) + 1)}
+        large = np.array([code for code, count in counts.items() if count >= MIN_ROWS])
+        for code, count in counts.items():
+            if not is_few(count):
+                continue
+            nearest = large[np.abs(large - code).argmin()] if len(large) else 0
+            codes[codes == code] = nearest
+            target = listed[nearest - 1] if nearest else "missing"
+            text = f"{name}: the group {listed[code - 1]} has fewer than {MIN_ROWS} rows, which count as {target}"
+            warnings.append(warning_line(escape_unprintable(text)))
+    return warnings
