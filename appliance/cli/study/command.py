@@ -61,6 +61,7 @@ from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
+from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyDetails, StudyView
 
 name_argument = click.argument("name")
@@ -199,6 +200,9 @@ def list_(file: Path, *, as_json: bool) -> None:
         state = "; ".join(part for part in parts if part)
         listing.add_row(view.name, best, Text(format_study_metric(view)), Text(state))
     console().print(listing)
+
+    for note in compare_studies(studies).values():
+        click.echo(textwrap.fill(note, width=80, subsequent_indent="  ", break_on_hyphens=False))
 
     # Outside the table, whose cells wrap, so that the commands can be copied.
     _print_commands(views)
