@@ -14,7 +14,7 @@ from appliance.site.work_orders import WorkOrder
 def run_round(path, *, data="alias", is_earlier=True, has_trained=True):
     trainer = Mock()
     trainer.run.return_value = None
-    stores = {name: Mock() for name in ("evaluations", "encoder", "column_sums", "overlaps", "archive")}
+    stores = {name: Mock() for name in ("evaluations", "encoder", "column_sums", "overlaps", "data_reports", "archive")}
     datasets = {"limited": Data("table", path, epsilon=1), "alias": Data("table", path)}
     jobs = ParticipantJobs(
         trainer, Mock(), Mock(), bytes, datasets=datasets, has_earlier_approval=lambda _: is_earlier, **stores

@@ -27,6 +27,7 @@ from appliance.federation.sealed.aggregator_jobs import SealedAggregatorJobs
 from appliance.federation.sealed.blind_tokens import TokenClient
 from appliance.federation.sealed.participant_jobs import OpenedReceipt, SealedParticipantJobs
 from appliance.federation.sealed.update_compression import UpdateEncoder
+from appliance.federation.storage.data_reports import DataReportStore
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
 from appliance.federation.storage.site_statistics import ColumnSumsStore
@@ -104,6 +105,7 @@ class Pair:
             encoder=encoder,
             column_sums=ColumnSumsStore(self.directory / "column-sums"),
             overlaps=OverlapStore(self.directory / "overlaps"),
+            data_reports=DataReportStore(self.directory / "data-reports"),
             archive=StudyArchive(self.directory / "archive", "node0", self.models),
             datasets={},
         )

@@ -1,0 +1,127 @@
+"""A change of a site's data is committed before its update, and shows in results, evidence and comparisons."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.evidence import check
+from appliance.protocol.data_reports import DataReport, DataState
+from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import Privacy
+from appliance.sdk.comparisons import compare_studies, compare_versions
+from tests.simulated.virtual.cluster import running
+from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import read_evidence, start, submit_request
+from tests.simulated.virtual.test_data_checks import OPTIONS, plan, warnings, write_table
+from tests.simulated.virtual.test_studies import wait_until_finished
+
+pytestmark = pytest.mark.slow
+CHANGED = DataState(revision=1, changes=1, validation_changes=1, uses_fallback=True)
+
+
+async def report_from_round_3(cluster):
+    """Make node1's trainer report a change, and return the details of the finished study at node0."""
+    await cluster.wait_for_leader()
+    trainer = cluster["node1"]._services.trainer
+    run = trainer.run
+
+    def run_and_report(assignment):
+        result = run(assignment)
+        if assignment.order.study_round >= 3 or assignment.order.kind == "judge":
+            assignment.data_report = DataReport(state=CHANGED, added=777)
+        return result
+
+    trainer.run = run_and_report
+    return await finish_first_study(cluster)
+
+
+async def finish_first_study(cluster):
+    await cluster.wait_for_round(0)
+    await wait_until_finished(cluster, cluster.lineage[0].study)
+    return cluster["node0"].studies()[0]
+
+
+def sites_that_know_the_count(cluster):
+    return [name for name, node in cluster.up.items() if "777" in str(node.status().studies[0].notes)]
+
+
+@pytest.mark.parametrize("exchange", ["sum", "sealed"])
+@on_virtual_time
+async def test_report_reaches_result_evidence_and_archive(tmp_path, exchange):
+    async with running(tmp_path, **plan(tmp_path, exchange, 3, {}, {}, {})) as cluster:
+        view = (await report_from_round_3(cluster)).view
+        assert [*view.data.sites] == ["node1"]
+        assert view.data.sites["node1"].rounds == (3,)
+        assert view.data.sites["node1"].uses_fallback
+        assert view.data.validation_changes == (3,)
+        assert view.best.version >= 3
+
+        entries = cluster["node0"].lineage(0, view.name)
+        assert compare_versions(view, entries[2:4])
+        assert not compare_versions(view, entries[3:5])
+
+        await cluster.stop("node1")
+        cluster.start("node1")
+        await cluster.run(5)
+        assert sites_that_know_the_count(cluster) == ["node1"]
+
+        file = tmp_path / "evidence.json"
+        file.write_bytes(await read_evidence(cluster, "node2", view.name))
+        lines = check.check(file, next(tmp_path.rglob("ca.crt")), [])
+        assert any("node1" in line and "changed" in line for line in lines)
+
+        await submit_request(cluster, "node0", SetStudyState(view.name, "delete"))
+        await cluster.until(cluster["node2"].archived_studies)
+        assert cluster["node2"].archived_studies()[0].view.data.sites == view.data.sites
+
+
+@on_virtual_time
+async def test_report_stays_at_site_with_epsilon(tmp_path):
+    settings = plan(tmp_path, "sum", 3, {}, {}, {})
+    async with running(tmp_path, nodes=3, rounds=settings["rounds"], privacy=Privacy("sum", epsilon=8.0)) as cluster:
+        view = (await report_from_round_3(cluster)).view
+        assert not view.data.sites
+        assert view.data.validation_set["data"] is None
+        assert sites_that_know_the_count(cluster) == ["node1"]
+
+
+@on_virtual_time
+async def test_protocol_3_trains_on_without_metrics_of_changed_site(tmp_path):
+    async with running(tmp_path, protocol=3, **plan(tmp_path, "sum", 3, {}, {}, {})) as cluster:
+        view = (await report_from_round_3(cluster)).view
+        assert not view.data.sites
+        before, after = cluster.lineage[3:5]
+        assert after.updates == 3
+        assert after.judged.samples < before.judged.samples
+        assert "member finalize" in str(cluster["node1"].status().studies[0].notes)
+
+
+@on_virtual_time
+async def test_column_in_another_unit_is_reported_after_change(tmp_path):
+    async with running(tmp_path, **plan(tmp_path, "sum", 4, {}, {}, {})) as cluster:
+        await cluster.wait_for_round(2)
+        assert not warnings(cluster)
+
+        write_table(tmp_path / "2.csv", 2, unit=100)
+        view = (await finish_first_study(cluster)).view
+        assert view.data.sites["node2"].lacks_validation
+        assert [*warnings(cluster)] == ["node2"]
+        assert "debt" in warnings(cluster)["node2"]
+
+
+@on_virtual_time
+async def test_comparison_names_other_split_and_table_that_changed_between_studies(tmp_path):
+    async with running(tmp_path, **plan(tmp_path, "sum", 1, {}, {}, {})) as cluster:
+        study = (await finish_first_study(cluster)).study
+
+        async def compare_with(name, **options):
+            task = replace(study.task, options=OPTIONS | options)
+            await start(cluster, "node0", replace(study, name=name, task=task))
+            await wait_until_finished(cluster, name)
+            return compare_studies(cluster["node0"].studies()).get(study.name, "")
+
+        assert not await compare_with("wider", hidden=[4])
+        assert not any(details.view.data.sites for details in cluster["node0"].studies())
+        assert "(split" in await compare_with("fewer", numbers=["income"])
+
+        write_table(tmp_path / "2.csv", 7)
+        assert "(data" in await compare_with("later")

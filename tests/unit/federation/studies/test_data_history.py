@@ -1,0 +1,122 @@
+"""Model selection, patience and rollbacks never compare metrics across a change of a site's validation set."""
+
+import os
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.federation.studies.best_model import EvaluatedModel
+from appliance.federation.studies.data_history import MAX_FREQUENT_RESTARTS, RETAINED_SITE_CHANGES
+from appliance.protocol.data_reports import DataState
+from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.operator_requests import CommittedChange, ReportData
+from appliance.protocol.settings import Rounds
+from tests.unit.federation.studies.test_state import SITES, SummedStudy
+
+
+class ChangingStudy(SummedStudy):
+    """A study whose best model, version 2, has an accuracy of 0.9."""
+
+    def __init__(self, site_metrics="private", **settings):
+        super().__init__(protocol=4, site_metrics=site_metrics, **settings)
+        self.evaluate(0.1, 0.9)
+
+    def evaluate(self, *accuracies):
+        for accuracy in accuracies:
+            self.train_round(*[accuracy] * 4)
+
+    def report(self, site="node1", *, validation=True, studies=None, **fields):
+        count = self.state.progress.data.state_of(site).changes + 1
+        state = DataState(revision=count, changes=count, validation_changes=count if validation else 0)
+        report = replace(ReportData("s", self.state.digest, self.plan.round, state), **fields)
+        return (studies or self.studies).apply_change(CommittedChange(os.urandom(16), site, 0.0, report))
+
+    @property
+    def best(self):
+        return self.state.lineage.tracker.best.version
+
+    def would_roll_back(self):
+        head = EvaluatedModel(self.plan.head.version, self.plan.base, Metrics(0.1, 0.9, 4000))
+        return bool(self.state.rollback_reason(head, self.plan.vote))
+
+
+@pytest.mark.parametrize(("validation", "best"), [(True, 4), (False, 2)])
+def test_selection_restarts_only_if_validation_set_changed(validation, best):
+    log = ChangingStudy()
+    assert log.would_roll_back()
+    assert log.report(validation=validation)
+    assert not log.would_roll_back()
+
+    log.evaluate(0.7, 0.8, 0.75)
+    assert log.best == best
+    assert log.would_roll_back() == validation
+
+
+@pytest.mark.parametrize(("changed_sites", "best"), [(1, 2), (2, 2), (3, 3), (4, 3)])
+def test_unchanged_sites_keep_voting_while_there_are_enough(changed_sites, best):
+    log = ChangingStudy("shared")
+    for site in SITES[:changed_sites]:
+        assert log.report(site)
+
+    assert log.state.progress.sites.reference.keys() == set(SITES[changed_sites:])
+    log.evaluate(0.7)
+    assert log.best == best
+
+    log.evaluate(0.95)
+    assert log.best == 4
+    assert log.state.progress.sites.reference.keys() == set(SITES)
+
+
+def test_change_in_final_evaluation_keeps_best_model():
+    log = ChangingStudy(last=2)
+    assert log.report()
+    assert log.commit_sum()
+    log.commit_model(version=3, is_tally=True, updates=4, roster=bytes(32), judged=Metrics(0.99, 0.01, 4000))
+    assert log.best == 2
+
+
+def test_operator_rollback_does_not_revive_outdated_metrics():
+    log = ChangingStudy()
+    assert log.report()
+    log.roll_back(2)
+    log.evaluate(0.6, 0.7)
+    assert log.best == 5
+
+
+@pytest.mark.parametrize(("interval", "ends"), [(1, True), (2, True), (3, False)])
+def test_study_ends_if_changes_keep_patience_from_expiring(interval, ends):
+    log = ChangingStudy()
+    log.state.study = replace(log.state.study, rounds=Rounds(patience=2))
+    log.state.digest = log.state.study.digest
+    for _ in range(MAX_FREQUENT_RESTARTS - 1):
+        assert log.report()
+        log.evaluate(*[0.5, 0.6, 0.7][:interval])
+    assert log.plan.kind == "train"
+
+    assert log.report()
+    log.evaluate(0.5)
+    assert (log.plan.kind == "judge") == ends
+    assert len(log.state.progress.data.sites["node1"].rounds) == RETAINED_SITE_CHANGES
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"site": "stranger"}, {"study": "other"}, {"digest": "sha256:" + "0" * 64}, {"round": 1}, {"state": DataState()}],
+)
+def test_report_with_wrong_field_is_rejected(fields):
+    assert not ChangingStudy().report(**fields)
+
+
+def test_report_is_rejected_with_epsilon_and_after_committed_sum():
+    assert not ChangingStudy(epsilon=1.0).report()
+
+    log = ChangingStudy()
+    assert log.commit_sum()
+    assert not log.report()
+
+
+def test_uncommitted_report_leaves_committed_state_unchanged():
+    log = ChangingStudy("shared")
+    before = log.studies.encode()
+    assert log.report(studies=log.studies.copy())
+    assert log.studies.encode() == before
