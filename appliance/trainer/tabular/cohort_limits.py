@@ -25,21 +25,28 @@ class SmallCohortError(OperatorError):
     """A site has too few rows for a study. The message does not tell few rows from none."""
 
 
-def require_minimum_counts(table: Table, options: Options, usable: Mask) -> None:
-    """Raise SmallCohortError unless enough of the ``usable`` rows are in the cohort, in total and in each class."""
+def require_minimum_counts(
+    table: Table, options: Options, usable: Mask, groups: NDArray[np.int64] | None = None
+) -> None:
+    """Raise SmallCohortError unless enough of the ``usable`` rows are in the cohort, in total and in each class.
+
+    ``groups`` has each row's group of the split, such as its patient; None if the groups are unknown.
+    """
     has_derived_label = options.label in options.cohort.derived
     if not options.where and not has_derived_label:
         return
 
     selected = usable & table.in_cohort
-    counts = {"with a label": np.count_nonzero(selected)}
+    counts = {"with a label": int(selected.sum())}
+    if groups is not None:
+        counts["that differ in split.group"] = len(np.unique(groups[selected]))
     if options.classes:
         values, indices = table.categorical_column(options.label, options.classes)
         for name, key in zip(options.classes, listed_keys(options.classes), strict=True):
             has_class = np.array([value == key for value in values])[indices]
             # A site may lack a class altogether, which no study can bring about unless it derives the label.
             if has_class.any() or has_derived_label:
-                counts[f"of the class {escape_unprintable(name)}"] = np.count_nonzero(has_class & selected)
+                counts[f"of the class {escape_unprintable(name)}"] = int(np.sum(has_class & selected))
 
     for rows, count in counts.items():
         if count < MIN_ROWS:
@@ -71,13 +78,16 @@ def outside_warning(table: Table, options: Options) -> str:
     return f"{outside} of {table.num_rows} rows are outside the cohort that trained the model ({conditions})"
 
 
-def merge_small_groups(features: NDArray[np.float32], options: Options) -> list[str]:
-    """Move the rows of each small group of a derived feature to the nearest group, in place. Return warnings.
+def merge_small_groups(features: NDArray[np.float32], options: Options) -> tuple[NDArray[np.float32], list[str]]:
+    """Return the features with each small group of a derived column merged into the nearest group, and warnings.
 
     Narrow cuts would otherwise give one row an input of its own. Leaving the rows out would show in the row count.
     """
     warnings: list[str] = []
     derived = options.cohort.derived
+    if derived.keys() & options.categories.keys():
+        features = features.copy()
+
     for index, (name, listed) in enumerate(options.categories.items(), start=len(options.numbers)):
         if name not in derived or isinstance(listed, int):
             continue
@@ -93,4 +103,4 @@ def merge_small_groups(features: NDArray[np.float32], options: Options) -> list[
             target = listed[nearest - 1] if nearest else "missing"
             text = f"{name}: the group {listed[code - 1]} has fewer than {MIN_ROWS} rows, which count as {target}"
             warnings.append(warning_line(escape_unprintable(text)))
-    return warnings
+    return features, warnings

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from appliance.analysis.statistics.suppression import is_few
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import MAX_TARGET, Options, Split
@@ -20,6 +21,7 @@ from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.evaluation.sample_identity import SampleKeys
 from appliance.trainer.evaluation.sample_keys import Keys, content_keys, earlier_copies, id_keys
 from appliance.trainer.tabular import holdout_split
+from appliance.trainer.tabular.cohort_limits import merge_small_groups, require_minimum_counts
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.schema_check import format_report
 from appliance.trainer.tabular.split_columns import (
@@ -39,6 +41,7 @@ class Dataset:
     """The labelled rows of one file.
 
     Attributes:
+        inputs: the features that train and validate; see ``merge_small_groups``. Keys and sides follow ``features``.
         notes: the report on the file, for this site's operator.
         group_names: the distinct values of the column ``split.group``.
         groups: each row's index into ``group_names``; None if the study does not split by group.
@@ -50,6 +53,7 @@ class Dataset:
 
     path: Path
     features: NDArray[np.float32]
+    inputs: NDArray[np.float32]
     labels: Labels
     notes: list[str]
     group_names: list[str]
@@ -71,7 +75,7 @@ class Dataset:
 
 
 def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode = ReadMode.INFERRED) -> Dataset:
-    """Read a file's rows, except the rows without a label, group or time. Raises OperatorError."""
+    """Read a file's rows in the cohort, except the rows without a label, group or time. Raises OperatorError."""
     split = options.split or Split()
     group_columns = [split.group] if split.group else []
     time_columns = [split.time] if split.time else []
@@ -82,6 +86,7 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
     else:
         labels, keep = _regression_targets(table, options)
     if not keep.any():
+        require_minimum_counts(table, options, keep)  # a derived label of no row must fail like one of a few rows
         raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
     features = feature_matrix(table, options)
 
@@ -119,15 +124,25 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
             is_counted = np.all([has_value for _, has_value in split_columns], axis=0)
         times, start = _split_times(times, groups, is_counted, options)
 
+    require_minimum_counts(table, options, keep, groups)
+    keep = keep & table.in_cohort
+
     rows = slice(None) if keep.all() else keep  # a slice copies nothing
     labels = labels[rows]
     if not options.classes:
         notes += map(warning_line, _range_warnings(labels, options))
         labels = _clip(labels, options)
 
+    features = features[rows]
+    inputs = features
+    if mode is ReadMode.INFERRED:  # with differential privacy, no row may affect another
+        inputs, warnings = merge_small_groups(features, options)
+        notes += warnings
+
     return Dataset(
         path=path,
-        features=features[rows],
+        features=features,
+        inputs=inputs,
         labels=labels,
         notes=notes,
         group_names=group_names,
@@ -265,7 +280,7 @@ def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bo
     classes = {name: class_index for class_index, name in enumerate(listed_keys(options.classes))}
 
     is_unknown_value = np.array([value not in classes and not is_missing(value) for value in values])
-    is_unknown = is_unknown_value[indices]
+    is_unknown = is_unknown_value[indices] & table.in_cohort
     if is_unknown.any():
         row = int(is_unknown.argmax())
         value = values[indices[row]]
@@ -275,7 +290,11 @@ def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bo
             f"but the study lists only {listed}. If it is another class, the study must list it: study new --class. "
             f"{value_mapping_hint(options.label, value, options.classes)}"
         )
-        table.report_invalid(count=int(is_unknown.sum()), message=message, problem="unknown-class")
+        count = int(is_unknown.sum())
+        if options.where and is_few(count):  # an error would tell other sites that the cohort has these rows
+            table.file.warnings.append(f"{count} rows are left out. {message}")
+        else:
+            table.report_invalid(count=count, message=message, problem="unknown-class")
 
     class_by_value = np.array([classes.get(value, -1) for value in values], np.int16)
     class_indices = class_by_value[indices]
