@@ -108,6 +108,8 @@ class WorkOrder(Struct, frozen=True):
         has_trained: whether this site may have trained in an earlier round of the study.
         recorded_studies: the studies that the privacy ledgers must hold. Set in a round of a study that is charged to
             a ledger.
+        last_rounds: by ``start_id``, the latest round to which this site is known to have contributed, for this study
+            and its origins. A trainer's record that ends earlier comes from a backup.
     """
 
     kind: WorkKind
@@ -129,6 +131,7 @@ class WorkOrder(Struct, frozen=True):
     origins: dict[str, bool] = {}
     has_trained: bool = False
     recorded_studies: tuple[RecordedStudy, ...] | UnsetType = UNSET
+    last_rounds: dict[str, Round] | UnsetType = UNSET
 
 
 class WorkResult(Struct, frozen=True):

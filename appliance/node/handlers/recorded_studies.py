@@ -1,4 +1,4 @@
-"""Derives from the replicated state what a site's privacy ledgers must hold, for ``WorkOrder.recorded_studies``."""
+"""Derives from the replicated state what a site's privacy ledgers and its records of trained samples must hold."""
 
 from collections.abc import Iterable
 
@@ -10,7 +10,13 @@ from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.past_members import PastMembers
 from appliance.node.status.site_participation import round_outcomes, site_participation
-from appliance.site.work_orders import RecordedStudy, is_charged_to_ledger, is_served_by_own_program
+from appliance.site.work_orders import (
+    RecordedStudy,
+    WorkOrder,
+    is_charged_to_ledger,
+    is_served_by_own_program,
+    start_id,
+)
 
 _UNKNOWN_ROUND: Round = 0
 """The last round of a site that is assumed to have contributed, although no entry shows when."""
@@ -40,6 +46,19 @@ def find_recorded_studies(
                 record = replace(record, last_round=masked_sum.round)
         records.append(record)
     return tuple(records)
+
+
+def find_last_rounds(studies: Studies, order: WorkOrder, site: NodeName, history: VoterHistory) -> dict[str, Round]:
+    """Return an order's ``last_rounds``."""
+    starts = {start_id(order.study.digest, order.started_at), *order.origins}
+    last_rounds = {}
+    for state in studies.by_name.values():
+        start = start_id(state.digest, state.started_at)
+        if start not in starts or site not in state.approvals or not state.study.trains_at(site):
+            continue
+        if last_round := _find_last_round(state, site, PastMembers(history)):
+            last_rounds[start] = last_round
+    return last_rounds
 
 
 def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName], history: VoterHistory) -> RecordedStudy:

@@ -15,15 +15,18 @@ class SampleKeys:
     Attributes:
         rows: identify each row or image, whatever the study's features and encoding. Copies have equal keys.
         groups: the ``id_keys`` of each sample's group name; None if the samples have no groups.
+        contents: the keys of ``find_keys``, for other shards; None if they equal ``rows``, or the task has the samples.
     """
 
     rows: Keys
     groups: Keys | None = None
+    contents: Keys | None = None
 
     def select(self, indices: NDArray[np.int64] | NDArray[np.bool_]) -> "SampleKeys":
         """Return the keys of the samples at some indices, or under a mask."""
         groups = None if self.groups is None else self.groups[indices]
-        return SampleKeys(rows=self.rows[indices], groups=groups)
+        contents = None if self.contents is None else self.contents[indices]
+        return SampleKeys(rows=self.rows[indices], groups=groups, contents=contents)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

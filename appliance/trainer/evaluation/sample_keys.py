@@ -81,5 +81,19 @@ def earlier_copies(keys: Keys) -> NDArray[np.int64]:
 
 def merge(keys: Keys, others: Keys) -> Keys:
     """Return the union of two multisets: each key occurs as often as in the set that has more copies of it."""
-    is_further_copy = earlier_copies(others) >= count_in(others, keys)
-    return np.concatenate([keys, others[is_further_copy]])
+    return np.concatenate([keys, others[is_beyond(others, keys)]])
+
+
+def is_beyond(keys: Keys, others: Keys) -> NDArray[np.bool_]:
+    """Return a mask of the difference of two multisets: the keys for which ``others`` has no copy left."""
+    if not len(others):
+        return np.ones(len(keys), np.bool_)
+    return earlier_copies(keys) >= count_in(keys, others)
+
+
+def encode_keys(keys: Keys) -> bytes:
+    return keys.astype("<u8").tobytes()
+
+
+def decode_keys(content: bytes) -> Keys:
+    return np.frombuffer(content, "<u8")
