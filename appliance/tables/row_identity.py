@@ -17,7 +17,9 @@ from appliance.tables.value_matching import normalize_value
 _ROW_NUMBER_NAME = re.compile(r"unnamed \d+|index level \d+|(row|line) ?(names?|number|num|no|nr|id|index)")
 _COUNTER_NAME = re.compile(r"|index|idx|row|line|obs|no|nr|seq|level 0|x|1")
 """Names of row numbers that other columns have too."""
-_PERSON_NAME = re.compile(r"patient|subject|person|participant|customer|client|member|mrn|\b(pat|subj) ?id")
+_PERSON_NAME = re.compile(
+    r"patient|subject|person|participant|customer|client|member|mrn|\b(p|pat|subj|user|account|employee) ?id"
+)
 _EXPORT = r"(export|extract|snapshot|dump|download|ingest|etl|load|refresh|sync|run|batch)(ed|ion)?"
 _TIME = r"(date|datum|time|timestamp|datetime|day|month|dt|ts|at|on)"
 _EXPORT_DATE_NAME = re.compile(

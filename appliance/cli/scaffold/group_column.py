@@ -1,12 +1,13 @@
 """Finds the column that says which rows belong to one person, by its name or by how its values repeat."""
 
+import functools
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, is_person_key, name_words
+from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, is_person_key, name_words, sort_values
 from appliance.tables.table import Table
 
 _NEARLY_ALL = 0.95
@@ -30,6 +31,8 @@ _ATTRIBUTE_NAME = re.compile(
 )
 _TEXT_KEY = re.compile(r"[a-z]+[_-]?\d[\w-]*|[\da-f-]{16,}")
 
+_Ranks = Callable[[str], NDArray[np.int64]]
+
 
 def find_group(table: Table, columns: Sequence[Column]) -> Column | None:
     """Return the column whose values best identify the persons of a table; None if no column does.
@@ -42,8 +45,9 @@ def find_group(table: Table, columns: Sequence[Column]) -> Column | None:
     persons = [column for column in identifiers if _names_person(column)]
     candidates = [column for column in persons if _has_small_groups(table, column)]
     if not candidates:
+        ranks = functools.cache(functools.partial(_ranks, table))
         keys = [column for column in identifiers if _is_record_key(table, column)]
-        keys += [column for column in own if _is_unnamed_key(table, column, own)]
+        keys += [column for column in own if _is_unnamed_key(table, column, own, ranks)]
         candidates = [column for column in keys if _has_small_groups(table, column)]
     return max(candidates, key=_preference, default=None)
 
@@ -91,12 +95,12 @@ def _has_small_groups(table: Table, column: Column) -> bool:
     return bool(max(sizes) <= _MAX_GROUP_SHARE * table.num_rows)
 
 
-def _is_unnamed_key(table: Table, column: Column, columns: Sequence[Column]) -> bool:
+def _is_unnamed_key(table: Table, column: Column, columns: Sequence[Column], ranks: _Ranks) -> bool:
     """Return whether a column has many values with a few rows each, within which another column is constant."""
     if not _repeats_like_key(column) or not _is_spelled_like_key(table, column):
         return False
 
-    keys = _ranks(table, column)
+    keys = ranks(column.name)
     order = np.argsort(keys, kind="stable")
     order = order[keys[order] >= 0]
     is_same_key = np.diff(keys[order]) == 0
@@ -105,7 +109,7 @@ def _is_unnamed_key(table: Table, column: Column, columns: Sequence[Column]) -> 
     rows_differ = False  # among copies of a row, every column is constant
     others = [other for other in columns if other is not column and other.kind in FEATURE_KINDS]
     for other in others[:_MAX_COMPARED_COLUMNS]:
-        steps = np.diff(_ranks(table, other)[order])
+        steps = np.diff(ranks(other.name)[order])
         changes_within = np.mean(steps[is_same_key] != 0)
         changes_between = np.mean(steps[~is_same_key] != 0)
         if changes_within > (1 - _NEARLY_ALL) * changes_between:
@@ -147,17 +151,14 @@ def _is_spelled_like_key(table: Table, column: Column) -> bool:
     return bool(is_sorted or is_dense or are_long_codes)
 
 
-def _ranks(table: Table, column: Column) -> NDArray[np.int64]:
-    """Return the rank of each row's value among the column's values; -1 for a missing value."""
-    values, indices = table.identifier_column(column.name)
-    cells = np.array(values, object)[indices]
-    is_present = cells != ""
-    numbers = table.summary(table.column_name_in_file(column.name)).values
-    sortable = numbers if len(numbers) == is_present.sum() else cells[is_present]
+def _ranks(table: Table, name: str) -> NDArray[np.int64]:
+    """Return the rank of each row's value among a column's values; -1 for a missing value."""
+    values, indices = table.identifier_column(name)
+    ordered = sort_values([value for value in values if value])
 
-    ranks = np.full(table.num_rows, -1, np.int64)
-    _, ranks[is_present] = np.unique(sortable, return_inverse=True)
-    return ranks
+    rank_by_value = {value: rank for rank, value in enumerate(ordered)}
+    ranks = np.array([rank_by_value.get(value, -1) for value in values], np.int64)
+    return ranks[indices]
 
 
 def _is_irregular(steps: NDArray[np.int64]) -> bool:
