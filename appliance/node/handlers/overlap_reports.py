@@ -15,7 +15,7 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 _MAGIC = b"p2pfl-node overlaps 1\n"
 _NOTES: dict[Overlap, str] = {
     "removed": "At {sites}, validation rows that trained the initial model are left out; the trainer logs how many.",
-    "unknown": "At {sites}, it is unknown whether validation rows trained the initial model, so the metrics may be too "
+    "unknown": "At {sites}, it is unknown whether validation rows trained the model, so the metrics may be too "
     "optimistic.",
 }
 

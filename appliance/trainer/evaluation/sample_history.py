@@ -1,192 +1,96 @@
-"""Records which samples trained each study's models, so that they don't validate a study that starts from one.
+"""Records which samples trained each study's models, so that they validate neither these models nor their descendants.
 
 A study's *origins* are the earlier studies from which its initial model descends, each with whether this site may have
 trained in it. A study that is deleted and started again has the same digest, but is another *start*.
-
-trained-samples/STUDY_DIGEST    the ``WorkOrder.origins`` of the study's latest start
-trained-samples/START_ID        the keys of the samples that trained in that start, and of those that validated
 """
 
-import contextlib
+import dataclasses
 import logging
-import re
-import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import TypeVar
 
-import msgspec
 import numpy as np
-import torch
-from msgspec import Struct
+from msgspec.structs import replace
 from numpy.typing import NDArray
-from torch import Tensor
 
+from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.data_problems import DataError, Overlap
 from appliance.common.errors import StateError
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
-from appliance.system.checksummed import read_or_default, write_checksummed
-from appliance.system.files import prepare_directory, remove_durably, state_errors
 from appliance.tables.report_lines import warning_line
-from appliance.trainer.datasets.sample_datasets import Batch, Rows, Samples, Stored
+from appliance.trainer.datasets.rearrangement import rearrange
+from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
-from appliance.trainer.evaluation.sample_keys import Keys, count_in, earlier_copies, find_keys, merge
+from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
+from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, earlier_copies, encode_keys
+from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore
+from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record
 from appliance.trainer.task import Task
 
-TRAINED_SAMPLES_DIR = "trained-samples"
-"""Relative to the trainer's state directory."""
-MAX_FILES = 2000
-MAX_BYTES = 2**30
-"""Beyond either limit, the oldest files are removed."""
-
-_FILE_NAME = re.compile(r"[0-9a-f]{64}(-[0-9.]+)?")
-_MAGIC = b"p2pfl-node trained samples 1\n"
 _EDITED_ROWS_REASON = "training rows were edited or removed since, and an edited row is not recognized"
-T = TypeVar("T")
+_INCOMPLETE_REASON = "this site has no complete record of the training rows"
+_UNIDENTIFIED_REASON = "the task's samples can't be identified, because its sample_ids gives none"
+_LOST_RECORD = Record(sources=frozenset(), is_complete=False)
 FindTrained = Callable[[Keys], tuple[NDArray[np.bool_], str]]
 """``SampleHistory.find_trained`` for one study and one table or directory."""
 
 log = logging.getLogger(__name__)
 
 
-class _Origins(Struct, frozen=True):
-    """The ``WorkOrder.origins`` of one start of a study."""
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Assignment:
+    """The loaded samples and their sets. With ``epsilon``, ``untrained`` may be only a part of the validation set."""
 
-    started_at: float
-    origins: dict[str, bool]
-
-
-class _Record(Struct, frozen=True):
-    """The samples that this site has used in one start of a study.
-
-    Attributes:
-        sources: the dataset's name and its paths.
-        is_complete: whether the record covers all of this site's rounds in the study.
-        training, validation: the keys of the samples of each set, as little-endian uint64.
-    """
-
-    sources: frozenset[str]
-    is_complete: bool
-    training: bytes = b""
-    validation: bytes = b""
+    samples: LoadedSamples
+    sides: Sides
+    untrained: Mask
 
 
 class SampleHistory:
     """What this site knows about the samples behind one study's models. Methods raise StateError.
 
+    An instance serves one load of the data, for the start that ``begin`` has stored. ``assign_sides`` sets the
+    attributes, of which other sites may learn only ``overlap``.
+
     Attributes:
-        overlap: the result of ``remove_trained``, which other sites may learn.
-        removed_samples: the number of samples that ``remove_trained`` has removed. Other sites must not learn it.
+        overlap: whether validation samples were left out because of the initial model, or may have trained a model.
+        removed_samples: the number of samples that the split holds out, but that do not validate.
+        revision: the changes of the two sets during this start. It is durable once ``record`` has been called.
+        has_changed: whether the two sets differ from the sets that were last recorded.
+        lacks_validation: whether too few validation samples are left to share metrics.
+        warnings: what the site's operator must know about the validation set.
     """
 
     def __init__(self, trainer_dir: Path, study: Study) -> None:
-        self._directory = trainer_dir / TRAINED_SAMPLES_DIR
+        self._trainer_dir = trainer_dir
+        self._store = RecordStore(trainer_dir)
         self._study = study
         self._origins_file = study.digest.removeprefix("sha256:")
         self._sources = frozenset[str]()
-        self._training: Keys | None = None
-        self._validation: Keys | None = None
-        self._candidates = np.empty(0, np.uint64)
+        self._assignment: _Assignment | None = None
         self._recorded_start = ""
         self._has_recorded_training = False
+
         self.overlap: Overlap = "none"
         self.removed_samples = 0
+        self.revision = DataRevision()
+        self.has_changed = False
+        self.lacks_validation = False
+        self.warnings: list[str] = []
 
-    def begin(self, order: WorkOrder) -> bool:
-        """Store the order's origins; return whether they are new or differ from the stored origins.
+    @property
+    def is_identified(self) -> bool:
+        """Whether the samples have keys. If not, ``revision`` compares only their numbers."""
+        return self._assignment is not None
 
-        They are stored at the beginning of each start of the study. Later rounds leave them as they are, so that the
-        validation set does not change if one of the earlier studies is deleted.
-        """
-        if self._starts_untrained:
-            return False
-
-        stored = self._read(self._origins_file, _Origins)
-        is_same_start = stored is not None and stored.started_at == order.started_at
-        asks_for_initial_model = order.kind == INITIAL_MODEL
-        if is_same_start and not asks_for_initial_model:
-            return False
-
-        origins = order.origins or _unknown_origins()
-        self._write(self._origins_file, _Origins(started_at=order.started_at, origins=origins))
-        return stored is None or stored.origins != origins
-
-    def copy_records(self, trainer_dir: Path, parent: Study, started_at: float) -> None:
-        """Take the place of ``begin`` without a node: copy a real trainer's records of a study and of its origins.
-
-        Only the copies are parsed, because that may move a damaged file. A file that can't be copied counts as missing.
-        """
-        prepare_directory(self._directory)
-        earlier = SampleHistory(self._directory.parent, parent)
-        self._copy(trainer_dir, earlier._origins_file)
-
-        origins = earlier._origins_of_models(started_at)
-        for name in origins:
-            if _FILE_NAME.fullmatch(name):
-                self._copy(trainer_dir, name)
-        self._write(self._origins_file, _Origins(started_at=0.0, origins=origins))
-
-    def _copy(self, trainer_dir: Path, name: str) -> None:
-        with contextlib.suppress(OSError):
-            shutil.copyfile(trainer_dir / TRAINED_SAMPLES_DIR / name, self._directory / name)
-
-    def identify(self, task: Task, data: Data) -> None:
-        """Compute the keys of a task's samples, as it was loaded.
-
-        A task that holds only a part of its files has the pair ``file_keys``: the keys of the training rows of all
-        shards, and the keys of the whole file from which its validation set comes.
-        """
-        sources = (self._study.task.data, data.path, data.held_out)
-        self._sources = frozenset(str(source) for source in sources if source)
-        self._validation = find_keys(task, task.held_out)
-
-        file_keys: tuple[Keys, Keys] | None = getattr(task, "file_keys", None)
-        if file_keys is not None:
-            self._training, self._candidates = file_keys
-        elif self._validation is not None:
-            training = find_keys(task, task.training)
-            if training is not None:
-                self._training = training
-                self._candidates = np.concatenate([training, self._validation])
-
-    def remove_trained(self, task: Task) -> None:
-        """Remove the samples that trained the initial model from a task's validation set.
-
-        Raises DataError if too few remain.
-        """
-        if self._starts_untrained:
-            return
-
-        records, doubt = self._find_records(self._origins(started_at=None))
-        keys = find_keys(task, task.held_out)
-        if keys is None or self._training is None:
-            if any(record.training or not record.is_complete for record in records):
-                doubt = "the task's samples can't be identified, because its sample_ids gives none"
-            is_trained = np.zeros(len(task.held_out), np.bool_)
-            has_changed = False
-        else:
-            is_trained = _find_trained(records, keys, self._candidates)
-            present = np.concatenate([self._training, self._candidates])
-            untrained_keys = keys[~is_trained]
-            has_changed = _may_be_edited(records, untrained_keys, present, self._sources)
-            self._validation = untrained_keys
-
-        if doubt:
-            self.overlap = "unknown"
-        elif not self._is_private:  # with privacy, other sites may learn only what does not depend on the rows
-            if has_changed:
-                self.overlap = "unknown"
-            elif is_trained.any():
-                self.overlap = "removed"
-
-        if doubt or has_changed:
-            reason = doubt or _EDITED_ROWS_REASON
-            log.warning("study %s: validation rows may have trained its initial model: %s", self._study.name, reason)
-        if is_trained.any():
-            self._remove_from_validation(task, is_trained)
+    @property
+    def has_begun(self) -> bool:
+        """Whether this site has already worked for this start of the study, or trained in one of its origins."""
+        starts = (self._latest_start(), *self._origins(started_at=None))
+        return any(map(self._store.has, starts))
 
     @property
     def _starts_untrained(self) -> bool:
@@ -196,57 +100,223 @@ class SampleHistory:
     def _is_private(self) -> bool:
         return self._study.privacy.epsilon is not None
 
-    def _remove_from_validation(self, task: Task, is_trained: NDArray[np.bool_]) -> None:
-        """Replace a task's validation set by its samples that have not trained. Raises DataError if too few remain."""
-        removed = int(is_trained.sum())
-        text = f"{removed} of {len(is_trained)} validation rows trained the initial model of {self._study.name}"
-        kept = torch.from_numpy(np.flatnonzero(~is_trained))
+    def begin(self, order: WorkOrder) -> bool:
+        """Compare the records with an order. Return whether data that is already loaded must be loaded again."""
+        if not self._study.kind.has_model:
+            return False
+
+        has_other_history = self._store_start(order)
+        has_found_gap = self._mark_gaps(order)
+        return has_other_history or has_found_gap
+
+    def _store_start(self, order: WorkOrder) -> bool:
+        """Store the order's start and origins; return whether other records apply than before.
+
+        Later rounds leave the origins as they are, so that the validation set does not change if one of the earlier
+        studies is deleted.
+        """
+        stored = self._store.read(self._origins_file, Origins)
+        is_same_start = stored is not None and stored.started_at == order.started_at
+        if is_same_start and order.kind != INITIAL_MODEL:
+            return False
+
+        starts = (self._latest_start(), start_id(self._study.digest, order.started_at))
+        has_other_record = not is_same_start and any(map(self._store.has, starts))
+
+        origins: dict[str, bool] = {}
+        if not self._starts_untrained:
+            origins = order.origins or _unknown_origins()
+        self._store.write(self._origins_file, Origins(started_at=order.started_at, origins=origins))
+
+        stored_origins = stored.origins if stored else {}
+        return has_other_record or origins != stored_origins
+
+    def _mark_gaps(self, order: WorkOrder) -> bool:
+        """Mark the records that lack rounds in which this site has trained; return whether there were any."""
+        own_start = start_id(self._study.digest, order.started_at)
+        has_found_gap = order.has_trained and not self._store.has(own_start)
+        if has_found_gap:
+            self._store.write(own_start, _LOST_RECORD)
+
+        last_rounds = order.last_rounds or {}
+        for start, last_round in last_rounds.items():
+            if not self._store.has(start) or self._store.read_round(start) >= last_round:
+                continue
+
+            record = self._store.read_record(start)
+            is_from_earlier_release = record is not None and not record.details  # which stores no round
+            if not is_from_earlier_release:
+                self._store.write(start, replace(record or _LOST_RECORD, is_complete=False))
+                has_found_gap = True
+            self._store.write_round(start, last_round)
+        return has_found_gap
+
+    def copy_records(self, trainer_dir: Path, parent: Study, started_at: float) -> None:
+        """Take the place of ``begin`` without a node: copy a real trainer's records of a study and of its origins.
+
+        Only the copies are parsed, because that may move a damaged file. A file that can't be copied counts as missing.
+        """
+        earlier = SampleHistory(self._trainer_dir, parent)
+        self._store.copy_from(trainer_dir, earlier._origins_file)
+
+        origins = earlier._origins_of_models(started_at)
+        for name in origins:
+            self._store.copy_from(trainer_dir, name)
+        self._store.write(self._origins_file, Origins(started_at=0.0, origins=origins))
+
+    def assign_sides(self, task: Task, data: Data, *, may_train: bool) -> Task:
+        """Return the task with a validation set of which no sample has trained the study's models.
+
+        Raises DataError if the study's split differs so much from an origin's that too few samples remain.
+        """
+        sources = (self._study.task.data, data.path, data.held_out)
+        self._sources = frozenset(str(source) for source in sources if source)
+        own = self._read_own(self._latest_start())
+        origins, doubt = self._find_records(self._origins(started_at=None))
+
+        samples = identify_samples(task, data)
+        if not may_train:
+            task = task.with_all_rows_held_out()
+            if samples is not None:
+                samples = for_validation_only(samples, task)
+
+        if samples is None:
+            doubt = self._compare_unidentified(task, own, origins) or doubt
+        else:
+            self._assign_identified(task, samples, own, origins)
+            if own is not None and not own.is_complete:
+                doubt = doubt or _INCOMPLETE_REASON
+
+        if doubt:
+            self.overlap = "unknown"
+            self._warn(f"validation rows may have trained its models: {doubt}")
+        if self.has_begun:
+            self._check_size(task)
+        return task
+
+    def _compare_unidentified(self, task: Task, own: Record | None, origins: list[Record]) -> str:
+        """Compare the sizes of sets without keys. Return why validation samples may have trained, or ""."""
+        if own is not None and own.training and own.details:  # an earlier load could read the keys in time
+            self.revision = own.details.revision
+            return _UNIDENTIFIED_REASON
+
+        training = np.zeros(len(task.training), np.uint64)
+        validation = np.zeros(len(task.held_out), np.uint64)
+        self._compare(DataRevision.first(training, validation), own)
+
+        has_changed = self.revision.rows > 0 and not self._is_private
+        has_trained_origin = any(record.training or not record.is_complete for record in origins)
+        return _UNIDENTIFIED_REASON if has_changed or has_trained_origin else ""
+
+    def _assign_identified(self, task: Task, samples: LoadedSamples, own: Record | None, origins: list[Record]) -> None:
+        sides = decide_sides(samples, own, origins, self._sources)
+        untrained = sides.validation
+        if self._is_private:
+            sides = _private_sides(samples, origins)
+            untrained = untrained & sides.validation
+            if samples.own(sides.validation & ~untrained).any():
+                self._warn(f"validation rows may have trained its models: {_EDITED_ROWS_REASON}")
+        if own is None:
+            self._require_compatible_split(samples, sides)
+
+        self._assignment = _Assignment(samples=samples, sides=sides, untrained=untrained)
+        self._report_removed(samples, sides)
+        is_due_to_origins = own is None or samples.own(sides.other_split).any()
+        if self.removed_samples and is_due_to_origins and not self._is_private:  # a single row can cause it
+            self.overlap = "removed"
+
+        training = samples.own(sides.training)
+        validation = samples.own(sides.validation)
+        _rearrange_task(task, training, validation)
+        self._compare(DataRevision.first(samples.values[training], samples.values[validation]), own)
+
+    def _require_compatible_split(self, samples: LoadedSamples, sides: Sides) -> None:
+        """Raise DataError if too few validation samples remain because an origin has split the data differently."""
+        held_out = int(samples.own(samples.is_held_out).sum())
+        removed = int(samples.own(sides.other_split).sum())
 
         required = 1
-        if not self._is_private and len(is_trained) >= MIN_VALIDATION_SAMPLES:
+        if not self._is_private and held_out >= MIN_VALIDATION_SAMPLES:
             required = MIN_VALIDATION_SAMPLES
-        if len(kept) < required:
+        if removed and held_out - removed < required:
             raise DataError(
-                f"{text}, so too few remain; use the earlier study's split (task.options held_out and split, and the "
-                "dataset's seed in node.toml), or add new rows",
+                f"{removed} of {held_out} validation rows trained the initial model of {self._study.name}, so too few "
+                "remain; use the earlier study's split (task.options held_out and split, and the dataset's seed in "
+                "node.toml), or add new rows",
                 "trained-rows",
             )
 
-        log.warning("%s, and are left out", text)
-        self.removed_samples = removed
-        dataset = task.held_out
-        if type(dataset) is Samples:
-            features, targets = next(dataset.batches([kept]))
-            task.held_out = Samples(features=features, targets=targets)
-        else:
-            task.held_out = _Subset(dataset, kept)
+    def _report_removed(self, samples: LoadedSamples, sides: Sides) -> None:
+        held_out = samples.own(samples.is_held_out)
+        removed = held_out & ~samples.own(sides.validation)
+        self.removed_samples = int(removed.sum())
+
+        moved = int(np.sum(removed & samples.own(sides.training)))
+        left_out = self.removed_samples - moved
+        for count, outcome in ((moved, "only train"), (left_out, "are left out")):
+            if count:
+                self._warn(f"{count} of {held_out.sum()} validation rows may have trained a model, and {outcome}")
+
+    def _compare(self, loaded: DataRevision, own: Record | None) -> None:
+        """Set ``revision`` and ``has_changed``."""
+        self.revision = loaded
+        if own is None:
+            return
+
+        if own.details:
+            self.revision = loaded.after(own.details.revision)
+            self.has_changed = self.revision is not own.details.revision
+        elif own.training and self._assignment is not None:
+            self.revision = _after_earlier_release(loaded, self._assignment, own)
+            self.has_changed = self.revision.rows > 0
+
+    def _check_size(self, task: Task) -> None:
+        """Let a task train although changed data leaves it too few validation samples."""
+        task.needs_validation_set = False
+        counted = len(task.held_out)
+        if self._study.privacy.hides_row_counts and not self._is_private:
+            counted = round_down_count(counted)
+
+        has_lost_samples = self.revision.validation > 0 or self.removed_samples > 0 or not len(task.held_out)
+        self.lacks_validation = has_lost_samples and counted < MIN_VALIDATION_SAMPLES
+        if self.lacks_validation:
+            self._warn(
+                f"{len(task.held_out)} validation rows are left, too few for this site's metrics; "
+                "a new study without initial validates on the whole split again"
+            )
+
+    def _warn(self, text: str) -> None:
+        self.warnings.append(text)
+        log.warning("study %s: %s", self._study.name, text)
 
     def record(self, order: WorkOrder, *, trains: bool) -> None:
         """Add the task's samples to the study's record. Call this before anything that they train is released."""
-        name = start_id(self._study.digest, order.started_at)
-        if name == self._recorded_start and trains == self._has_recorded_training:
-            return
+        start = start_id(self._study.digest, order.started_at)
+        if start != self._recorded_start or trains != self._has_recorded_training:
+            record = self._read_own(start) or Record(sources=self._sources, is_complete=not order.has_trained)
+            self._store.write(start, self._with_current_samples(record, trains=trains))
 
-        record = self._read(name, _Record)
-        if record is None:
-            record = _Record(sources=self._sources, is_complete=not order.has_trained)
-        if trains:
-            record = self._with_current_samples(record)
-
-        self._write(name, record)
-        self._recorded_start = name
+        self._store.write_round(start, order.round)
+        self._recorded_start = start
         self._has_recorded_training = trains
+        self.has_changed = False
 
-    def _with_current_samples(self, record: _Record) -> _Record:
-        """Return the record with the task's samples added, or marked as incomplete if the samples have no keys."""
-        if self._training is None or self._validation is None:
-            return msgspec.structs.replace(record, is_complete=False)
-        return _Record(
-            sources=record.sources | self._sources,
-            is_complete=record.is_complete,
-            training=_add_keys(record.training, self._training),
-            validation=_add_keys(record.validation, self._validation),
-        )
+    def _with_current_samples(self, record: Record, *, trains: bool) -> Record:
+        """Return the record with the task's samples added, or marked as incomplete if they train and have no keys."""
+        details = replace(record.details or Details(revision=self.revision), revision=self.revision)
+        if self._assignment is None:
+            return replace(record, is_complete=record.is_complete and not trains, details=details)
+
+        samples = self._assignment.samples
+        sides = self._assignment.sides
+        if self.revision.rows or np.any(samples.is_held_out & sides.training):
+            details = replace(details, follows_change=True)
+        if not trains and not record.training:
+            return replace(record, details=details)
+
+        validation = samples.contents[np.flatnonzero(samples.own(sides.validation))]
+        record = extend_record(record, details, samples, training=sides.training, untrained=self._assignment.untrained)
+        return replace(record, sources=record.sources | self._sources, validation=encode_keys(validation))
 
     def find_trained(self, started_at: float, table: Path, keys: Keys) -> tuple[NDArray[np.bool_], str]:
         """Return a mask of a table's rows that trained the study's models, and why it may be incomplete, or ""."""
@@ -273,27 +343,34 @@ class SampleHistory:
         if self._starts_untrained:
             return {}
 
-        stored = self._read(self._origins_file, _Origins)
+        stored = self._store.read(self._origins_file, Origins)
         if stored is None:
             return _unknown_origins()
         if started_at is not None and started_at != stored.started_at:
             return _unknown_origins()
         return stored.origins
 
-    def _find_records(self, origins: Mapping[str, bool]) -> tuple[list[_Record], str]:
-        """Return the records of these studies, and why the records may be incomplete; "" if they are complete."""
-        # The names come from the node, so they may only select existing files.
-        with state_errors("read", self._directory):
-            try:
-                stored = {path.name for path in self._directory.iterdir()}
-            except FileNotFoundError:
-                stored = set()
-        # Only the name of a record, a ``start_id``, has a hyphen.
-        names = {name for name in stored & origins.keys() if "-" in name}
+    def _latest_start(self) -> str:
+        """Return the ``start_id`` that ``begin`` has stored; "" if there is none."""
+        stored = self._store.read(self._origins_file, Origins)
+        return "" if stored is None else start_id(self._study.digest, stored.started_at)
 
+    def _read_own(self, start: str) -> Record | None:
+        """Return the record of a start of this study, or None if it has none. A damaged record is replaced."""
+        if not self._store.has(start):
+            return None
+
+        record = self._store.read_record(start)
+        if record is None:
+            record = _LOST_RECORD
+            self._store.write(start, record)
+        return record
+
+    def _find_records(self, origins: Mapping[str, bool]) -> tuple[list[Record], str]:
+        """Return these studies' records in their order, and why they may be incomplete; "" if they are complete."""
         records = {}
-        for name in names:
-            if record := self._read(name, _Record):
+        for name in origins:
+            if record := self._store.read_record(name):
                 records[name] = record
 
         needed = {name for name, has_trained in origins.items() if has_trained}
@@ -301,29 +378,10 @@ class SampleHistory:
         if UNKNOWN_ORIGIN in lacking:
             doubt = "the model descends from a foreign file, or from a deleted or older study"
         elif lacking or not all(record.is_complete for record in records.values()):
-            doubt = "this site has no complete record of the training rows"
+            doubt = _INCOMPLETE_REASON
         else:
             doubt = ""
         return list(records.values()), doubt
-
-    def _read(self, name: str, kind: type[T]) -> T | None:
-        """Return a file's content; None if the file is missing or damaged."""
-        decoder = msgspec.msgpack.Decoder(kind)
-        return read_or_default(None, self._directory / name, _MAGIC, decoder.decode)
-
-    def _write(self, name: str, content: Struct) -> None:
-        """Write a file, and remove the oldest other files beyond ``MAX_FILES`` or ``MAX_BYTES``."""
-        prepare_directory(self._directory)
-        write_checksummed(self._directory / name, _MAGIC, msgspec.msgpack.encode(content))
-
-        records = [path for path in self._directory.iterdir() if _FILE_NAME.fullmatch(path.name)]
-        newest_first = sorted(records, key=lambda path: path.stat().st_mtime, reverse=True)
-        size = 0
-        for count, path in enumerate(newest_first, start=1):
-            size += path.stat().st_size
-            is_beyond_limit = count > MAX_FILES or size > MAX_BYTES
-            if is_beyond_limit and path.name != name:
-                remove_durably(path)
 
 
 def leave_out_trained(labels: NDArray[np.int64], keys: Keys, find: FindTrained, noun: str) -> Iterator[str]:
@@ -346,17 +404,42 @@ def _unknown_origins() -> dict[str, bool]:
     return {UNKNOWN_ORIGIN: True}
 
 
-def _decode_keys(content: bytes) -> Keys:
-    return np.frombuffer(content, "<u8")
+def _rearrange_task(task: Task, trains: Mask, validates: Mask) -> None:
+    """Replace a task's two sets. The masks end with the samples of its validation set."""
+    training = task.training
+    held_out = task.held_out
+    boundary = len(validates) - len(held_out)
+
+    kept = np.flatnonzero(validates[boundary:])
+    task.held_out = rearrange(held_out, kept, other=training, taken=np.flatnonzero(validates[:boundary]))
+    if boundary:  # otherwise the site only validates
+        kept = np.flatnonzero(trains[:boundary])
+        task.training = rearrange(training, kept, other=held_out, taken=np.flatnonzero(trains[boundary:]))
 
 
-def _add_keys(stored: bytes, keys: Keys) -> bytes:
-    """Return the union of stored keys and further keys, in the stored form."""
-    merged = merge(_decode_keys(stored), keys)
-    return merged.astype("<u8").tobytes()
+def _after_earlier_release(loaded: DataRevision, assignment: _Assignment, record: Record) -> DataRevision:
+    """Return the revision of loaded samples after a record of release 0.4, which has only their content keys."""
+    samples = assignment.samples
+    training = samples.contents[assignment.sides.training]
+    validation = samples.contents[np.flatnonzero(samples.own(assignment.sides.validation))]
+
+    recorded = DataRevision.first(decode_keys(record.training), decode_keys(record.validation))
+    revision = DataRevision.first(training, validation).after(recorded)
+    return replace(revision, training_keys=loaded.training_keys, validation_keys=loaded.validation_keys)
 
 
-def _find_trained(records: Iterable[_Record], keys: Keys, candidates: Keys) -> NDArray[np.bool_]:
+def _private_sides(samples: LoadedSamples, origins: list[Record]) -> Sides:
+    """Return the sets of a study with ``epsilon``, in which no sample's side may depend on other samples."""
+    candidates = samples.contents
+    if samples.identity.has_validation_file:
+        candidates = samples.contents[samples.is_held_out]
+
+    is_trained = np.zeros_like(samples.is_held_out)
+    is_trained[samples.is_held_out] = _find_trained(origins, samples.contents[samples.is_held_out], candidates)
+    return Sides(training=~samples.is_held_out, validation=samples.is_held_out & ~is_trained, other_split=is_trained)
+
+
+def _find_trained(records: Iterable[Record], keys: Keys, candidates: Keys) -> NDArray[np.bool_]:
     """Return a mask of the ``keys`` that trained a model. ``candidates`` is the set from which ``keys`` were drawn.
 
     Equal samples can't be told apart, so as many of them stay as have not trained. One sample more or less in any of
@@ -367,41 +450,22 @@ def _find_trained(records: Iterable[_Record], keys: Keys, candidates: Keys) -> N
 
     is_trained = np.zeros(len(keys), np.bool_)
     for record in records:
-        trained = count_in(keys, _decode_keys(record.training))
-        validated = count_in(keys, _decode_keys(record.validation))
+        trained = count_in(keys, decode_keys(record.training))
+        validated = count_in(keys, decode_keys(record.validation))
         untrained_copies = np.maximum(copies - trained, validated)
         is_trained |= (trained > 0) & (copy_index >= untrained_copies)
     return is_trained
 
 
-def _may_be_edited(records: Iterable[_Record], keys: Keys, present: Keys, sources: frozenset[str]) -> bool:
+def _may_be_edited(records: Iterable[Record], keys: Keys, present: Keys, sources: frozenset[str]) -> bool:
     """Return whether some of ``keys`` may be edited training samples: they are new, and training samples are gone."""
     for record in records:
-        is_present = count_in(_decode_keys(record.training), present) > 0
+        is_present = count_in(decode_keys(record.training), present) > 0
         is_same_data = bool(sources & record.sources) or is_present.any()
         if not is_same_data or is_present.all():
             continue
 
-        has_validated = count_in(keys, _decode_keys(record.validation)) > 0
+        has_validated = count_in(keys, decode_keys(record.validation)) > 0
         if not has_validated.all():
             return True
     return False
-
-
-class _Subset(Stored):
-    """Some samples of a lazily loaded dataset."""
-
-    def __init__(self, dataset: Rows, indices: Tensor) -> None:
-        super().__init__(indices, collate_fn=getattr(dataset, "collate_fn", None))
-        self._whole = dataset
-        self._indices = indices
-
-    def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
-        """See ``Rows.batches``."""
-        indices_in_whole = (self._indices[indices] for indices in places)
-        return self._whole.batches(indices_in_whole, seed)
-
-    def digest(self) -> bytes:
-        """See ``Rows.digest``."""
-        selection = Samples(features=self._indices, targets=self._indices)
-        return self._whole.digest() + selection.digest()

@@ -85,16 +85,27 @@ class LocalModel:
 
     def enqueue(self, global_digest: Digest) -> None:
         """Queue a round's base model for comparison with the local model."""
-        if not self.enabled:
-            return
-
         try:
+            self._discard_if_changed()
+            if not self.enabled:
+                return
+
             record = self._load_record()
             if global_digest not in record.global_digests:
                 waiting = (*record.waiting, global_digest)
                 self._save_record(replace(record, waiting=waiting[-MAX_STORED_WEIGHTS:]))
         except StateError as error:
             log.warning("study %s: can't save the local model: %s", self.study.name, error)
+
+    def _discard_if_changed(self) -> None:
+        """Remove a local model of rows that have changed during the study, because some may have been withdrawn."""
+        if not self.trainer.data_changes:
+            return
+
+        record = self._load_record()
+        if record.rows is not None and record.rows != self._data_digest:
+            self._store.remove(self.study.name)
+            self._save_record(LocalModelRecord(study=self.study, waiting=record.global_digests))
 
     @property
     def inactive_reason(self) -> str:
@@ -114,6 +125,7 @@ class LocalModel:
         """
         name = self.study.name
         try:
+            self._discard_if_changed()
             record = self._load_record()
             if self._is_up_to_date(record) and not record.waiting:
                 return
@@ -317,7 +329,7 @@ class LocalModel:
         *others, digest = record.waiting
         record = replace(record, waiting=tuple(others))
         global_model = fetch(digest)
-        if global_model is None:
+        if global_model is None or not len(self.trainer.task.held_out):
             return self._save_record(record)
         if disabled_reason := record.why:
             global_metrics = self.trainer.evaluate(global_model)

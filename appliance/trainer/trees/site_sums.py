@@ -61,7 +61,7 @@ class SiteSums:
             rows_per_class = np.bincount(training.targets.numpy(), minlength=model.forest.classes)
             sums.classes[:] = rows_per_class * self._class_weights
 
-        if len(sums.coverage):
+        if len(sums.coverage) and len(self._task.held_out):
             held_out = self._task.held_out
             scores = self.validation.update(model, held_out.features, heartbeat)
             is_inside = is_in_interval(model.outputs(scores), held_out.targets).numpy()

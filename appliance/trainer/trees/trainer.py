@@ -161,7 +161,8 @@ class TreeTrainer(Trainer):
 
     def dry_run(self, model: bytes) -> str:
         """See ``Trainer.dry_run``."""
-        self.evaluate(model)
+        if len(self.task.held_out):
+            self.evaluate(model)
         if self.may_train:
             self.train(model, stop=Event())
 

@@ -120,8 +120,8 @@ FORMATS = {
     "model description": "appliance.aggregation.model_description:Description",
     "queued job": "appliance.node.api.programs:QueuedJob",
     "residual bins": "appliance.federation.storage.residuals:BinsByModel",
-    "trainer/trained-samples": "appliance.trainer.evaluation.sample_history:_Record",
-    "trainer/trained-samples: origins": "appliance.trainer.evaluation.sample_history:_Origins",
+    "trainer/trained-samples": "appliance.trainer.evaluation.sample_records:Record",
+    "trainer/trained-samples: origins": "appliance.trainer.evaluation.sample_records:Origins",
 }
 """Wire and on-disk formats."""
 PYTHON = {

@@ -16,9 +16,10 @@ from appliance.config.study_file import study_from_mapping
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
 from appliance.tables.report_lines import WarningLine
-from appliance.trainer.evaluation import sample_history
-from appliance.trainer.evaluation.sample_history import TRAINED_SAMPLES_DIR, SampleHistory
+from appliance.trainer.evaluation import sample_records
+from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_keys import content_keys
+from appliance.trainer.evaluation.sample_records import TRAINED_SAMPLES_DIR
 from appliance.trainer.loading import task_loader
 from appliance.trainer.process.study_session import Session, create_trainer
 from appliance.trainer.tabular.predict import predict
@@ -144,14 +145,15 @@ def test_too_few_untrained_rows_fail_the_task(site):
     assert error.value.problem == "trained-rows"
 
 
-def test_edited_rows_are_unknown_but_removed_rows_and_another_dataset_are_not(site):
+def test_edited_rows_only_train_but_the_rows_of_another_dataset_validate(site):
     first = site.run()
     edited = [(x + 0.5, *rest) for x, *rest in ROWS]
     assert site.run(first, data="new", dataset=Data("table", site.write(edited, "new.csv"))).history.overlap == "none"
     site.write(ROWS[100:])
     assert site.run(first).history.overlap == "none"
     site.write(edited)
-    assert site.run(first, data="renamed").history.overlap == "unknown"
+    second = site.run(first, data="renamed")
+    assert (trained(second).total(), second.history.overlap, second.history.lacks_validation) == (600, "removed", True)
 
 
 @pytest.mark.parametrize(
@@ -171,7 +173,7 @@ def test_record_that_began_late_or_is_damaged_is_unknown(site):
 
 
 def test_oldest_records_are_removed_beyond_the_limit(site, monkeypatch):
-    monkeypatch.setattr(sample_history, "MAX_BYTES", 2 * 8 * len(ROWS))
+    monkeypatch.setattr(sample_records, "MAX_BYTES", 4 * 8 * len(ROWS))
     first, second = site.run(), site.run()
     assert [site.run(each).history.overlap for each in (second, first)] == ["none", "unknown"]
 
@@ -250,8 +252,8 @@ def test_keys_depend_on_a_samples_content_alone(dtype, width):
         assert content_keys(part).tolist() == [keys[index] for index in indices]
 
 
-def test_table_exported_again_with_other_rounding_is_unknown_under_any_name(site):
+def test_table_exported_again_with_other_rounding_is_recognized_under_any_name(site):
     site.write([(x + (x % 50) / 1000, *rest) for x, *rest in ROWS])
     first = site.run()
     rounded = Data("table", site.write(ROWS, "rounded.csv"))
-    assert site.run(first, data="other", dataset=rounded, held_out=0.9).history.overlap == "unknown"
+    assert validating(site.run(first, data="other", dataset=rounded, held_out=0.9)) <= validating(first)

@@ -1,0 +1,124 @@
+"""The keys of all samples that a task has loaded, in one form for tables, images and plug-ins."""
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.protocol.settings import Data
+from appliance.trainer.datasets.rearrangement import Rearrangeable, can_join
+from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
+from appliance.trainer.evaluation.sample_keys import Keys, content_keys, find_keys, is_beyond
+from appliance.trainer.task import Rows, Samples, Task
+
+Mask = NDArray[np.bool_]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadedSamples:
+    """A task's training set, then its validation set, then the samples that this site does not use, as in other shards.
+
+    Attributes:
+        contents: the keys of ``find_keys``, which every record has.
+        rows, groups: see ``SampleKeys``.
+        values: for this site's own samples, keys that change with a sample's features or target.
+        is_held_out: the samples that the study's split puts into a validation set.
+        can_move: whether a sample can change from one set to the other.
+    """
+
+    identity: SampleIdentity
+    contents: Keys
+    rows: Keys
+    groups: Keys | None
+    values: Keys
+    is_held_out: Mask
+    can_move: bool
+
+    @property
+    def members(self) -> Keys:
+        """Keys of the samples' contents together with their groups."""
+        if self.groups is None:
+            return self.contents
+        return self.contents ^ self.groups
+
+    def own(self, mask: Mask) -> Mask:
+        """Return the part of a mask that covers this site's two sets."""
+        return mask[: len(self.values)]
+
+    def whole_groups(self, mask: Mask) -> Mask:
+        """Return a mask of the samples whose whole group is in ``mask``."""
+        if self.groups is None:
+            return mask
+        return ~np.isin(self.groups, self.groups[~mask])
+
+
+def identify_samples(task: Task, data: Data) -> LoadedSamples | None:
+    """Return the keys of a task's samples, or None if the samples can't be identified."""
+    validation = find_keys(task, task.held_out)
+    if validation is None:
+        return None
+    training = find_keys(task, task.training)
+    if training is None:
+        return None
+
+    identity = getattr(task, "identity", None)
+    if not isinstance(identity, SampleIdentity):
+        identity = SampleIdentity(training=SampleKeys(rows=training), validation=SampleKeys(rows=validation))
+
+    parts = [identity.training, identity.validation]
+    contents = [training, validation]
+    sides = [False, True]
+    for other, is_held_out in ((identity.other_training, False), (identity.other_validation, True)):
+        if other is not None:
+            parts.append(other)
+            contents.append(other.rows if other.contents is None else other.contents)
+            sides.append(is_held_out)
+
+    groups = [part.groups for part in parts if part.groups is not None]
+    values = [_value_keys(task, task.training, training), _value_keys(task, task.held_out, validation)]
+    has_validation_file = identity.has_validation_file or data.held_out is not None
+    return LoadedSamples(
+        identity=identity,
+        contents=np.concatenate(contents),
+        rows=np.concatenate([part.rows for part in parts]),
+        groups=np.concatenate(groups) if len(groups) == len(parts) else None,
+        values=np.concatenate(values),
+        is_held_out=np.repeat(sides, [len(keys) for keys in contents]),
+        can_move=not has_validation_file and can_join(task.training, task.held_out),
+    )
+
+
+def for_validation_only(samples: LoadedSamples, task: Task) -> LoadedSamples | None:
+    """Return the samples of a task that ``with_all_rows_held_out`` has returned, given its samples before the call."""
+    keys = find_keys(task, task.held_out)
+    if keys is None:
+        return None
+
+    end = len(samples.values)
+    for start in (0, len(task.training)):
+        if np.array_equal(keys, samples.contents[start:end]):
+            is_held_out = samples.is_held_out.copy()
+            is_held_out[start:end] = True
+            return replace(samples, is_held_out=is_held_out, can_move=False)
+
+    # A plug-in has chosen other samples, or another order.
+    unused = samples.contents[is_beyond(samples.contents, keys)]
+    contents = np.concatenate([keys, unused])
+    return LoadedSamples(
+        identity=replace(samples.identity, columns=()),
+        contents=contents,
+        rows=contents,
+        groups=None,
+        values=_value_keys(task, task.held_out, keys),
+        is_held_out=np.arange(len(contents)) < len(keys),
+        can_move=False,
+    )
+
+
+def _value_keys(task: Task, dataset: Rows, keys: Keys) -> Keys:
+    """Return keys that also show the edit of a sample that keeps its ID, as far as that needs no reading."""
+    if isinstance(dataset, Rearrangeable):
+        return keys + np.array(dataset.class_indices(), np.uint64)
+    if isinstance(dataset, Samples) and task.sample_ids(dataset) is not None:
+        return content_keys(dataset)
+    return keys

@@ -1,0 +1,159 @@
+"""The files of ``SampleHistory``. Keys are stored as little-endian uint64.
+
+trained-samples/STUDY_DIGEST      the study's latest start, with its ``WorkOrder.origins``
+trained-samples/START_ID          the keys of the samples that trained in that start, and of those that validate
+trained-samples/START_ID.round    the latest round that this record covers
+"""
+
+import contextlib
+import re
+import shutil
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType
+
+from appliance.system.checksummed import read_or_default, write_checksummed
+from appliance.system.files import prepare_directory, remove_durably, state_errors
+from appliance.trainer.evaluation.data_revision import DataRevision
+
+TRAINED_SAMPLES_DIR = "trained-samples"
+"""Relative to the trainer's state directory."""
+MAX_FILES = 2000
+MAX_BYTES = 2**30
+"""Beyond either limit, the oldest files are removed."""
+
+_FILE_NAME = re.compile(r"[0-9a-f]{64}(-[0-9.]+)?")
+_MAGIC = b"p2pfl-node trained samples 1\n"
+T = TypeVar("T")
+
+
+class Origins(Struct, frozen=True):
+    """The ``WorkOrder.origins`` of one start of a study."""
+
+    started_at: float
+    origins: dict[str, bool]
+
+
+class RowSides(Struct, frozen=True, kw_only=True):
+    """The keys of the rows that have ever trained, and of the validation rows that are known not to have trained."""
+
+    trained: bytes = b""
+    untrained: bytes = b""
+
+
+class GroupSides(Struct, frozen=True, kw_only=True):
+    """The sides of the rows of a dataset with groups.
+
+    Attributes:
+        source: ``SampleIdentity.group_source``.
+        trained, untrained: as in ``RowSides``, with the keys of ``LoadedSamples.members``.
+        trained_groups: the group of each key in ``trained``.
+        untrained_groups: the groups of the keys in ``untrained``, each once.
+    """
+
+    source: str
+    trained: bytes = b""
+    trained_groups: bytes = b""
+    untrained: bytes = b""
+    untrained_groups: bytes = b""
+
+
+class Details(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The part of a record that release 0.4 ignores. It drops the part when it trains, so the part is never outdated.
+
+    Attributes:
+        untrained: ``RowSides.untrained``, with the same kind of keys as ``Record.training``.
+        rows: the sides by the raw cells of ``columns``; None unless they cover all samples that have trained.
+        groups: the sides by group; None likewise.
+        follows_change: whether the data has changed in this study, or a change before it has moved samples.
+    """
+
+    revision: DataRevision
+    untrained: bytes = b""
+    columns: tuple[str, ...] = ()
+    rows: RowSides | None = None
+    groups: GroupSides | None = None
+    follows_change: bool = False
+
+
+class Record(Struct, frozen=True):
+    """The samples that this site has used in one start of a study.
+
+    Attributes:
+        sources: the dataset's name and its paths.
+        is_complete: whether the record covers all of this site's rounds in the study.
+        training, validation: the ``find_keys`` of the samples that have ever trained, and of the validation set.
+    """
+
+    sources: frozenset[str]
+    is_complete: bool
+    training: bytes = b""
+    validation: bytes = b""
+    details: Details | UnsetType = UNSET
+
+
+class RecordStore:
+    """The directory of the records. Methods raise StateError."""
+
+    def __init__(self, trainer_dir: Path) -> None:
+        self._directory = trainer_dir / TRAINED_SAMPLES_DIR
+
+    def has(self, name: str) -> bool:
+        """Return whether a file exists. The name may come from the node, so it can't select any other path."""
+        if not _FILE_NAME.fullmatch(name):
+            return False
+
+        with state_errors("read", self._directory):
+            try:
+                (self._directory / name).stat()
+            except FileNotFoundError:
+                return False
+        return True
+
+    def read(self, name: str, kind: type[T]) -> T | None:
+        """Return a file's content; None if the file is missing or damaged."""
+        decoder = msgspec.msgpack.Decoder(kind)
+        return read_or_default(None, self._directory / name, _MAGIC, decoder.decode)
+
+    def read_record(self, start: str) -> Record | None:
+        """Return the record of a ``start_id``; None if it is missing or damaged."""
+        # Of the files' names, only a ``start_id`` has a hyphen.
+        if "-" not in start or not self.has(start):
+            return None
+        return self.read(start, Record)
+
+    def write(self, name: str, content: Struct) -> None:
+        """Write a file, and remove the oldest other files beyond ``MAX_FILES`` or ``MAX_BYTES``."""
+        prepare_directory(self._directory)
+        write_checksummed(self._directory / name, _MAGIC, msgspec.msgpack.encode(content))
+
+        records = [path for path in self._directory.iterdir() if _FILE_NAME.fullmatch(path.name)]
+        newest_first = sorted(records, key=lambda path: path.stat().st_mtime, reverse=True)
+        size = 0
+        for count, path in enumerate(newest_first, start=1):
+            size += path.stat().st_size
+            is_beyond_limit = count > MAX_FILES or size > MAX_BYTES
+            if is_beyond_limit and path.name != name:
+                remove_durably(path)
+                remove_durably(path.with_name(_round_file(path.name)))
+
+    def read_round(self, start: str) -> int:
+        """Return the latest round that a record covers; 0 if it is unknown."""
+        return self.read(_round_file(start), int) or 0
+
+    def write_round(self, start: str, round_: int) -> None:
+        """Store the latest round that a record covers. The record itself is too large to write in every round."""
+        write_checksummed(self._directory / _round_file(start), _MAGIC, msgspec.msgpack.encode(round_))
+
+    def copy_from(self, trainer_dir: Path, name: str) -> None:
+        """Copy another trainer's file, if that is possible."""
+        prepare_directory(self._directory)
+        if _FILE_NAME.fullmatch(name):
+            with contextlib.suppress(OSError):
+                shutil.copyfile(trainer_dir / TRAINED_SAMPLES_DIR / name, self._directory / name)
+
+
+def _round_file(start: str) -> str:
+    return f"{start}.round"
