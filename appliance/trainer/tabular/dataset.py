@@ -23,6 +23,7 @@ from appliance.trainer.evaluation.sample_keys import Keys, content_keys, earlier
 from appliance.trainer.tabular import holdout_split
 from appliance.trainer.tabular.cohort_limits import merge_small_groups, require_minimum_counts
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
+from appliance.trainer.tabular.narrow_ranges import clear_rare_features
 from appliance.trainer.tabular.schema_check import format_report
 from appliance.trainer.tabular.split_columns import (
     IdentifiedRows,
@@ -126,6 +127,9 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
 
     require_minimum_counts(table, options, keep, groups)
     keep = keep & table.in_cohort
+
+    if table.mapping.hides_few:
+        notes += clear_rare_features(features, options, keep, groups)
 
     rows = slice(None) if keep.all() else keep  # a slice copies nothing
     labels = labels[rows]
