@@ -59,8 +59,8 @@ class Share:
 
 
 def compare_missing(column: str, missing: Share) -> Iterator[str]:
-    """Yield a finding if this site lacks far more values. The reader already warns of a column without any value."""
-    if missing.differs_by(_MISSING_GAP) and missing.other < missing.own < 1:
+    """Yield a finding if this site lacks far more values."""
+    if missing.differs_by(_MISSING_GAP) and missing.other < missing.own:
         yield f"{column} is missing {missing.describe()}"
 
 

@@ -118,7 +118,8 @@ def share_findings(options: Options, own: ValueCounts, others: ValueCounts) -> l
     for name, listed in _listed_values(options).items():
         counts = own.get(name, [])
         other_counts = others.get(name, [])
-        if len(counts) == len(other_counts) == len(listed) + 2:
+        is_absent = name in (options.optional or ()) and not any(counts[1:])
+        if not is_absent and len(counts) == len(other_counts) == len(listed) + 2:
             findings += _compare(name, listed, counts, other_counts, is_number=name in options.numbers)
     return [escape_unprintable(finding) for finding in findings]
 

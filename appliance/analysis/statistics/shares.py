@@ -24,6 +24,9 @@ def value_findings(columns: Columns, name: str, totals: NDArray[np.int64]) -> It
 def missing_findings(columns: Columns, names: list[str], total_rows: int, total_complete: int) -> Iterator[str]:
     """Compare the rows that lack any of some columns. A finding names the columns that have missing values here."""
     missing = int(np.sum(~columns.has_values(names)))
+    if missing == len(columns):  # the result says how many sites have values
+        return
+
     share = Share(
         count=missing,
         rows=len(columns),
@@ -31,7 +34,7 @@ def missing_findings(columns: Columns, names: list[str], total_rows: int, total_
         other_rows=total_rows - len(columns),
     )
     incomplete = [name for name in names if not columns.has_values([name]).all()]
-    return compare_missing(" or ".join(incomplete), share)
+    yield from compare_missing(" or ".join(incomplete), share)
 
 
 def category_findings(columns: Columns, name: str | None, totals: NDArray[np.int64]) -> Iterator[str]:
