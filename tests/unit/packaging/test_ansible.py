@@ -50,6 +50,7 @@ def test_nested_settings_become_toml() -> None:
     environment.filters |= {"to_json": json.dumps, "combine": lambda one, other, recursive: one | other}
     template = environment.from_string((ROLE / "templates/node.toml.j2").read_text())
     loans = {"source": "table", "columns": {"net income": {"mean": 1.5, "names": ["ä", ["b"]]}, "none": {}}}
+    loans |= {"scale": {"fever": {"°C": 5 / 9}, "dose": {"g/L": 1e-06}}, "offset": {"fever": {"°C": -17.78}}}
     rendered = template.render(
         inventory_hostname="node1",
         p2pfl_node_cluster="bank",

@@ -38,6 +38,7 @@ argument_specs:
         description:
           - The node's datasets, as a mapping from the name that studies use to the location. Set it per host.
           - The user p2pfl-trainer must be able to read each C(path).
+          - A dataset takes every key of C([data.NAME]) in node.toml, also nested ones such as C(scale) and C(offset).
       p2pfl_node_accept:
         type: str
         choices: [all, ask]
