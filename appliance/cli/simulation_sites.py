@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from appliance.cli.jobs.job import Inputs
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.shared.bundles import parse_flower_config
+from appliance.cli.shared.label_options import LabelOptions
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.protocol.settings import Data, SourceName
@@ -87,7 +88,13 @@ def sites_of_nodes(study: Study, nodes: Sequence[LocalSite]) -> SimulatedSites:
 
 
 def sites_of_sources(
-    sources: Sources, count: int, alpha: float | None, formats: dict[str, str], node_configs: Sequence[str]
+    sources: Sources,
+    count: int,
+    alpha: float | None,
+    formats: dict[str, str],
+    node_configs: Sequence[str],
+    *,
+    labels: LabelOptions,
 ) -> SimulatedSites:
     """Return one site for each source, or ``count`` sites that divide a single source. Raises OperatorError.
 
@@ -97,6 +104,7 @@ def sites_of_sources(
     for source, path in sources:
         dataset = Data(source=cast(SourceName, source), path=path)
         datasets.append(replace(dataset, **formats))
+    datasets = labels.apply(datasets)
 
     kinds = {source for source, _ in sources}
     is_repeatable = kinds in ({"table"}, {"images"})
@@ -106,7 +114,9 @@ def sites_of_sources(
         names = [f"site{number}" for number in range(count)]
         shards = [replace(datasets[0], shard=number, shards=count, alpha=alpha) for number in range(count)]
     elif is_repeatable and alpha is None:
-        names = _file_names(sources)
+        names = _file_names([data.path for data in datasets if data.path])
+        if len(set(names)) < len(names) == len(labels.tables):  # the tables divide one directory
+            names = _file_names(labels.tables)
         shards = datasets
     else:
         raise OperatorError(
@@ -120,9 +130,8 @@ def sites_of_sources(
     return SimulatedSites(names=names, shards=shards, is_partition=len(sources) == 1)
 
 
-def _file_names(sources: Sources) -> list[str]:
+def _file_names(files: Sequence[Path]) -> list[str]:
     """Return a site name for each source: the file's stem if all stems differ, and otherwise its path."""
-    files = [path for _, path in sources if path is not None]
     stems = [file.stem for file in files]
     if len(set(stems)) == len(files):
         return stems

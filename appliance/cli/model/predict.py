@@ -2,12 +2,16 @@
 
 import math
 from pathlib import Path
+from typing import Any
 
 import click
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
 from appliance.cli.model.predict_job import PredictJob
+from appliance.cli.shared.label_options import LabelOptions, label_options
 from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
@@ -17,6 +21,7 @@ from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.config.config import load
 from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
@@ -41,6 +46,7 @@ _MAX_COVERAGE = 0.85
 )
 @click.option("--common", is_flag=True, help="Use the global model only, without personalization.")
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
+@label_options
 @study_option
 def predict(
     file: Path,
@@ -52,6 +58,7 @@ def predict(
     threshold: float | None,
     common: bool,
     force: bool,
+    **label_parameters: Any,
 ) -> None:
     """Write the rows of TABLE with the predictions of model VERSION (a number, best or latest).
 
@@ -59,7 +66,8 @@ def predict(
     probabilities. For regression, it gets the predicted value and an 80 % prediction interval. If there are two
     classes and TABLE has labels, sensitivity and specificity are printed, without the rows that trained the model.
 
-    For a study of images, each image below DIR gets a row. If DIR has class directories, the accuracy is printed.
+    For a study of images, each image below DIR gets a row. The accuracy is printed if DIR has class directories, or
+    a table of labels in node.toml or --labels.
     """
     if threshold is not None and math.isnan(threshold):
         raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
@@ -79,6 +87,14 @@ def predict(
             "instead"
         )
 
+    labels = LabelOptions.parse(label_parameters)
+    labelled = None
+    if labels.tables:
+        if task_type(task).source != "images":
+            raise click.UsageError("--labels needs a study of images")
+        data = config.data.get(task.data, Data(source="images"))
+        [labelled] = labels.apply([replace(data, path=table, held_out=None, held_out_labels=UNSET)])
+
     description = describe_version(version, entry)
     with show_progress(f"reading {description}"):
         model = api.model(entry)
@@ -96,6 +112,7 @@ def predict(
         target=out,
         threshold=threshold,
         is_personalized=not common,
+        labelled=labelled,
     )
     result = run_job(job, site)
 

@@ -75,6 +75,8 @@ class PredictJob(Job[Predictions], frozen=True):
     target: Path
     threshold: float | None
     is_personalized: bool
+    labelled: Data | None = None
+    """``source`` with the table of --labels; None without that option."""
 
     @property
     def code(self) -> None:
@@ -86,6 +88,8 @@ class PredictJob(Job[Predictions], frozen=True):
 
     @property
     def inputs(self) -> Inputs:
+        if self.labelled is not None:
+            return Inputs.of_data([self.labelled])
         return Inputs(paths=(self.source,))
 
     @property
@@ -107,7 +111,7 @@ class PredictJob(Job[Predictions], frozen=True):
                 model=recalibrate(self.model, self.entry.metrics),
                 source=self.source,
                 target=target,
-                data=self.config.data.get(self.study.task.data),
+                data=self.labelled or self.config.data.get(self.study.task.data),
                 personalized=personalized,
                 threshold=self.threshold,
                 report=lines.append,

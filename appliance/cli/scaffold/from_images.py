@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -16,18 +17,29 @@ from appliance.cli.jobs.job import Caller, Inputs
 from appliance.cli.scaffold.draft import Draft, short_path
 from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.from_code import render_plugin
-from appliance.cli.scaffold.label import order_classes
+from appliance.cli.scaffold.label import class_order_warnings, order_classes
 from appliance.cli.scaffold.study_text import Target, pair, render
 from appliance.common.errors import OperatorError
 from appliance.config.image_options import NOT_SAFETENSORS
 from appliance.protocol.settings import IMAGE_TASK, Data, Training
-from appliance.trainer.images.decoding import survey_images
-from appliance.trainer.images.directory import class_indices, class_names, format_examples, list_images
+from appliance.tables.report_lines import WarningLine
+from appliance.trainer.images.copies import describe_copies, read_ids
+from appliance.trainer.images.decoding import SURVEY_TIMEOUT_S, survey_images
+from appliance.trainer.images.directory import class_indices, format_examples
+from appliance.trainer.images.label_query import LabelQuery
+from appliance.trainer.images.layout import describe_patients
+from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
 
 _MIN_IMAGES_PER_ROUND = 800
 """About 20 steps. With fewer, early stopping ends a study before BatchNorm's running statistics are usable."""
 _MAX_EPOCHS = 10
 _DEFAULT_ARCHITECTURE = "resnet18"
+_FLAWLESS = re.compile(r"(?i)(good|ok|okay|pass(ed)?|intact|clean|un(infect|damag|crack|affect)ed)([ _-].*)?")
+"""Names of the negative class in inspection and microscopy. In a table, a good outcome may be the event."""
+_UNCERTAIN_WARNING = (
+    '-1 is a class of its own. If it means uncertain, leave its images out with values.class = { "-1" = "" } in '
+    "node.toml or with --value=-1=, or map it to 0 or 1."
+)
 _EXPORT_WARNING = (
     "--weights names a study's model, so images that trained it may validate this study. Keep that study's held_out "
     "and group, or name the file as initial, which leaves them out."
@@ -45,6 +57,7 @@ class ImageChoices:
     group: str | None = None
     freeze: bool = False
     has_code: bool = False
+    label: str | None = None
 
 
 class ImageDraftJob(DraftJob, frozen=True):
@@ -76,12 +89,15 @@ class _Images:
         classes: the class names, in the study's order.
         max_site_images: the largest number of images that a site has in one directory; at least 1.
         report: the report's lines about each directory.
+        group: the user's choice, or else the patients' column that all tables of labels have, or None.
     """
 
     paths: list[Path]
     classes: list[str]
     max_site_images: int
     report: list[tuple[str, str]]
+    warnings: list[str]
+    group: str | None
 
 
 def draft_from_images(
@@ -90,21 +106,26 @@ def draft_from_images(
     """Draft a study that suits the directories of all ``sites``. Raises OperatorError."""
     if not target.has_protocol_3 and not choices.has_code:
         raise OperatorError("images need protocol 3; once all members are upgraded: p2pfl-node member finalize")
+    if choices.label and not any(data.labels for data in sites):
+        raise OperatorError("--label needs the images' table of labels: labels in node.toml, or --labels FILE")
+    if choices.label and not target.has_protocol_4:
+        raise OperatorError("--label needs protocol 4 for images; until then, set columns.class in node.toml")
 
-    images = _find_images(sites, choices.classes)
+    images = _find_images(sites, choices)
     shown_classes = format_examples(images.classes, limit=20)
     if len(images.classes) == 2:
         shown_classes += " (positive)"
     report = [*images.report, ("classes", shown_classes)]
 
-    warnings = []
     survey = survey_images(images.paths, bit_depth=16)
+    lines = [*images.warnings, *survey.depth_warnings(survey.bit_depth)]
+    warnings = [line.removeprefix("WARNING: ") for line in lines]
     if survey.errors:
         warnings.append(survey.error_text)
     if survey.peak > 1:
         report.append(("bit depth", f"{survey.bit_depth}: the largest value in 16-bit images is {survey.peak:g}"))
 
-    options = _render_options(choices, images.classes, survey.bit_depth)
+    options = _render_options(choices, images, survey.bit_depth, target)
     if choices.has_code:
         file, _, task = render_plugin(name, "pytorch_images", code_dir or Path())
         report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
@@ -121,45 +142,92 @@ def draft_from_images(
     return Draft(text=text, report=report, warnings=warnings, copied=copied)
 
 
-def _directories(sites: Sequence[Data]) -> Iterator[tuple[Data, Path]]:
-    """Yield each directory of training or validation images, after the dataset that it belongs to."""
+def _listings(sites: Sequence[Data], choices: ImageChoices) -> Iterator[tuple[Data, Listing]]:
+    """Yield each listing of training or validation images, after its dataset. Raises OperatorError."""
+    query = LabelQuery(classes=choices.classes, label=choices.label, group=choices.group)
     for data in sites:
-        if data.path:
-            yield data, data.path
-        if data.held_out:
-            yield data, data.held_out
+        for listing in list_dataset(data, query):
+            listing.require_valid()
+            if listing.objections and not choices.classes:
+                objections = "; ".join(listing.objections)
+                raise OperatorError(f"{objections}; {LAYOUT_REMEDY}, or confirm the classes with --class")
+            yield data, listing
 
 
-def _find_images(sites: Sequence[Data], given_classes: Sequence[str]) -> _Images:
+def _listing_warnings(listing: Listing, group: str | None) -> list[str]:
+    files = [image.file for image in listing.images]
+    warnings: list[str] = [note for note in listing.notes if isinstance(note, WarningLine)]
+    warnings += [f"{text}; {LAYOUT_REMEDY}" for text in listing.objections]
+
+    has_groups = group or listing.group_column
+    if not has_groups and (patients := describe_patients(files)):
+        warnings.append(patients)
+    if ids := read_ids([str(listing.root / file) for file in files], SURVEY_TIMEOUT_S):
+        warnings += describe_copies(files, ids, [image.class_name for image in listing.images])
+    return warnings
+
+
+def _order_classes(counts: Counter[str]) -> tuple[list[str], list[str]]:
+    """Return the classes in the study's order, and warnings about them."""
+    classes = order_classes(counts)
+    if set(classes) == {"-1", "0", "1"}:
+        return classes, [_UNCERTAIN_WARNING]
+
+    flawless = [name for name in classes if _FLAWLESS.fullmatch(name)]
+    others = [name for name in classes if name not in flawless]
+    if len(flawless) == len(others) == 1:
+        return flawless + others, []
+    return classes, class_order_warnings("the images", classes)
+
+
+def _common_group(columns: set[str]) -> str | None:
+    """Return the patients' column if all tables have the same one, and its name is also a regular expression."""
+    column = min(columns)
+    is_usable = len(columns) == 1 and re.fullmatch(r"[\w -]+", column)
+    return column if is_usable else None
+
+
+def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     """List the images of all sites, and infer their classes unless the user has given them. Raises OperatorError."""
     report = list[tuple[str, str]]()
+    warnings = list[str]()
     paths = list[Path]()
-    classes = [*given_classes]
+    classes = [*choices.classes]
     total_counts = Counter[str]()
+    group_columns = set[str]()
     max_site_images = 1
-    for data, root in _directories(sites):
-        directory = list_images(root)
-        counts = Counter(class_names(directory.files, data))
+    for data, listing in _listings(sites, choices):
+        root = listing.root
+        counts = Counter(image.class_name for image in listing.images)
         names = list(counts)
 
         indices = class_indices(names, classes)
         unknown = [name for name, index in zip(names, indices, strict=True) if index < 0]
-        if unknown and given_classes:
+        if unknown and choices.classes:
             raise OperatorError(f"{root} also has the class {format_examples(unknown)}; add it with --class")
         classes += unknown
         for name, index in zip(names, class_indices(names, classes), strict=True):
             total_counts[classes[index]] += counts[name]
 
-        report.append(("images", f"{short_path(root)}, {len(directory.files)} images in {len(names)} classes"))
-        report += [("", note) for note in directory.notes]
-        max_site_images = max(max_site_images, len(directory.files) // data.shards)
-        paths += [root / file for file in directory.files]
+        report.append(("images", f"{short_path(root)}, {len(listing.images)} images in {len(names)} classes"))
+        report += [("", note) for note in listing.notes if not isinstance(note, WarningLine)]
+        warnings += _listing_warnings(listing, choices.group)
+        group_columns.add(listing.group_column)
+        max_site_images = max(max_site_images, len(listing.images) // data.shards)
+        paths += [root / image.file for image in listing.images]
 
+    if not classes:
+        raise OperatorError("no image has a label; choose another column with --label")
     if len(classes) < 2:
         raise OperatorError(f"the only class here is {format_examples(classes)}; name those of all sites with --class")
-    if not given_classes:
-        classes = order_classes(total_counts)
-    return _Images(paths=paths, classes=classes, max_site_images=max_site_images, report=report)
+    if not choices.classes:
+        classes, class_warnings = _order_classes(total_counts)
+        warnings += class_warnings
+
+    group = choices.group or _common_group(group_columns)
+    return _Images(
+        paths=paths, classes=classes, max_site_images=max_site_images, report=report, warnings=warnings, group=group
+    )
 
 
 def _choose_training(choices: ImageChoices, max_site_images: int) -> Training:
@@ -184,19 +252,21 @@ def _is_export(weights: Path) -> bool:
     return False
 
 
-def _render_options(choices: ImageChoices, classes: Sequence[str], bit_depth: int) -> str:
+def _render_options(choices: ImageChoices, images: _Images, bit_depth: int, target: Target) -> str:
     default_size = 64 if choices.has_code else 224
-    group_note = "keeps a patient's images together: a regular expression for the ID in the relative path"
-    return "".join(
-        [
-            "\n[task.options]\n",
-            pair("classes", [*classes], "subdirectories are matched with them by name"),
-            pair("size", choices.size or default_size, "each image is resized to a square"),
-            pair("bit_depth", bit_depth, 'in use in 16-bit images, or "min-max"'),
-            pair("held_out", 0.2, "the fraction of images for validation"),
-            pair("group", choices.group or "patient[0-9]+", group_note, is_active=choices.group is not None),
-        ]
-    )
+    group_note = "keeps a patient's images together: a column, or a regular expression for the relative path"
+
+    text = "\n[task.options]\n"
+    if choices.label:
+        text += pair("label", choices.label, "a column in each site's table of labels")
+    text += pair("classes", [*images.classes], "subdirectories or labels are matched by name")
+    text += pair("size", choices.size or default_size, "each image is resized to a square")
+    text += pair("bit_depth", bit_depth, 'in use in 16-bit images, or "min-max"')
+    text += pair("held_out", 0.2, "the fraction of images for validation")
+    text += pair("group", images.group or "patient[0-9]+", group_note, is_active=images.group is not None)
+    if target.has_protocol_4:
+        text += pair("copies", "together", "equal files are on one side of the split")
+    return text
 
 
 def _render_model(choices: ImageChoices, code_dir: Path | None) -> str:

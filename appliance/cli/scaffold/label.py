@@ -104,7 +104,7 @@ def infer_label(
 
     ordered = order_classes(counts)
     if not is_analysis and not is_numeric:
-        warnings += _class_order_warnings(name, ordered)
+        warnings += class_order_warnings(name, ordered)
     return Label(name=name, classes=ordered, reason=f"classification{reason}", warnings=warnings)
 
 
@@ -166,7 +166,7 @@ def _rare_class_warnings(counts: Counter[str]) -> list[str]:
     return [warning]
 
 
-def _class_order_warnings(name: str, classes: Sequence[str]) -> list[str]:
+def class_order_warnings(name: str, classes: Sequence[str]) -> list[str]:
     """Return a warning if there are two classes, and their names don't tell which class is positive."""
     if len(classes) != _BINARY or find_positive(classes) is not None:
         return []

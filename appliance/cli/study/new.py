@@ -23,6 +23,7 @@ from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study
 from appliance.cli.scaffold.site_choice import choose_sites
 from appliance.cli.scaffold.study_text import Target
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.label_options import LabelOptions, label_options
 from appliance.cli.shared.options import FILE, config_argument, config_option, is_given, program_command
 from appliance.cli.shared.wrapping import wrap
 from appliance.cli.study.code_options import CodeOptions, code_options
@@ -75,6 +76,7 @@ class _Options:
     hash_categories: bool
     force: bool
     code: CodeOptions
+    labels: LabelOptions
     for_statistics: Mapping[str, Any]
     for_images: Mapping[str, Any]
     for_features: Mapping[str, Any]
@@ -102,6 +104,7 @@ class _Options:
             hash_categories=values["hash_categories"],
             force=values["force"],
             code=CodeOptions.parse(values, has_code=has_code),
+            labels=LabelOptions.parse(values),
             for_statistics={key: values[key] for key in _STATISTICS_OPTIONS},
             for_images={key: values[key] for key in _IMAGE_OPTIONS},
             for_features={key: values[key] for key in _FEATURE_OPTIONS},
@@ -121,7 +124,7 @@ class _Options:
     @property
     def allows_images(self) -> bool:
         """Whether these options give an image classifier if the dataset consists of images."""
-        if self.label or self.source or self.code.flower:
+        if self.source or self.code.flower:
             return False
         return (self.template, self.task) in _FOR_IMAGES
 
@@ -171,6 +174,7 @@ class _Options:
 @click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
 @click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
 @click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
+@label_options
 @click.option("--architecture", metavar="MODEL", help="Images: one of torchvision's classifiers.  [default: resnet18]")
 @click.option("--weights", metavar="FILE", type=FILE, help="Images: pretrained weights (safetensors) in studies.code.")
 @click.option("--freeze", is_flag=True, help="Images: train only the last layer.")
@@ -191,7 +195,8 @@ def new(*, file: Path, name: str, **values: Any) -> None:
 
     All studies of one table validate on the same rows, whatever their label and features.
 
-    For images, the classes are the subdirectories of this site's directory, and of the others that init got.
+    For images, the classes are the subdirectories of this site's directory, and of the others that init got. With a
+    table of labels, they are the values in its column --label.
 
     With --site, only those members take part, and the quorum and the approvals follow from them. All members still
     store every model. Other sites get another training.seed.
@@ -208,7 +213,7 @@ def new(*, file: Path, name: str, **values: Any) -> None:
     options = _Options.parse(values)
 
     images = None
-    if options.allows_images:
+    if options.allows_images and not _is_label_of_table(options, site.config):
         images = _find_images(site.config, name, options.own_data)
     has_images = images is not None
     _validate_options(options, has_images=has_images)
@@ -270,13 +275,26 @@ class _Drafter:
         """Return the draft of an image classifier, and the other sites' images."""
         from appliance.cli.scaffold.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
 
-        others = self._find_other_data(dataset, own)
+        labels = self.options.labels
+        if labels.tables:
+            paths = [_given_path(given, "images") for given in self.options.datasets[1:]]
+            others = [Data(source="images", path=path) for path in paths]
+            own, *others = labels.apply([own, *others])
+            if self.site.config is not None and self.site.config.data.get(dataset) != own:
+                click.echo(
+                    format_warning("training reads labels, columns and values in node.toml: set them."), err=True
+                )
+        else:
+            others = self._find_other_data(dataset, own)
+
         code_dir = self._code_dir
         if code_dir is None and self.site.config is None:
             code_dir = Path()
 
         options = self.options
-        choices = ImageChoices(classes=options.classes, has_code=options.template is not None, **options.for_images)
+        choices = ImageChoices(
+            classes=options.classes, label=options.label, has_code=options.template is not None, **options.for_images
+        )
         job = ImageDraftJob(
             name=self.name, datasets=[own, *others], target=self._target(dataset), choices=choices, code_dir=code_dir
         )
@@ -417,6 +435,8 @@ def _validate_options(options: _Options, *, has_images: bool) -> None:
     """Raise UsageError if an option lacks another option that it needs, or two options exclude each other."""
     if not has_images:
         _validate_options_without_images(options)
+    elif _is_any_given((*_TABLE_OPTIONS, *_FEATURE_OPTIONS, "model", "time", "no_group")):
+        raise click.UsageError("images take no options for a table's model, features or split, except --group")
     _validate_column_options(options, has_images=has_images)
     _validate_statistics_options(options)
     if not has_images:
@@ -455,6 +475,8 @@ def _validate_statistics_options(options: _Options) -> None:
 
 
 def _validate_options_without_images(options: _Options) -> None:
+    if options.labels.tables:
+        raise click.UsageError("--labels needs --data images:DIR")
     if len(options.datasets) > 1 and not options.is_tabular_model:
         raise click.UsageError("--data can be repeated only for images, or with --label and no --template")
 
@@ -597,6 +619,20 @@ def _with_sheet(table: Data, sheet: str | None) -> Data:
     warning = f'training and analyses read the sheet of node.toml: set sheet = "{sheet}" there.'
     click.echo(format_warning(warning), err=True)
     return msgspec.structs.replace(table, sheet=sheet)
+
+
+def _is_label_of_table(options: _Options, config: Config | None) -> bool:
+    """Return whether --label names a column of a tabular dataset, and not of a table of images' labels."""
+    given = options.own_data
+    if options.label is None or options.labels.tables:
+        return False
+    if given is not None and given.startswith("images:"):
+        return False
+
+    datasets = config.data if config else {}
+    if given is None:
+        return any(data.source == "table" for data in datasets.values())
+    return given not in datasets or datasets[given].source != "images"
 
 
 def _find_images(config: Config | None, study: str, given: str | None) -> tuple[str, Data] | None:
