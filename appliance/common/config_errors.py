@@ -3,7 +3,7 @@
 import difflib
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 import msgspec
 
@@ -57,7 +57,7 @@ def format_validation_error(
         return f"{key_path}: is missing"
 
     if problem.startswith("Invalid enum value"):
-        choices = get_args(_type_at(parts, root))
+        choices = _choices(_type_at(parts, root))
         options = ", ".join(msgspec.json.encode(choice).decode() for choice in choices)
         return f"{path}: must be one of {options}"
 
@@ -72,6 +72,19 @@ def format_validation_error(
         return f"{path}: must name the study's unit to which it converts, as in {parts[-2]}.weight.kg = 0.4536"
 
     return f"{path}: {_reword(problem)}"
+
+
+def _choices(declared: Any) -> list[object]:
+    """Return the literal values in a type, which may be a union."""
+    if get_origin(declared) is Literal:
+        return list(get_args(declared))
+    return [choice for member in get_args(declared) for choice in _choices(member)]
+
+
+def _split_indices(part: str) -> tuple[str, list[int]]:
+    """Split a part of a key path, such as ``augment[0]``, into the key and the list indices."""
+    key, _, _ = part.partition("[")
+    return key, [int(index) for index in re.findall(r"\[(\d+)\]", part)]
 
 
 def _split_message(message: str) -> tuple[str, str]:
@@ -135,7 +148,14 @@ def _find_invalid_key(content: Mapping[str, object], path: Sequence[str], root: 
 
 def _value_at(path: Sequence[str], content: Any) -> Any:
     for part in path:
-        content = content[part]
+        if part in content:
+            content = content[part]
+            continue
+
+        key, indices = _split_indices(part)
+        content = content[key]
+        for index in indices:
+            content = content[index]
     return content
 
 
@@ -152,14 +172,21 @@ def _type_at(path: Sequence[str], root: type) -> type:
     """Return the declared type at a key path. Of an optional key's types, prefer a struct, and else take the first."""
     current: Any = root
     for part in path:
+        indices: list[int] = []
         if get_origin(current) is dict:
             _key_type, current = get_args(current)
         else:
+            key, indices = _split_indices(part)
             fields = msgspec.structs.fields(current)
-            current = next(field.type for field in fields if field.name == part)
+            current = next(field.type for field in fields if field.name == key)
 
         choices = get_args(current)
         if msgspec.UnsetType in choices:  # an optional key
             structs = [choice for choice in choices if hasattr(choice, "__struct_fields__")]
             current = structs[0] if structs else choices[0]
+
+        for _index in indices:
+            if get_origin(current) is Annotated:
+                current = get_args(current)[0]
+            current = get_args(current)[0]
     return current  # type: ignore[no-any-return]  # introspection returns Any
