@@ -132,7 +132,10 @@ def test_ids_tell_apart_uncompressed_images_with_black_areas_or_are_unknown(tmp_
         image = Image.new("L", (512, 512))
         image.paste(index + 1, (100, 100, 200, 200))
         image.save(tmp_path / "ab"[index % 2] / f"{index}.tif")
-    training, validation, _ = read_images(Data("images", tmp_path), ["a", "b"])
+    training, _, _ = read_images(Data("images", tmp_path), ["a", "b"])
     assert len(set(training.sample_ids())) == len(training)
     monkeypatch.setattr("appliance.trainer.images.dataset.ID_TIMEOUT_S", -1)
-    assert validation.sample_ids() is None
+    assert read_images(Data("images", tmp_path), ["a", "b"])[0].sample_ids() is None
+    monkeypatch.setattr("appliance.trainer.images.dataset.SPLIT_ID_TIMEOUT_S", -1)
+    with pytest.raises(DataError, match="separate"):
+        read_images(Data("images", tmp_path), ["a", "b"], copies="together")

@@ -24,7 +24,7 @@ from appliance.protocol.settings import Data, Machine
 from appliance.protocol.versioning import required_features
 from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.export.program import export_program
-from appliance.trainer.images.dataset import image_id
+from appliance.trainer.images.copies import image_id
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from appliance.trainer.personalization.ensemble import PersonalizedModel

@@ -1,0 +1,268 @@
+"""Tables of labels in the layouts of public datasets, misleading directories, and copies."""
+
+import csv
+import shutil
+import sys
+import zlib
+from pathlib import Path
+
+import numpy as np
+import pyarrow.csv
+import pyarrow.parquet
+import pytest
+import torch
+from PIL import Image
+
+from appliance.cli.jobs.job import Inputs
+from appliance.common.data_problems import DataError
+from appliance.common.errors import OperatorError
+from appliance.config.config import load
+from appliance.config.image_options import ImageOptions
+from appliance.config.privacy_limit import find_budget
+from appliance.config.study_file import load_study
+from appliance.protocol.settings import Data
+from appliance.protocol.versioning import required_features
+from appliance.tables.read_mode import ReadMode
+from appliance.tables.report_lines import WarningLine
+from appliance.trainer.images.dataset import load_datasets, read_images
+from appliance.trainer.images.predict import predict_images
+from tests.unit.trainer.images.samples import save
+from tests.unit.trainer.images.test_task import CONFIG, SMALL, run, trainer_of
+
+ROOT = Path("d")
+TABLE = Path("labels.csv")
+NEW = ("study", "new", "s", "--force", "--data", "images:d")
+
+
+@pytest.fixture(autouse=True)
+def _in_scratch(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("P2PFL_CONFIG", raising=False)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+
+def write(files, *lines):
+    """Write a different image to each file, and the lines of the table."""
+    for file in files:
+        pixels = np.random.default_rng(zlib.crc32(file.encode())).integers(0, 255, (8, 8), np.uint8)
+        save(ROOT / file, Image.fromarray(pixels))
+    TABLE.write_text("\n".join(lines) + "\n")
+
+
+def read(classes="ab", mode=ReadMode.INFERRED, site=None, **options):
+    data = Data("images", **{"path": ROOT, "labels": TABLE, **(site or {})})
+    return load_datasets(data, ImageOptions(tuple(classes), **options), None, mode)
+
+
+def read_directories(mode=ReadMode.INFERRED, **options):
+    return load_datasets(Data("images", ROOT), ImageOptions(("a", "b"), **options), None, mode)
+
+
+def labels(datasets):
+    return {image.name: image.label for image in (*datasets.training.images, *datasets.validation.images)}
+
+
+def warnings(datasets):
+    return " ".join(note for note in datasets.notes if isinstance(note, WarningLine))
+
+
+def drafted():
+    return load_study(Path("s.toml")).task.options
+
+
+def write_plain(*more_rows):
+    write([f"{i}.png" for i in range(20)], "file,class", *(f"{i}.png,{'ab'[i % 2]}" for i in range(20)), *more_rows)
+
+
+def write_chexpert():
+    files = [f"train/patient{i // 2:05}/study{i % 2}/view1_frontal.jpg" for i in range(48)]
+    rows = [f"CheXpert-v1.0/{file},Male,{['1.0', '0.0', '-1.0', ''][i % 4]}," for i, file in enumerate(files)]
+    write(files, "Path,Sex,Pleural Effusion,Edema", *rows)
+    return files
+
+
+@pytest.mark.parametrize("mode", ReadMode)
+def test_isic_has_one_hot_columns_and_no_extensions(mode):
+    rows = [f"ISIC_{i:07},{i % 2}.0,{1 - i % 2}.0,0.0" for i in range(20)]
+    write([f"ISIC_{i:07}.jpg" for i in range(20)], "image,MEL,NV,UNK", *rows)
+
+    run(*NEW, "--labels", TABLE)
+    datasets = read(["NV", "MEL"], mode)
+
+    assert drafted()["classes"] == ["MEL", "NV"]
+    assert labels(datasets) == {f"ISIC_{i:07}.jpg": i % 2 for i in range(20)}
+    assert not warnings(datasets)
+
+
+def test_ham10000_has_several_directories_and_keeps_lesions_together():
+    files = [f"part_{i % 3}/ISIC_{i}.jpg" for i in range(40)]
+    write(files, "lesion_id,image_id,dx", *(f"HAM_{i // 2},ISIC_{i},{'ab'[i % 2]}" for i in range(40)))
+    shutil.copytree(ROOT / "part_1", ROOT / "unpacked_again")
+
+    assert "--label" in run(*NEW, "--labels", TABLE, status=1)
+    run(*NEW, "--labels", TABLE, "--label", "dx")
+    datasets = read(**drafted())
+
+    assert labels(datasets) == {file: i % 2 for i, file in enumerate(files)}
+    assert len(datasets.validation) == 2 * len(set(datasets.identity.validation.groups)) > 0
+    TABLE.write_text(TABLE.read_text().replace("lesion_id", "other"))
+    with pytest.raises(DataError, match="group"):
+        read(**drafted())
+
+
+@pytest.mark.parametrize("mode", [ReadMode.INFERRED, ReadMode.PRIVATE])
+@pytest.mark.parametrize("table", [TABLE, Path("labels.parquet")])
+@pytest.mark.parametrize("root", [ROOT, ROOT / "train"])
+def test_chexpert_has_a_prefix_and_blank_and_uncertain_labels(root, table, mode):
+    write_chexpert()
+    pyarrow.parquet.write_table(pyarrow.csv.read_csv(TABLE), "labels.parquet")
+    site = {"path": root, "labels": table, "columns": {"class": "Pleural Effusion"}}
+
+    with pytest.raises(DataError, match="no class -1"):
+        read("01", site=site)
+    for values, counts in [({"-1": ""}, [12, 12]), ({"-1": 1, "": 0}, [24, 24]), ({"-1": "", "": 0}, [24, 12])]:
+        datasets = read("01", mode, site | {"values": {"class": values}})
+        assert np.bincount(list(labels(datasets).values())).tolist() == counts
+
+
+@pytest.mark.slow
+def test_chexpert_from_init_to_prediction():
+    files = write_chexpert()
+    table = ("--labels", TABLE, "--value=-1=", "--value", "=0")
+    label = ("--label", "Pleural Effusion")
+    advice = run(*NEW, "--labels", TABLE, *label)
+    assert "--value" in advice
+    assert "patient[0-9]+" in advice
+
+    run("init", "c", "--nodes", 3, "--data", "images:d", *table)
+    run("study", "new", "s", "--force", *label, "--group", "patient[0-9]+", *SMALL, *CONFIG)
+    run("check", "s.toml", *CONFIG)
+    run("simulate", "s.toml", "--data", "images:d", *table, "--sites", 2, "--rounds", 1)
+
+    study = load_study(Path("s.toml"))
+    config = load(Path(CONFIG[1]))
+    data = config.data["images"]
+    assert required_features(study)["task.options.label"] == 4
+    assert TABLE.absolute() in set(config.trainer_paths) & set(Inputs.of_data([data]).paths)
+
+    predict_images(study, trainer_of("s").initial_model(), ROOT / "train", Path("out.csv"), data)
+    rows = csv.DictReader(Path("out.csv").read_text().splitlines())
+    assert [row["label"] for row in rows] == ["1", "0", "", "0"] * (len(files) // 4)
+
+
+@pytest.mark.parametrize("row", ["../other.png,a", "x\\..\\..\\other.png,a", "{}/other.png,a", "3.png,a", "twice,a"])
+def test_invalid_row_is_an_error_but_in_private_training_left_out(tmp_path, row):
+    write(["../other.png", "x/twice.png", "y/twice.png"])
+    write_plain(row.format(tmp_path))
+
+    with pytest.raises(DataError, match=r"(other|3|twice)\.png"):
+        read()
+    assert set(labels(read(mode=ReadMode.PRIVATE))) == {f"{i}.png" for i in range(20)} - {row.removesuffix(",a")}
+
+
+def test_missing_and_unlisted_images_are_named_and_left_out():
+    write(["3_mask.png"])
+    write_plain("withdrawn.png,a", "valid/3.png,a")
+
+    datasets = read()
+
+    assert len(labels(datasets)) == 20
+    assert all(name in warnings(datasets) for name in ("3_mask.png", "withdrawn.png", "valid/3.png"))
+
+
+def test_validation_directory_uses_the_same_table_or_its_own():
+    write(["train/1.png", "valid/1.png"], "file,class", "train/1.png,a", "valid/1.png,b")
+    Path("valid.csv").write_text("file,class\n1.png,a\n")
+    site = {"path": ROOT / "train", "held_out": ROOT / "valid"}
+
+    assert read(site=site).validation.images[0].label == 1
+    assert not warnings(read(site=site))
+    assert read(site=site | {"held_out_labels": Path("valid.csv")}).validation.images[0].label == 0
+
+
+def test_table_of_labels_shares_the_budget_of_its_images():
+    write_plain()
+    datasets = {"scans": Data("images", ROOT, labels=TABLE, epsilon=1), "alias": Data("table", TABLE)}
+
+    assert find_budget("alias", datasets).set_by == "scans"
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        ["ground_truth/crack/0_mask.png", "test/crack/0.png", "train/good/0.png"],
+        ["benign/benign (1).png", "benign/benign (1)_mask_1.png", "normal/normal (1).png"],
+        ["HAM10000_images_part_1/a.png", "HAM10000_images_part_2/b.png"],
+        ["patient00001/study1/a.png", "patient00002/study1/a.png"],
+        ["covid/images/1.png", "covid/masks/1.png", "normal/images/1.png"],
+    ],
+)
+def test_misleading_directories_are_refused_unless_named_as_classes(files):
+    write(files)
+    classes = {f"--class={Path(file).parts[0]}" for file in files}
+
+    assert "--labels" in run(*NEW, status=1)
+    assert "--labels" in run(*NEW, *classes)
+
+
+@pytest.mark.parametrize(
+    ("classes", "is_known"),
+    [
+        (["good", "defect"], True),
+        (["OK", "NG"], True),
+        (["Uninfected", "Parasitized"], True),
+        (["no_mask", "mask"], True),
+        (["cat", "dog"], False),
+    ],
+)
+def test_positive_class_is_recognized_or_questioned(classes, is_known):
+    write([f"{name}/1.png" for name in classes])
+
+    assert ("--class" not in run(*NEW)) == is_known
+    assert drafted()["classes"] == classes
+
+
+@pytest.mark.parametrize("mode", [ReadMode.INFERRED, ReadMode.PRIVATE])
+def test_copies_are_counted_and_share_a_side_in_a_new_study(mode):
+    write([f"{'ab'[i % 2]}/{i}.png" for i in range(40)])
+    for path in list(ROOT.glob("*/*")):
+        shutil.copy(path, path.with_stem(f"{path.stem} (1)"))
+
+    assert "40 of 80" in run(*NEW)
+    old = read_directories(mode)
+    new = read_directories(mode, copies=drafted()["copies"])
+
+    assert "40 of 80" in warnings(old)
+    assert set(old.training.sample_ids()) & set(old.validation.sample_ids())
+    assert not set(new.training.sample_ids()) & set(new.validation.sample_ids())
+    assert len(new.training) < len(labels(new)) == 80
+
+
+def test_copy_under_another_patient_does_not_validate_and_two_classes_are_named():
+    write([f"a/patient{i // 2}/{i}.png" for i in range(40)])
+    options = {"group": "patient[0-9]+", "copies": "together"}
+    before = read_directories(**options)
+    assert "--group" in warnings(read_directories())
+    assert not warnings(before)
+
+    (ROOT / "b").mkdir()
+    shutil.copy(before.training.images[0].path, ROOT / "b" / f"{before.validation.images[0].group}.png")
+    after = read_directories(**options)
+
+    assert after.validation.images == before.validation.images
+    assert "two classes" in warnings(after)
+
+
+def test_image_that_vanishes_during_a_round_is_named():
+    write_plain()
+    training = read().training
+    Path(training.images[0].path).unlink()
+
+    with pytest.raises(DataError, match=f"{training.images[0].name} was removed"):
+        next(training.batches([torch.tensor([0])]))
+
+
+@pytest.mark.parametrize(("options", "choice"), [({"augment": ["x"]}, "flip"), ({"bit_depth": "x"}, "min-max")])
+def test_invalid_choice_names_the_valid_ones(options, choice):
+    with pytest.raises(OperatorError, match=choice):
+        read_images(Data("images", ROOT), ["a", "b"], **options)
