@@ -23,4 +23,4 @@ def unaccounted_warning(reported: float, budget: float) -> str:
 
 
 def describe_removed(samples: int) -> str:
-    return f"{samples} validation samples trained the initial model, and are left out"
+    return f"{samples} validation samples may have trained the initial model, and are left out"

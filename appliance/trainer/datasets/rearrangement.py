@@ -22,6 +22,10 @@ class Rearrangeable(Stored, ABC):
         """Return each sample's target, without loading the sample."""
 
     @abstractmethod
+    def group_names(self) -> list[str]:
+        """Return each sample's group; "" for a sample without one."""
+
+    @abstractmethod
     def rearranged(self, kept: Indices, other: Rows, taken: Indices) -> Rows:
         """See ``rearrange``. The result augments all its samples as this dataset does."""
 

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 from appliance.protocol.settings import Data
 from appliance.trainer.datasets.rearrangement import Rearrangeable, can_join
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
-from appliance.trainer.evaluation.sample_keys import Keys, content_keys, find_keys, is_beyond
+from appliance.trainer.evaluation.sample_keys import Keys, content_keys, find_keys, id_keys, is_beyond
 from appliance.trainer.task import Rows, Samples, Task
 
 Mask = NDArray[np.bool_]
@@ -63,7 +63,10 @@ def identify_samples(task: Task, data: Data) -> LoadedSamples | None:
 
     identity = getattr(task, "identity", None)
     if not isinstance(identity, SampleIdentity):
-        identity = SampleIdentity(training=SampleKeys(rows=training), validation=SampleKeys(rows=validation))
+        identity = SampleIdentity(
+            training=SampleKeys(rows=training, groups=_group_keys(task.training)),
+            validation=SampleKeys(rows=validation, groups=_group_keys(task.held_out)),
+        )
 
     parts = [identity.training, identity.validation]
     contents = [training, validation]
@@ -113,6 +116,14 @@ def for_validation_only(samples: LoadedSamples, task: Task) -> LoadedSamples | N
         is_held_out=np.arange(len(contents)) < len(keys),
         can_move=False,
     )
+
+
+def _group_keys(dataset: Rows) -> Keys | None:
+    """Return the groups of a plug-in's dataset from ``read_images``; None unless every sample has one."""
+    if not isinstance(dataset, Rearrangeable):
+        return None
+    names = dataset.group_names()
+    return id_keys(names) if all(names) else None
 
 
 def _value_keys(task: Task, dataset: Rows, keys: Keys) -> Keys:

@@ -205,7 +205,7 @@ def _content_sides(record: Record) -> RowSides:
 
 
 def _raw_sides(samples: LoadedSamples, record: Record) -> RowSides | None:
-    if record.details and record.details.columns == samples.identity.columns:
+    if record.details and set(record.details.columns) == set(samples.identity.columns):
         return record.details.rows
     return None
 

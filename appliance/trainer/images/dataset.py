@@ -18,7 +18,8 @@ from appliance.config.image_options import ImageOptions, parse_image_options
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
-from appliance.trainer.datasets.sample_datasets import Stored
+from appliance.trainer.datasets.rearrangement import Indices, Rearrangeable
+from appliance.trainer.datasets.sample_datasets import Rows
 from appliance.trainer.datasets.shards import partition
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
 from appliance.trainer.evaluation.sample_keys import id_keys
@@ -70,7 +71,7 @@ class _Decoder:
         return pixels, image.label
 
 
-class StoredImages(Stored):
+class StoredImages(Rearrangeable):
     """Images as float32 [3, size, size] from 0 to 1, with their class indices."""
 
     def __init__(
@@ -84,6 +85,21 @@ class StoredImages(Stored):
     def with_images(self, images: Sequence[LabelledImage]) -> "StoredImages":
         """Return a dataset of other images, with the same options and augmentation."""
         return StoredImages(images, self._options, self._transform)
+
+    def rearranged(self, kept: Indices, other: Rows, taken: Indices) -> "StoredImages":
+        """See ``Rearrangeable.rearranged``."""
+        images = [self.images[index] for index in kept]
+        if isinstance(other, StoredImages):
+            images += [other.images[index] for index in taken]
+        return self.with_images(images)
+
+    def class_indices(self) -> list[int]:
+        """See ``Rearrangeable.class_indices``."""
+        return [image.label for image in self.images]
+
+    def group_names(self) -> list[str]:
+        """See ``Rearrangeable.group_names``."""
+        return [image.group for image in self.images]
 
     def sample_ids(self) -> list[str] | None:
         """See ``Task.sample_ids``. None if reading them took so long that the trainer would seem to hang."""

@@ -25,7 +25,12 @@ log = logging.getLogger(__name__)
 
 
 def load(
-    settings: TaskSettings, data: Data, cache: Path, code_dir: Path | None = None, mode: ReadMode = ReadMode.INFERRED
+    settings: TaskSettings,
+    data: Data,
+    cache: Path,
+    code_dir: Path | None = None,
+    mode: ReadMode = ReadMode.INFERRED,
+    needs_validation_set: bool = True,
 ) -> Task:
     """Import the task's module and create the task with this site's data.
 
@@ -35,6 +40,7 @@ def load(
         cache: a directory for preprocessed data.
         code_dir: the directory of modules that are not installed.
         mode: how a built-in task reads its table or images.
+        needs_validation_set: whether a table without validation rows is an error.
 
     Raises:
         OperatorError: the local code differs from the study's, or the task can't be created.
@@ -54,7 +60,7 @@ def load(
             if reads_images:
                 task = create(settings, code_dir, data, mode)
             elif is_tabular:
-                task = create(data, settings.options, cache, mode)
+                task = create(data, settings.options, cache, mode, needs_validation_set=needs_validation_set)
             else:
                 task = create(data, settings.options, cache)
     except OperatorError:
