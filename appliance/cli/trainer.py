@@ -19,10 +19,12 @@ from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.system.hidden_paths import explain_hidden_paths
+from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.programs.descendants import exit_with_parent
 
 if TYPE_CHECKING:
     from appliance.trainer.process.analysis_session import AnalysisSession
+    from appliance.trainer.process.dataset_watch import DatasetWatch
     from appliance.trainer.process.study_session import Session
     from appliance.trainer.programs.program import SiteSettings
 
@@ -56,6 +58,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
     configs = [load(file) for file in files]
+    data_settings = [DataSettings(file, config) for file, config in zip(files, configs, strict=True)]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor  # noqa: PLC0415 - imports PyTorch
@@ -68,7 +71,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         record_ledger_paths(directory / "privacy", config.data)
 
     setups = []
-    for file, config in zip(files, configs, strict=True):
+    for file, config, settings in zip(files, configs, data_settings, strict=True):
         directory = folder or config.state / "trainer"
         setup = ProcessSetup(
             approvals=Approvals.of_node(file, config.studies),
@@ -77,7 +80,8 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
             directory=directory,
             personalization=config.trainer.personalization,
             code_dir=config.studies.code,
-            program_settings=functools.partial(_program_settings, file, config),
+            program_settings=functools.partial(_program_settings, file, config, settings),
+            read_datasets=settings.read,
         )
         setups.append(setup)
 
@@ -93,36 +97,46 @@ def _config_for(file: Path, config: Config, study: Study) -> Config:
     return config
 
 
-def _program_settings(file: Path, config: Config, study: Study) -> "SiteSettings":
+def _program_settings(file: Path, config: Config, settings: DataSettings, study: Study) -> "SiteSettings":
     from appliance.trainer.programs.program import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
+    config = replace(config, data=dict(settings.read()))
     return SiteSettings.of_node(_config_for(file, config, study), study)
 
 
 def _create_session(
-    file: Path, config: Config, folder: Path, study: Study, code_dir: Path | None
+    file: Path, config: Config, folder: Path, study: Study, code_dir: Path | None, watch: "DatasetWatch"
 ) -> "Session | AnalysisSession":
+    from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
+
+    if watch.datasets != config.data:
+        config = replace(config, data=dict(watch.datasets))
+        record_ledger_paths(folder / "privacy", config.data)
+
     try:
-        return _load_session(_config_for(file, config, study), folder, study, code_dir)
+        return _load_session(_config_for(file, config, study), folder, study, code_dir, watch)
     except OperatorError as error:
         if folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ:  # systemd has started it
             error.args = (explain_hidden_paths(str(error), config.trainer_paths),)
         raise
 
 
-def _load_session(config: Config, folder: Path, study: Study, code_dir: Path | None) -> "Session | AnalysisSession":
+def _load_session(
+    config: Config, folder: Path, study: Study, code_dir: Path | None, watch: "DatasetWatch"
+) -> "Session | AnalysisSession":
     from appliance.trainer.evaluation.sample_history import SampleHistory  # noqa: PLC0415 - slow import
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
+    from appliance.trainer.process.loaded_data import LoadedData  # noqa: PLC0415 - as above
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
-        return AnalysisSession(study, config.data, folder, code_dir, config.node)
+        return AnalysisSession(study, config.data, folder, code_dir, config.node, watch)
 
     history = SampleHistory(folder, study)
     study_trainer = create_trainer(
-        study, config.data, config.trainer, folder, code_dir, node=config.node, history=history
+        study, config.data, config.trainer, folder, code_dir, node=config.node, history=history, watch=watch
     )
 
     checkpoint_interval_s = config.trainer.checkpoint_s
@@ -139,5 +153,11 @@ def _load_session(config: Config, folder: Path, study: Study, code_dir: Path | N
 
     checkpoints = folder / "checkpoint"
     return Session(
-        study_trainer, checkpoint_interval_s, checkpoints, system_clock, local_model=local_model, history=history
+        study_trainer,
+        checkpoint_interval_s,
+        checkpoints,
+        system_clock,
+        local_model=local_model,
+        history=history,
+        data=LoadedData(folder, study, study_trainer, history, watch),
     )

@@ -21,11 +21,12 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
 from appliance.tables.report_lines import warning_line
+from appliance.trainer.datasets.file_snapshot import FileSnapshot
 from appliance.trainer.datasets.rearrangement import rearrange
 from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
-from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, earlier_copies, encode_keys
+from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, earlier_copies, encode_keys, id_keys
 from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore
 from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record
 from appliance.trainer.task import Task
@@ -83,7 +84,7 @@ class SampleHistory:
 
     @property
     def is_identified(self) -> bool:
-        """Whether the samples have keys. If not, ``revision`` compares only their numbers."""
+        """Whether the samples have keys. If not, ``revision`` compares only their numbers and files."""
         return self._assignment is not None
 
     @property
@@ -164,7 +165,7 @@ class SampleHistory:
             self._store.copy_from(trainer_dir, name)
         self._store.write(self._origins_file, Origins(started_at=0.0, origins=origins))
 
-    def assign_sides(self, task: Task, data: Data, *, may_train: bool) -> Task:
+    def assign_sides(self, task: Task, data: Data, *, may_train: bool, files: FileSnapshot | None = None) -> Task:
         """Return the task with a validation set of which no sample has trained the study's models.
 
         Raises DataError if the study's split differs so much from an origin's that too few samples remain.
@@ -181,7 +182,7 @@ class SampleHistory:
                 samples = for_validation_only(samples, task)
 
         if samples is None:
-            doubt = self._compare_unidentified(task, own, origins) or doubt
+            doubt = self._compare_unidentified(task, own, origins, files) or doubt
         else:
             self._assign_identified(task, samples, own, origins)
             if own is not None and not own.is_complete:
@@ -194,14 +195,18 @@ class SampleHistory:
             self._check_size(task)
         return task
 
-    def _compare_unidentified(self, task: Task, own: Record | None, origins: list[Record]) -> str:
-        """Compare the sizes of sets without keys. Return why validation samples may have trained, or ""."""
+    def _compare_unidentified(
+        self, task: Task, own: Record | None, origins: list[Record], files: FileSnapshot | None
+    ) -> str:
+        """Compare the sizes and files of sets without keys. Return why validation samples may have trained, or ""."""
         if own is not None and own.training and own.details:  # an earlier load could read the keys in time
             self.revision = own.details.revision
             return _UNIDENTIFIED_REASON
 
-        training = np.zeros(len(task.training), np.uint64)
-        validation = np.zeros(len(task.held_out), np.uint64)
+        content = "" if files is None else files.content_digest()
+        (key,) = id_keys([content])
+        training = np.full(len(task.training), key, np.uint64)
+        validation = np.full(len(task.held_out), key, np.uint64)
         self._compare(DataRevision.first(training, validation), own)
 
         has_changed = self.revision.rows > 0 and not self._is_private

@@ -56,6 +56,7 @@ class BackgroundTrainer:
         directory: the trainer's state directory.
         exit_process: exits this process, which is needed to switch studies: a process loads only one study's data.
         enabled: ``trainer.personalization``. If false, the thread only removes the local models of deleted studies.
+        has_data_changed: returns whether the loaded data is outdated.
     """
 
     approvals: Approvals
@@ -64,6 +65,7 @@ class BackgroundTrainer:
     directory: Path
     exit_process: Callable[[], object]
     enabled: bool = True
+    has_data_changed: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
         self._study: Study | None = None
@@ -140,6 +142,12 @@ class BackgroundTrainer:
         unfinished = self._find_unfinished(policy.studies) if policy.is_idle else None
         if self._study is None and unfinished is not None:
             self._resume_study(unfinished)
+
+        needs_data = self._local_model is not None and self._local_model.has_pending_work
+        if needs_data and self.has_data_changed():
+            if policy.is_idle and not preempted.is_set():  # otherwise the next work order loads the data again
+                self.exit_process()
+            return True
         self._run_local_model(site, preempted)
 
         if unfinished is None or self._study is None:

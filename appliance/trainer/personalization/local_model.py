@@ -118,6 +118,12 @@ class LocalModel:
             return reason
         return TREES_NEED_IDLE_CLUSTER if self._is_boosted else NEEDS_IDLE_CLUSTER
 
+    @property
+    def has_pending_work(self) -> bool:
+        """Whether ``run`` would use the data. Raises StateError."""
+        record = self._load_record()
+        return bool(record.waiting) or not self._is_up_to_date(record)
+
     def run(self, stop: Event, fetch: _FetchModel, report: _ReportGain) -> None:
         """Train the local model and compare it with the queued global models, until done or ``stop`` is set.
 
@@ -126,10 +132,10 @@ class LocalModel:
         name = self.study.name
         try:
             self._discard_if_changed()
-            record = self._load_record()
-            if self._is_up_to_date(record) and not record.waiting:
+            if not self.has_pending_work:
                 return
 
+            record = self._load_record()
             crashes = self._store.begin_attempt(name)
             if crashes >= _MAX_CRASHES:
                 record = self._disable(record, "local-only training crashed the trainer process twice; see its log")

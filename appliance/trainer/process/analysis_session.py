@@ -23,6 +23,7 @@ from appliance.site.work_orders import WorkOrder
 from appliance.system.files import prepare_directory, read_if_exists, write_atomically
 from appliance.trainer.datasets.builtin import describe, find_data
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
+from appliance.trainer.process.dataset_watch import DatasetWatch
 
 if TYPE_CHECKING:
     from appliance.trainer.tabular.analysis_rows import TableRows
@@ -67,15 +68,25 @@ class AnalysisSession:
     """
 
     def __init__(
-        self, study: Study, datasets: Mapping[DataName, Data], directory: Path, code_dir: Path | None, node: NodeName
+        self,
+        study: Study,
+        datasets: Mapping[DataName, Data],
+        directory: Path,
+        code_dir: Path | None,
+        node: NodeName,
+        watch: DatasetWatch | None = None,
     ) -> None:
-        """``directory`` is the trainer's state directory. Raises OperatorError."""
+        """``directory`` is the trainer's state directory. Raises OperatorError.
+
+        ``watch`` rejects files that change while they are read. After a change, the caller needs a new session.
+        """
         if not study.includes(node):
             raise OperatorError(f"this site is not in privacy.sites of the study {study.name}, so it takes no part")
 
         self._study = study
         self._data = find_analysis_data(study, datasets)
         self._node = node
+        self._watch = watch
         self._code_dir = code_dir
         self._version = VERSION
         self._analysis = load_analysis(study.task, code_dir)
@@ -95,7 +106,7 @@ class AnalysisSession:
         rows, run = self._take_state(transcript)
         run.shares_errors = not self._study.task.bundle
 
-        record = self._load_record(order) if transcript.sums else None
+        record = self._load_record(order, is_required=bool(transcript.sums))
         try:
             contribution = run.contribute(transcript)
         finally:
@@ -121,7 +132,7 @@ class AnalysisSession:
         if state is not None and transcript.sums:
             return state
 
-        if state is None or state.rows.has_changed:
+        if state is None:
             rows = self._load_rows()
         else:
             rows = state.rows
@@ -130,7 +141,9 @@ class AnalysisSession:
 
     def _load_rows(self) -> "TableRows":
         study = self._study
-        rows = load_rows(study.task, self._data, self._version)
+        reading = contextlib.nullcontext() if self._watch is None else self._watch.reading()
+        with reading:
+            rows = load_rows(study.task, self._data, self._version)
         rows.site = self._node
         log.info(
             "study %s (%s) uses %d rows of the data %s: %s",
@@ -173,21 +186,24 @@ class AnalysisSession:
 
     def _log_warnings(self, rows: "TableRows") -> None:
         texts = [*rows.warnings, *rows.findings]
-        if rows.has_changed:
-            texts.append("the file has changed, but the analysis continues with its earlier rows")
-
         for text in texts:
             if text not in self._logged:
                 self._logged.add(text)
                 log.warning("data %s: %s", self._study.task.data, text)
 
-    def _load_record(self, order: WorkOrder) -> _RowsRecord:
+    def _load_record(self, order: WorkOrder, *, is_required: bool) -> _RowsRecord | None:
+        """Return the record of this start of the study, or None if this site has not contributed yet."""
+        if order.kind == INITIAL_MODEL:
+            return None
+
         with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
             content = read_if_exists(self._record_path) or b""
             record = msgspec.json.decode(content, type=_RowsRecord)
             if record.started_at == order.started_at:
                 return record
 
+        if not is_required:
+            return None
         raise OperatorError(
             f"this site can't tell which rows the earlier sums of {self._study.name} used, because "
             f"{self._record_path} is missing, damaged or too old; put it back (after a restore, it is in a folder "
@@ -216,7 +232,8 @@ class AnalysisSession:
 
         return (
             f"the rows of {name} have changed since the first sum of {self._study.name}, and further sums would "
-            f"reveal the change, also those of a new study; restore {source}, or stop the study"
+            f"reveal the change, also those of a new study; restore {source}, or stop the study: "
+            f"p2pfl-node study stop {self._study.name}"
         )
 
     def _save_record(self, order: WorkOrder, record: _RowsRecord | None, rows: "TableRows") -> None:

@@ -116,6 +116,9 @@ class SupervisedProcess:
 
     def poll(self, now: Monotonic, *, stopping: bool) -> bool:
         """Start, stop or restart the process as needed; return whether it is running."""
+        with contextlib.suppress(OperatorError):  # the task process reports it
+            self._setup.read_datasets()  # so that a later task process inherits what was reloaded
+
         if self._pid is None:
             if not stopping and self._backoff.is_due(now):
                 self._start(now)

@@ -26,6 +26,7 @@ from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_file import TableFile
 from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.trainer.datasets.file_snapshot import take_snapshot
 from appliance.trainer.datasets.shards import partition
 
 DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
@@ -109,11 +110,6 @@ class TableRows:
     def file_digest(self) -> str:
         """Identifies the contents of the files when they were opened."""
         return " ".join(table.digest for table in self._tables)
-
-    @property
-    def has_changed(self) -> bool:
-        """Whether a file was written or replaced after it was opened."""
-        return any(table.has_changed for table in self._tables)
 
     @property
     def warnings(self) -> list[str]:
@@ -312,8 +308,8 @@ class _ExactTable(_ExactColumns):
 
     def __init__(self, path: Path, mapping: ColumnMapping, columns: Collection[str] | None) -> None:
         with read_errors(path):
-            self._status = _file_status(path)
-            self.digest = _hash_files(self._status, path)
+            self._snapshot = take_snapshot([path])
+            self.digest = _hash_files(path)
 
         super().__init__(path, mapping, columns)
 
@@ -331,10 +327,7 @@ class _ExactTable(_ExactColumns):
 
     @property
     def has_changed(self) -> bool:
-        try:
-            return _file_status(self._path) != self._status
-        except OSError:
-            return True
+        return take_snapshot([self._path]) != self._snapshot
 
     def _read_more(self, indices: Collection[int]) -> dict[int, pa.ChunkedArray]:
         """Read some columns. Raises OperatorError if the file has changed, before or during the read."""
@@ -371,17 +364,8 @@ def _warn_if_empty(is_absent: NDArray[np.bool_]) -> list[str]:
     return ["is missing in every row"] if is_absent.all() else []
 
 
-def _file_status(path: Path) -> dict[Path, tuple[int, ...]]:
-    """Return the inode, size, modification time and change time of a file, or of each file in a directory."""
-    files = sorted(visible_files(path)) if path.is_dir() else [path]
-    statuses: dict[Path, tuple[int, ...]] = {}
-    for file in files:
-        status = file.stat()
-        statuses[file] = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-    return statuses
-
-
-def _hash_files(files: Collection[Path], root: Path) -> str:
+def _hash_files(root: Path) -> str:
+    files = sorted(visible_files(root)) if root.is_dir() else [root]
     hasher = hashlib.sha256()
     for path in files:
         with path.open("rb") as file:

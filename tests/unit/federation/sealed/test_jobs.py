@@ -43,6 +43,7 @@ from appliance.protocol.study import InitialModel, Study
 from appliance.site.work_orders import WorkKind, WorkOrder
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
+from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.study_session import Session
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
@@ -96,7 +97,11 @@ class Pair:
         )
         return ParticipantJobs(
             VirtualTrainer(
-                Approvals(self.directory, "all"), lambda _: self.session, self.models, self.updates, batches=1
+                Approvals(self.directory, "all"),
+                lambda _: (self.session, DatasetWatch("digits", dict)),
+                self.models,
+                self.updates,
+                batches=1,
             ),
             self.models,
             self.updates,

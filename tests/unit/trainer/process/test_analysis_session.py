@@ -40,6 +40,8 @@ TABLE = "a,b,c\n1,10,x\n2,20,y\n"
 
 
 class Site:
+    started_at = 0.0
+
     def __init__(self, folder):
         self.folder, self.file = folder, folder / "table.csv"
         (folder / "two_sums.py").write_text(PLUG_IN)
@@ -58,7 +60,7 @@ class Site:
 
     def execute(self, kind="analyze", task="", started_at=0.0):
         return self.session.execute(
-            WorkOrder(kind, 1, None, self.study, task, started_at=started_at), self.transcript.encode
+            WorkOrder(kind, 1, None, self.study, task, started_at=started_at or self.started_at), self.transcript.encode
         )
 
     def add(self):
@@ -105,10 +107,12 @@ def test_changed_settings_are_refused(site, data):
         site.execute()
 
 
-def test_running_session_keeps_the_rows_of_its_first_sum(site):
-    site.add()
-    site.file.write_text(TABLE.replace("20", "21"))
-    assert site.finish() == {"a": [3], "b": [30]}
+def test_repeated_first_sum_is_refused_on_other_rows(site):
+    site.execute()
+    site.file.write_text(TABLE + "3,30,z\n")
+    site.restart()
+    with pytest.raises(OperatorError, match="study stop sums"):
+        site.execute()
 
 
 def test_file_may_be_saved_again_once_all_columns_are_used(site):
@@ -119,12 +123,13 @@ def test_file_may_be_saved_again_once_all_columns_are_used(site):
     assert site.finish() == {"a": [3], "b": [30]}
 
 
-def test_rows_follow_the_file_until_the_first_sum_also_in_a_study_that_starts_again(site):
+def test_study_that_starts_again_uses_the_present_rows(site):
     site.finish()
     site.transcript = Transcript(site.study.digest)
-    site.execute("first")
-    site.execute()
+    site.started_at = 1.0
     site.file.write_text(TABLE + "3,30,z\n")
+    site.restart()
+    site.execute("first")
     assert site.finish() == {"a": [6], "b": [60]}
 
 

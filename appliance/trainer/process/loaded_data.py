@@ -1,0 +1,66 @@
+"""The data that a training session has loaded: its guards against changes, and its report for the node."""
+
+import contextlib
+import functools
+from pathlib import Path
+
+from appliance.aggregation.column_statistics import column_count
+from appliance.protocol.data_reports import DataReport, DataState
+from appliance.protocol.study import Study
+from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.process.dataset_record import count_revisions
+from appliance.trainer.process.dataset_watch import DatasetWatch
+from appliance.trainer.process.sent_results import SentResults
+from appliance.trainer.trainer import Trainer
+
+
+class LoadedData:
+    """The data of a trainer that ``create_trainer`` has made with this history and this watch."""
+
+    def __init__(
+        self, trainer_dir: Path, study: Study, trainer: Trainer, history: SampleHistory, watch: DatasetWatch
+    ) -> None:
+        self._directory = trainer_dir
+        self._name = study.task.data
+        self._trainer = trainer
+        self._history = history
+        self._watch = watch
+
+        rows = history.revision.rows_digest
+        self.sent_results = SentResults(trainer_dir, study, rows)
+
+    def reading(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context for a work order. It discards the result if files changed that the task reads lazily."""
+        if self._trainer.reads_lazily:
+            return self._watch.reading(allows_new_files=True)
+        return contextlib.nullcontext()
+
+    @functools.cached_property
+    def report(self) -> DataReport:
+        """The state of the data. Raises StateError."""
+        trainer = self._trainer
+        revision = self._history.revision
+
+        dataset_revision = 0
+        statistics = b""
+        if not trainer.has_privacy_budget:
+            data = self._watch.datasets[self._name]
+            dataset_revision = count_revisions(self._directory, self._name, data, self._watch.snapshot)
+            if revision.rows and column_count(trainer.layout):
+                statistics = trainer.column_sums().encode()
+
+        identity = trainer.task.identity
+        state = DataState(
+            revision=dataset_revision,
+            changes=revision.rows,
+            validation_changes=revision.validation,
+            lacks_validation=self._history.lacks_validation,
+            uses_fallback=identity is not None and identity.uses_fallback,
+        )
+        return DataReport(
+            state=state,
+            added=revision.added,
+            removed=revision.removed,
+            statistics=statistics,
+            value_counts=trainer.value_counts(),
+        )

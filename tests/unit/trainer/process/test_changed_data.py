@@ -1,0 +1,103 @@
+"""A site's work orders after its table has changed. Each order gets a new session, as after a restart."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.clock import system_clock
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.study import Study
+from appliance.site.work_orders import WorkOrder
+from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.process.dataset_watch import DatasetWatch
+from appliance.trainer.process.loaded_data import LoadedData
+from appliance.trainer.process.study_session import Session, create_trainer
+from tests.unit.trainer.process.tables import TASK, export
+
+pytestmark = pytest.mark.slow
+
+STUDY = Study("s", task=TaskSettings(**TASK), training=Training(epochs=1), rounds=Rounds(last=2))
+
+
+class Site:
+    """A site that has trained one round on 300 rows."""
+
+    def __init__(self, directory, study=STUDY):
+        self.directory = directory
+        self.study = study
+        self.table = directory / "rows.csv"
+        export(self.table, 300)
+        self.base = self.execute("first", None).weights
+        self.first = self.execute("train", self.base)
+
+    def execute(self, kind, base, round_=1, **fields):
+        order = WorkOrder(kind, round_, base and compute_digest(base), self.study, **fields)
+        datasets = {"rows": Data("table", self.table)}
+        watch = DatasetWatch("rows", lambda: datasets)
+        history = SampleHistory(self.directory, self.study)
+        history.begin(order)
+
+        trainer = create_trainer(self.study, datasets, Machine(), self.directory, None, history=history, watch=watch)
+        data = LoadedData(self.directory, self.study, trainer, history, watch)
+        session = Session(trainer, 0, self.directory / "checkpoint", system_clock, history=history, data=data)
+        result = session.execute(order, lambda: base, lambda *_: "")
+        self.report = data.report
+        self.trainer = trainer
+        return result
+
+
+def test_repeated_round_fails_until_the_table_is_restored(tmp_path):
+    site = Site(tmp_path)
+    site.execute("train", site.first.weights, 2)
+    export(site.table, 299)
+    for base in (site.first.weights, site.base):
+        with pytest.raises(OperatorError, match="study stop s"):
+            site.execute("train", base, 3)
+
+    export(site.table, 300)
+    assert site.execute("train", site.base) == site.first
+    assert site.report.state.changes == 0
+
+
+def test_final_evaluation_of_a_repeated_model_sends_the_earlier_statistics(tmp_path):
+    site = Site(tmp_path)
+    export(site.table, 200)
+    final = site.execute("judge", site.base)
+    assert (final.samples, final.counts) == (site.first.samples, site.first.counts)
+
+
+def test_study_that_starts_again_trains_on_the_present_table(tmp_path):
+    site = Site(tmp_path)
+    export(site.table, 150)
+    assert site.execute("train", site.base, started_at=1.0).samples < 150
+    assert (site.report.state.revision, site.report.state.changes) == (1, 0)
+
+
+def test_edited_rows_only_train_and_their_columns_are_reported_for_the_checks(tmp_path):
+    site = Site(tmp_path)
+    export(site.table, 300, shift=1)
+    assert site.execute("train", site.first.weights, 2).samples == 300
+    assert site.report.state.changes == 1
+    assert site.report.state.lacks_validation
+    assert site.report.statistics
+
+
+def test_private_round_is_sent_again_for_free_and_the_row_count_stays(tmp_path):
+    site = Site(tmp_path, replace(STUDY, privacy=Privacy(epsilon=8.0)))
+    spent = site.trainer.epsilon
+    export(site.table, 200)
+    assert site.execute("train", site.base) == site.first
+    assert site.trainer.epsilon == spent
+
+    assert site.execute("train", site.first.weights, 2).samples == site.first.samples
+    assert len(site.trainer.task.training) < 200
+    assert spent < site.trainer.epsilon <= 8
+
+
+def test_trees_refuse_a_repeated_round_on_other_rows(tmp_path):
+    task = replace(STUDY.task, options={**TASK["options"], "model": "trees"})
+    site = Site(tmp_path, replace(STUDY, task=task, training=Training()))
+    export(site.table, 299)
+    with pytest.raises(OperatorError, match="study stop s"):
+        site.execute("train", site.base)
