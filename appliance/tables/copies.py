@@ -14,6 +14,9 @@ from appliance.tables.table import Table
 
 MAX_DISTINCT_SHARE = 0.5
 """In a table with few distinct rows, at most this share of the rows is distinct."""
+_MIN_COPIES = 5
+_MIN_COPY_SHARE = 0.01
+"""Copies below both limits get no warning, because many sound tables have one or two."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +27,7 @@ class Copies:
         count: the number of rows that equal an earlier row.
         are_expected: whether the columns have so few values that different people have equal rows.
         rule: the value of ``split.copies`` that suits the table.
-        warnings: what the site is told; empty if there are no copies, or if they are expected.
+        warnings: what the site is told; empty if the copies are very few, or expected.
     """
 
     count: int = 0
@@ -61,6 +64,10 @@ def count_copies(table: Table, columns: Collection[str] | None = None) -> Copies
     if are_equal_by_chance(compared):
         has_few_rows = len(originals) <= MAX_DISTINCT_SHARE * len(rows)
         return Copies(count=len(copies), are_expected=True, rule="separate" if has_few_rows else "together")
+
+    are_isolated = len(copies) < min(_MIN_COPIES, _MIN_COPY_SHARE * len(rows))
+    if are_isolated or len(compared) == 1:
+        return Copies(count=len(copies))
 
     text = f"{len(copies)} of {len(rows)} rows are copies of other rows"
     if ignored := [name for name in table.names if name not in codes]:

@@ -14,6 +14,7 @@ Codes = NDArray[np.int32]
 
 _FEW_ROWS = 100
 _FEW_COLUMNS = 3
+_MIN_REPEATED_ROWS = 50
 _MANY_COPIES = 10
 _MIN_EXPECTED_MATCHES = 0.001
 """A row may repeat by chance if independent columns would give it this many equal rows. Real columns are correlated,
@@ -45,11 +46,13 @@ def are_equal_by_chance(columns: Sequence[Codes]) -> bool:
     """Return whether the columns have so few values that most equal rows are probably different people."""
     num_rows = len(columns[0])
     _, first_rows, counts = np.unique(combine_codes(columns), return_index=True, return_counts=True)
-    if len(counts) <= _FEW_ROWS:
-        if len(columns) <= _FEW_COLUMNS or num_rows >= _MANY_COPIES * len(counts):
-            return True
-    elif 1 < np.gcd.reduce(counts) < _MANY_COPIES:  # the whole table is repeated
+    is_table_repeated = len(counts) >= _MIN_REPEATED_ROWS and 1 < np.gcd.reduce(counts) < _MANY_COPIES
+    if is_table_repeated:
         return False
+
+    has_many_copies = num_rows >= _MANY_COPIES * len(counts)
+    if len(counts) <= _FEW_ROWS and (has_many_copies or len(columns) <= _FEW_COLUMNS):
+        return True
 
     is_repeated = counts > 1
     first_rows = first_rows[is_repeated]
