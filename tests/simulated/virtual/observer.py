@@ -126,7 +126,7 @@ class Observer:
         accepts_all = node._config.studies.accept == "all"
         batch_s = 0.0
 
-        def watched_train(assignment: Assignment) -> Any:
+        def watched_train(assignment: Assignment, *arguments: Any) -> Any:
             nonlocal batch_s
             order = assignment.order
             assert order.base is not None
@@ -137,7 +137,7 @@ class Observer:
             batch_s = self.training_s(random, name) / (trainer.batches * order.study.training.epochs)
             if random.random() < self.failure_rate:
                 raise OperatorError("injected training failure")
-            finished = train(assignment)
+            finished = train(assignment, *arguments)
             if finished is not None:
                 self.finished[name] = job
             return finished

@@ -66,7 +66,7 @@ async def test_report_reaches_result_evidence_and_archive(tmp_path, exchange):
 
         file = tmp_path / "evidence.json"
         file.write_bytes(await read_evidence(cluster, "node2", view.name))
-        lines = check.check(file, next(tmp_path.rglob("ca.crt")), [])
+        lines = check.check(file, tmp_path / "c/node0/tls/ca.pem", [])
         assert any("node1" in line and "changed" in line for line in lines)
 
         await submit_request(cluster, "node0", SetStudyState(view.name, "delete"))

@@ -3,6 +3,7 @@
 import os
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.federation.studies.best_model import EvaluatedModel
@@ -17,7 +18,7 @@ from tests.unit.federation.studies.test_state import SITES, SummedStudy
 class ChangingStudy(SummedStudy):
     """A study whose best model, version 2, has an accuracy of 0.9."""
 
-    def __init__(self, site_metrics="private", **settings):
+    def __init__(self, site_metrics=UNSET, **settings):
         super().__init__(protocol=4, site_metrics=site_metrics, **settings)
         self.evaluate(0.1, 0.9)
 
