@@ -75,7 +75,7 @@ def play(folder: Path, machines: str, limit: str, *, has_ca: bool = True, releas
 @pytest.mark.parametrize(
     ("machines", "limit", "expected"),
     [
-        ("empty empty empty", "all", "3 3 3"),
+        ("empty empty empty", "all", "4 4 4"),
         ("founded founded empty", "all", "2 2 2"),
         ("upgraded upgraded empty", "all", "- - -"),
         ("down founded empty", "c", "2"),
@@ -91,7 +91,7 @@ def test_protocol_key_reflects_how_cluster_was_created(
 
 
 def test_cluster_is_created_while_one_initial_member_is_down(tmp_path: Path) -> None:
-    assert play(tmp_path, "down empty empty", "b,c", has_ca=False) == "3 3"
+    assert play(tmp_path, "down empty empty", "b,c", has_ca=False) == "4 4"
 
 
 def test_new_machine_does_not_treat_unreachable_cluster_as_new(tmp_path: Path) -> None:
