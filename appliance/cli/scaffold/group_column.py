@@ -112,10 +112,12 @@ def _is_unnamed_key(table: Table, column: Column, columns: Sequence[Column], ran
         steps = np.diff(ranks(other.name)[order])
         changes_within = np.mean(steps[is_same_key] != 0)
         changes_between = np.mean(steps[~is_same_key] != 0)
+
+        is_text_of_code = other.kind == Kind.CATEGORY and other.distinct == column.distinct
         if changes_within > (1 - _NEARLY_ALL) * changes_between:
             rows_differ = True
-        elif other.distinct != column.distinct or other.kind != Kind.CATEGORY:  # else it is the text of a code
-            has_attribute |= _is_irregular(steps[~is_same_key])
+        elif not is_text_of_code and _is_irregular(steps[~is_same_key]):
+            has_attribute = True
     return has_attribute and rows_differ
 
 
@@ -140,7 +142,9 @@ def _is_spelled_like_key(table: Table, column: Column) -> bool:
     values = table.summary(table.column_name_in_file(column.name)).values
     if not len(values):
         return _has_text_keys(table, column)
-    if not np.isfinite(values).all() or values.min() < 0 or (values % 1).any():
+
+    are_integers = np.isfinite(values).all() and not (values % 1).any()
+    if not are_integers or values.min() < 0:
         return False
 
     low = int(values.min())
