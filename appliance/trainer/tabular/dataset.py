@@ -107,16 +107,8 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
     notes += map(warning_line, lacking_column_warnings(table, split))
     notes += map(warning_line, copy_warnings(table))
 
-    for column, has_value in split_columns:
-        is_left_out = keep & ~has_value
-        keep = keep & has_value
-        name = escape_unprintable(column)
-        if not keep.any():
-            raise OperatorError(f"{path}: no row has a value of {name}, which task.options.split needs")
-        if is_left_out.any():
-            first = table.location(int(is_left_out.argmax()))
-            text = f"{is_left_out.sum()} rows without {name} can't be split, and are left out; the first is {first}"
-            notes.append(warning_line(text))
+    keep, warnings = _select_splittable(table, keep, split_columns)
+    notes += warnings
 
     start = None
     if times is not None:
@@ -156,6 +148,24 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         identified=identify_rows(table, split, is_used=keep),
         uses_fallback=uses_fallback(table, split),
     )
+
+
+def _select_splittable(
+    table: Table, keep: NDArray[np.bool_], split_columns: list[tuple[str, NDArray[np.bool_]]]
+) -> tuple[NDArray[np.bool_], list[str]]:
+    """Return the rows of ``keep`` that have a value in each column of the split, and warnings. Raises OperatorError."""
+    warnings: list[str] = []
+    for column, has_value in split_columns:
+        is_left_out = keep & ~has_value
+        keep = keep & has_value
+        name = escape_unprintable(column)
+        if not keep.any():
+            raise OperatorError(f"{table.file.path}: no row has a value of {name}, which task.options.split needs")
+        if is_left_out.any():
+            first = table.location(int(is_left_out.argmax()))
+            text = f"{is_left_out.sum()} rows without {name} can't be split, and are left out; the first is {first}"
+            warnings.append(warning_line(text))
+    return keep, warnings
 
 
 def row_keys(features: NDArray[np.float32], labels: Labels) -> Keys:

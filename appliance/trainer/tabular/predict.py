@@ -28,10 +28,11 @@ from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_t
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
 from appliance.trainer.tabular.cohort_limits import outside_warning
+from appliance.trainer.tabular.dataset import row_keys
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
-from appliance.trainer.tabular.task import build_network, row_keys
+from appliance.trainer.tabular.task import build_network
 from appliance.trainer.trees.model import load_model
 
 _MAX_BATCH_ROWS = 10_000
