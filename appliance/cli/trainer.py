@@ -75,7 +75,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         directory = folder or config.state / "trainer"
         setup = ProcessSetup(
             approvals=Approvals.of_node(file, config.studies),
-            create_session=functools.partial(_create_session, file, config, directory),
+            create_session=functools.partial(_create_session, file=file, config=config, folder=directory),
             socket=config.state / SOCKET,
             directory=directory,
             personalization=config.trainer.personalization,
@@ -105,7 +105,7 @@ def _program_settings(file: Path, config: Config, settings: DataSettings, study:
 
 
 def _create_session(
-    file: Path, config: Config, folder: Path, study: Study, code_dir: Path | None, watch: "DatasetWatch"
+    study: Study, code_dir: Path | None, watch: "DatasetWatch", *, file: Path, config: Config, folder: Path
 ) -> "Session | AnalysisSession":
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
 
@@ -132,7 +132,7 @@ def _load_session(
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
-        return AnalysisSession(study, config.data, folder, code_dir, config.node, watch)
+        return AnalysisSession(study, config.data, folder, code_dir, config.node, watch=watch)
 
     history = SampleHistory(folder, study)
     study_trainer = create_trainer(

@@ -74,6 +74,7 @@ class AnalysisSession:
         directory: Path,
         code_dir: Path | None,
         node: NodeName,
+        *,
         watch: DatasetWatch | None = None,
     ) -> None:
         """``directory`` is the trainer's state directory. Raises OperatorError.
