@@ -12,6 +12,7 @@ import pyarrow.parquet
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_types import is_number
+from appliance.tables.staging import is_staging_name
 from appliance.tables.table_file import TableFile
 
 _TABLE_FORMATS = {"_delta_log": "a Delta Lake", ".hoodie": "a Hudi", "metadata/*.metadata.json": "an Iceberg"}
@@ -199,8 +200,11 @@ def _find_parts(folder: Path) -> list[Path]:
 
 
 def visible_files(folder: Path) -> Iterator[Path]:
-    """Yield the files below a folder, except markers such as _SUCCESS. An unreadable subfolder raises OSError."""
+    """Yield the files below a folder, except markers such as _SUCCESS. Raises OSError or OperatorError."""
     for path in folder.iterdir():
+        if is_staging_name(path.name):
+            raise OperatorError(f"{path} shows an unfinished export; let it finish, or export the table again")
+
         if path.name.startswith(("_", ".")):
             is_partition = path.is_dir() and "=" in path.name
             if not is_partition:

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-_STAGING_PREFIXES = ("_temporary", ".spark-staging", ".hive-staging")
-"""Spark and Hive remove these directories when an export is complete."""
+from appliance.tables.staging import is_staging_name
+
 _MAX_HASHED_FILES = 2000
 _MAX_HASHED_BYTES = 2**31
 
@@ -97,7 +97,7 @@ def _add(snapshot: FileSnapshot, path: str, status: os.stat_result, visited: set
 
     for name in sorted(os.listdir(path)):
         child = f"{path}/{name}"
-        if name.startswith(_STAGING_PREFIXES) and "=" not in name:
+        if is_staging_name(name):
             snapshot.staging.add(child)
         elif not _is_ignored(name):
             try:

@@ -86,7 +86,7 @@ def write_part(path, **columns):
 def test_folder_joins_partitions_and_differing_schemas(tmp_path):
     write_part(tmp_path / "town=St%20Gallen/part-0.parquet", income=[1, 2], job=[7, 8])
     write_part(tmp_path / "town=__HIVE_DEFAULT_PARTITION__/000000_0", job=["smith"], income=[2.5], debt=[4])
-    write_part(tmp_path / "_temporary/part-1.parquet", income=[99])
+    write_part(tmp_path / "_backup/part-1.parquet", income=[99])
     (tmp_path / "_SUCCESS").touch()
     (tmp_path / ".part-0.parquet.crc").write_bytes(b"crc")
     table = Table(tmp_path, ["income", "debt"], ["town", "job"])
@@ -97,7 +97,10 @@ def test_folder_joins_partitions_and_differing_schemas(tmp_path):
     assert table.location(2).endswith("000000_0: row 1")
 
 
-@pytest.mark.parametrize(("other", "named"), [("_delta_log/0.json", "Delta Lake"), ("part-1.csv", "part-1.csv")])
+@pytest.mark.parametrize(
+    ("other", "named"),
+    [("_delta_log/0.json", "Delta Lake"), ("_temporary/0", "unfinished"), ("part-1.csv", "part-1.csv")],
+)
 def test_folder_with_more_than_its_parts_is_refused(tmp_path, other, named):
     write_part(tmp_path / "part-0.parquet", income=[1])
     (tmp_path / other).parent.mkdir(exist_ok=True)
