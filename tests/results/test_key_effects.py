@@ -134,6 +134,8 @@ IMAGE_CHANGES = [
     Change("task.options.bit_depth", 12),
     Change("task.options.held_out", 0.4),
     Change("task.options.group", r"p\d+"),
+    Change("task.options.label", "finding"),
+    Change("task.options.copies", "together"),
 ]
 STATISTICS_CHANGES = [
     Change("task.options.analyses", [{"method": "count"}]),

@@ -106,8 +106,6 @@ def draft_from_images(
     """Draft a study that suits the directories of all ``sites``. Raises OperatorError."""
     if not target.has_protocol_3 and not choices.has_code:
         raise OperatorError("images need protocol 3; once all members are upgraded: p2pfl-node member finalize")
-    if choices.label and not any(data.labels for data in sites):
-        raise OperatorError("--label needs the images' table of labels: labels in node.toml, or --labels FILE")
     if choices.label and not target.has_protocol_4:
         raise OperatorError("--label needs protocol 4 for images; until then, set columns.class in node.toml")
 

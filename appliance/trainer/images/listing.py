@@ -67,6 +67,12 @@ class Listing:
 
 def list_dataset(data: Data, query: LabelQuery) -> list[Listing]:
     """Return the listing of ``data.path``, and then that of ``data.held_out`` if it is set. Raises OperatorError."""
+    if query.label and not data.labels:
+        raise DataError(
+            f"{data.path}: task.options.label names a column, so the images need a table of labels (labels in "
+            "node.toml, or --labels)",
+            "missing-column",
+        )
     if not data.labels:
         return [_list_directories(root, data) for root in (data.path, data.held_out) if root]
 

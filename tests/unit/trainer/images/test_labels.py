@@ -11,6 +11,7 @@ import pyarrow.csv
 import pyarrow.parquet
 import pytest
 import torch
+from msgspec.structs import replace
 from PIL import Image
 
 from appliance.cli.jobs.job import Inputs
@@ -20,12 +21,15 @@ from appliance.config.config import load
 from appliance.config.image_options import ImageOptions
 from appliance.config.privacy_limit import find_budget
 from appliance.config.study_file import load_study
-from appliance.protocol.settings import Data
-from appliance.protocol.versioning import required_features
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Data, Machine
+from appliance.site.work_orders import WorkOrder, start_id
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
+from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.images.dataset import load_datasets, read_images
 from appliance.trainer.images.predict import predict_images
+from appliance.trainer.process.study_session import create_trainer
 from tests.unit.trainer.images.samples import save
 from tests.unit.trainer.images.test_task import CONFIG, SMALL, run, trainer_of
 
@@ -142,7 +146,7 @@ def test_chexpert_from_init_to_prediction():
     study = load_study(Path("s.toml"))
     config = load(Path(CONFIG[1]))
     data = config.data["images"]
-    assert required_features(study)["task.options.label"] == 4
+    assert task_type(study.task).protocol_features()["task.options.label"] == 4
     assert TABLE.absolute() in set(config.trainer_paths) & set(Inputs.of_data([data]).paths)
 
     predict_images(study, trainer_of("s").initial_model(), ROOT / "train", Path("out.csv"), data)
@@ -251,6 +255,40 @@ def test_copy_under_another_patient_does_not_validate_and_two_classes_are_named(
 
     assert after.validation.images == before.validation.images
     assert "two classes" in warnings(after)
+
+
+def train_round(study, round_, origins):
+    """Load the images as a trainer does; return the pixels of those that train, and of those that validate."""
+    order = WorkOrder("train", round_, "", study, started_at=1.0, origins=origins)
+    history = SampleHistory(Path("state"), study)
+    history.begin(order)
+    task = create_trainer(study, {"images": Data("images", ROOT)}, Machine(), Path("state"), None, history=history).task
+    history.record(order, trains=True)
+    return [{Image.open(image.path).tobytes() for image in part.images} for part in (task.training, task.held_out)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_follow_up", [False, True])
+@pytest.mark.parametrize("copies", ["together", "separate"])
+@pytest.mark.parametrize("target", ["a/renamed{}.png", "b/{}.png", "a/{}.bmp"])
+def test_renamed_relabelled_or_exported_image_that_trained_does_not_validate(target, copies, is_follow_up):
+    write([f"{'ab'[i % 2]}/{i}.png" for i in range(160)])
+    run(*NEW, *SMALL)
+    study = load_study(Path("s.toml"))
+    study = replace(study, task=replace(study.task, options={**drafted(), "copies": copies}))
+    trained, _ = train_round(study, 1, {})
+
+    for path in sorted(ROOT.glob("a/*"))[:40]:
+        Image.open(path).save(ROOT / target.format(path.stem))
+        path.unlink()
+    origins = {}
+    if is_follow_up:
+        origins = {start_id(study.digest, 1.0): True}
+        study = replace(study, name="t", initial="study:s")
+    _, validating = train_round(study, 2, origins)
+
+    assert validating
+    assert not trained & validating
 
 
 def test_image_that_vanishes_during_a_round_is_named():
