@@ -314,7 +314,8 @@ class SampleHistory:
 
         samples = self._assignment.samples
         sides = self._assignment.sides
-        if self.revision.rows or np.any(samples.is_held_out & sides.training):
+        is_moved = np.where(samples.is_held_out, sides.training, sides.validation)
+        if self.revision.rows or np.any(is_moved):
             details = replace(details, follows_change=True)
         if not trains and not record.training:
             return replace(record, details=details)

@@ -50,6 +50,10 @@ def decide_sides(
 
     if own is not None:
         candidates = candidates | _find_kept_in_validation(samples, own)
+    elif origins and _follows_change(origins[0]):
+        candidates = candidates | _find_kept_in_validation(samples, origins[0])
+
+    if own is not None:
         verdict = _judge(samples, candidates, own, is_own=True)
         barred = verdict.trained | verdict.doubtful
         if own.details:
@@ -58,10 +62,10 @@ def decide_sides(
     for record in origins:
         verdict = _judge(samples, candidates, record, is_own=False)
         trained = verdict.trained & ~cleared
-        if not (record.details and record.details.follows_change):
+        if not _follows_change(record):
             other_split |= trained
         barred |= trained
-        if is_same_dataset(record, sources, samples.contents):
+        if _is_same_dataset(record, sources, samples.contents):
             barred |= verdict.doubtful & ~cleared
         if record.details:  # the study has applied these rules to all older records
             cleared |= verdict.untrained
@@ -73,7 +77,11 @@ def decide_sides(
     return Sides(training=training, validation=validation, other_split=other_split & ~training)
 
 
-def is_same_dataset(record: Record, sources: frozenset[str], contents: Keys) -> bool:
+def _follows_change(record: Record) -> bool:
+    return isinstance(record.details, Details) and record.details.follows_change
+
+
+def _is_same_dataset(record: Record, sources: frozenset[str], contents: Keys) -> bool:
     """Return whether data shares its name, a path or a training sample with the data of a record."""
     if sources & record.sources:
         return True
@@ -133,7 +141,10 @@ def _judge_rows(samples: LoadedSamples, candidates: Mask, record: Record, *, is_
         will_train = ~candidates
         if samples.can_move:
             will_train |= doubtful
-        doubtful |= candidates & ~is_new & ~has_trained_copy & np.isin(keys, keys[will_train])
+        has_new_training_copy = candidates & ~has_trained_copy & np.isin(keys, keys[will_train])
+        if samples.can_move:  # the split may divide the copies of a new row
+            has_new_training_copy &= ~is_new
+        doubtful |= has_new_training_copy
     return _Verdict(trained=trained, doubtful=doubtful, untrained=candidates & ~is_new & ~doubtful)
 
 

@@ -24,7 +24,7 @@ _MAX_CLASS_NAMES_LENGTH = 300
 log = logging.getLogger(__name__)
 
 
-def load(
+def load(  # noqa: PLR0917 - most callers pass three
     settings: TaskSettings,
     data: Data,
     cache: Path,
