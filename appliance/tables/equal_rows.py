@@ -16,6 +16,7 @@ _FEW_ROWS = 100
 _FEW_COLUMNS = 3
 _MIN_REPEATED_ROWS = 50
 _MANY_COPIES = 10
+_PEAK_FACTOR = 6
 _MIN_EXPECTED_MATCHES = 0.001
 """A row may repeat by chance if independent columns would give it this many equal rows. Real columns are correlated,
 so the bound is far below 1."""
@@ -46,8 +47,7 @@ def are_equal_by_chance(columns: Sequence[Codes]) -> bool:
     """Return whether the columns have so few values that most equal rows are probably different people."""
     num_rows = len(columns[0])
     _, first_rows, counts = np.unique(combine_codes(columns), return_index=True, return_counts=True)
-    is_table_repeated = len(counts) >= _MIN_REPEATED_ROWS and 1 < np.gcd.reduce(counts) < _MANY_COPIES
-    if is_table_repeated:
+    if _are_repeated_systematically(counts):
         return False
 
     has_many_copies = num_rows >= _MANY_COPIES * len(counts)
@@ -65,3 +65,18 @@ def are_equal_by_chance(columns: Sequence[Codes]) -> bool:
 
     is_plausible = expected_matches >= _MIN_EXPECTED_MATCHES
     return bool(2 * counts[is_plausible].sum() >= counts.sum())
+
+
+def _are_repeated_systematically(counts: NDArray[np.int64]) -> bool:
+    """Return whether chance can't explain how often the distinct rows occur, as when most occur exactly twice."""
+    if len(counts) < _MIN_REPEATED_ROWS:
+        return False
+    if 1 < np.gcd.reduce(counts) < _MANY_COPIES:
+        return True
+
+    # If f[k] rows occur k times by chance, f is a Poisson mixture, so f[k]^2 <= 1.5 f[k - 1] f[k + 1] for k >= 2.
+    frequencies = np.append(np.bincount(counts), 0)
+    peaks = frequencies[2:-1]
+    padded = frequencies + 2  # allows for sampling error
+    is_peak = peaks**2 > _PEAK_FACTOR * padded[1:-2] * padded[3:]
+    return len(counts) > _FEW_ROWS and bool((peaks[is_peak] >= _MIN_REPEATED_ROWS).any())
