@@ -41,6 +41,7 @@ EXEMPT = {
     "matters when sites are absent or collude": ("rounds.quorum", "privacy.trusted_sites", "privacy.colluding"),
     "matters when a model gets worse": ("rounds.watch", "rounds.patience", "aggregation.most_drop"),
     "matters for incomplete or irregular tables": ("task.options.optional", "task.options.reader"),
+    "matters when a site lacks the group column": ("task.options.split.fallback",),
     "changes only figures": ("task.options.labels",),
 }
 EXEMPT_KEYS = {key for keys in EXEMPT.values() for key in keys}
@@ -98,6 +99,7 @@ STUDY_CHANGES = [
     Change("privacy.sites", ["node0", "node1"], given={"privacy.trusted_sites": True}),
 ]
 BY_TIME = {"task.options.split.time": "days"}
+BY_COLUMNS = {"task.options.split.columns": ["days", "ward"], "task.options.split.copies": "together"}
 LISTED = {"task.options.categories": {"ward": ["p", "q"]}}
 DERIVED = {"task.options.numbers": ["b", "c"], "task.options.derived": {"c": {"of": "a", "per": 10}}}
 TABULAR_CHANGES = [
@@ -111,6 +113,8 @@ TABULAR_CHANGES = [
     Change("task.options.split.group", "patient"),
     Change("task.options.split.time", "days"),
     Change("task.options.split.start", 12, given=BY_TIME),
+    Change("task.options.split.columns", ["a", "b"]),
+    Change("task.options.split.copies", "separate", given=BY_COLUMNS),
     Change("task.options.model", "trees", {"task.options.model": None, "task.options.hidden": None, "rounds.last": 4}),
     Change("task.options.trees.learning_rate", 0.2),
     Change("task.options.trees.max_depth", 1),
