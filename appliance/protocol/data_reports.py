@@ -42,6 +42,7 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
         added, removed: the rows that appeared and vanished in the latest change. An edited row counts in both.
         statistics: the changed table's encoded column statistics, as in a statistics round; empty if it has none.
         value_counts: the counts in the training rows; empty unless the study has trees.
+        findings: the sentences in which an analysis says how this site differs from the totals.
     """
 
     state: DataState = DataState()
@@ -49,3 +50,4 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
     removed: SampleCount = 0
     statistics: bytes = b""
     value_counts: ValueCounts = {}
+    findings: list[str] = []

@@ -32,7 +32,7 @@ class DataReportStore:
             return
 
         reports = [(other, stored) for other, stored in self._latest.items() if other != start]
-        reports.append((start, replace(report, statistics=b"")))
+        reports.append((start, replace(report, statistics=b"", value_counts={})))
         latest = dict(reports[-MAX_STUDIES:])
         write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(latest))
         self._latest = latest

@@ -79,6 +79,11 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
 
 def share_warning(study: Study, findings: Sequence[str]) -> DataWarning:
     """Return the warning about shares of values, or of missing values, that differ at this site."""
+    if not study.kind.has_model:  # each finding of an analysis has its own advice
+        first = escape_unprintable(findings[0]).removesuffix(".")
+        advice = f"see the trainer's log for all findings ({len(findings)})"
+        return DataWarning(finding=f"in the study {study.name}, {first}", advice=advice)
+
     return DataWarning(finding=f"in the study {study.name}, {_list_briefly(findings)}", advice=ADVICE)
 
 

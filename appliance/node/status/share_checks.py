@@ -1,6 +1,7 @@
 """Compares this site's shares of values with the other sites' shares, in each study with trees.
 
 Only a study's first rounds have counts in their totals. They are stored, so that changed data can be compared too.
+An analysis compares in the trainer, and only its findings are stored.
 """
 
 from collections.abc import Mapping
@@ -67,6 +68,14 @@ class ShareChecks:
         if is_included:
             others = subtract_own(totals, check.own, update_weight(state.study, check.samples))
         self._compare(state, replace(check, others=check.others | others))
+
+    def on_analysis(self, state: StudyState, round_: Round, findings: list[str]) -> None:
+        if not findings and not self._checks:  # there is no earlier warning to supersede
+            return
+
+        check = replace(self._find(state, round_), findings=findings)
+        if check != self._checks.get(state.study.name):
+            self._checks = {**self._checks, state.study.name: check}
 
     def _find(self, state: StudyState, round_: Round) -> _Check:
         check = self._checks.get(state.study.name)

@@ -15,6 +15,7 @@ from appliance.analysis.versions import VERSION, analysis_fingerprint, find_vers
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.config.privacy_limit import find_budget_conflict
+from appliance.protocol.data_reports import DataReport
 from appliance.protocol.model_metadata import ANALYSIS_ROUND, INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -124,6 +125,13 @@ class AnalysisSession:
         if order.kind == INITIAL_MODEL:
             return serialize({}, ())
         return contribution.encode()
+
+    @property
+    def data_report(self) -> DataReport:
+        """The findings so far, for this site's status."""
+        if self._state is None:
+            return DataReport()
+        return DataReport(findings=list(self._state.rows.findings))
 
     def _take_state(self, transcript: Transcript) -> _RunState:
         """Return the rows and the run that continue a transcript, and clear ``_state``."""
