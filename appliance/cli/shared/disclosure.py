@@ -100,6 +100,14 @@ def _shared_column_statistics(study: Study, columns: int) -> Iterator[str]:
         yield f"once: the sum, sum of squares and count of each of {columns} columns"
 
 
+def _tree_risks(study: Study) -> Iterator[str]:
+    yield from _TREE_RISKS
+    if not study.task.options.get("classes"):
+        yield "the noise does not hide an extreme regression target"
+    if study.privacy.trusted_sites:
+        yield "with privacy.trusted_sites, the leader or the only other site can read this site's histograms"
+
+
 def remaining_risks(study: Study) -> Iterator[str]:
     """Yield what the study's differential privacy and secure aggregation do not prevent."""
     if study.privacy.epsilon is not None and not study.task.is_built_in:
@@ -108,11 +116,7 @@ def remaining_risks(study: Study) -> Iterator[str]:
         yield RANGE_RISK
 
     if study.kind.sums_histograms and not study.is_evaluation_only:
-        yield from _TREE_RISKS
-        if not study.task.options.get("classes"):
-            yield "the noise does not hide an extreme regression target"
-        if study.privacy.trusted_sites:
-            yield "with privacy.trusted_sites, the leader or the only other site can read this site's histograms"
+        yield from _tree_risks(study)
 
     if study.privacy.epsilon is None and not study.is_evaluation_only:
         yield "if this site's data changes, all members are told, and comparing rounds can reveal the changed rows"
