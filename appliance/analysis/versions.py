@@ -4,16 +4,20 @@ A study keeps the version with which it started, as part of its task's fingerpri
 """
 
 from appliance.protocol.settings import TaskSettings
-from appliance.protocol.versioning import ANALYSIS_2_VERSION
+from appliance.protocol.versioning import ANALYSIS_2_VERSION, DATASET_RULES_VERSION
 
-VERSION = 2
+VERSION = 3
 """Increase this with every change of a sum, a result or a rule. Keep the earlier versions: evidence is recomputed."""
-VERSIONS = (2, 1)
+VERSIONS = (3, 2, 1)
+LOCAL_TIME_VERSION = 3
+"""The first version that compares a date in its column's time zone instead of UTC."""
 
 
 def version_for_protocol(protocol: int) -> int:
     """Return the version that all members know."""
-    return VERSION if protocol >= ANALYSIS_2_VERSION else 1
+    if protocol >= DATASET_RULES_VERSION:
+        return VERSION
+    return 2 if protocol >= ANALYSIS_2_VERSION else 1
 
 
 def analysis_fingerprint(task: TaskSettings, version: int = VERSION) -> str:

@@ -280,3 +280,12 @@ def test_text_that_python_reads_differently_causes_a_warning(path, text, named):
 def test_comments_and_strings_in_other_languages_cause_no_warning():
     text = "\ufeff# Größe in m²\r\nif unit:\r\n\tprint('年齢', f'{unit} µg')\r\n"
     assert not list(hidden_text_warnings(Bundle({"a.py": text})))
+
+
+async def test_review_shows_the_cohort_of_a_training_study(site):
+    options = {"label": "y", "numbers": ["x"], "where": {"age": {"from": 65}}}
+    site.propose(Study("loans", task=TaskSettings("tabular", data="elsewhere", options=options)))
+
+    output = (await site.study("show", "loans")).output
+    assert "age from 65" in output
+    assert "close cohorts" in output

@@ -9,6 +9,7 @@ import pytest
 from appliance.aggregation.model_schema import find_schema_difference
 from appliance.analysis.statistics import option_parsing
 from appliance.analysis.statistics.columns import read_columns
+from appliance.analysis.versions import version_for_protocol
 from appliance.cli.shared.cohort_disclosure import cohort_sections
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
@@ -64,11 +65,11 @@ def warned(lines, word):
     return any(isinstance(line, WarningLine) and word in line for line in lines)
 
 
-def counted(data, where):
+def counted(data, where, protocol=4):
     options = {"numbers": ["age", "dose", "month", "seen"], "categories": {"stage": [0, 1, 2]}}
     options |= {"where": where, "derived": DERIVED, "analyses": [{"method": "count"}]}
     rows = load_rows(TaskSettings(name="statistics", options=options), data)
-    return read_columns(rows, option_parsing.parse_options(options)).index.tolist()
+    return read_columns(rows, option_parsing.parse_options(options, version_for_protocol(protocol))).index.tolist()
 
 
 @pytest.mark.parametrize(
@@ -101,6 +102,10 @@ def test_date_is_compared_in_the_zone_of_its_column(tmp_path, zone, suffix):
     assert counted(data, {"seen": ["2021-01-01"]}) == [100]
     assert counted(data, {"year": ["2021"]}) == list(range(100, 200))
     assert features(load(data, where={"seen": {"from": "2021-01-01"}}))[:, 0].tolist() == list(range(100, 200))
+
+
+def test_analysis_of_an_earlier_protocol_keeps_its_rows(tmp_path):
+    assert counted(write(tmp_path, patients()), {"seen": {"from": "2021-01-01"}}, protocol=3)[0] == 101
 
 
 @pytest.mark.parametrize("where", [{"seen": {"from": 2021}}, {"age": {"to": "2021-01-01"}}])
