@@ -4,6 +4,7 @@ from typing import IO
 
 from PIL import Image
 from PIL.ExifTags import Base as Tag
+from PIL.PpmImagePlugin import PpmImageFile
 from PIL.TiffImagePlugin import TiffImageFile
 
 # Values of TIFF tags.
@@ -97,9 +98,9 @@ def has_16_bits(image: Image.Image, header: bytes) -> bool:
         return _tiff_bits(image) == 16
     if image.format == "PNG":
         return header[_PNG_DEPTH_OFFSET] == 16
-    if image.format == "PPM":
-        [tile] = getattr(image, "tile", ())
-        return bool(tile.args[-1] == 2**16 - 1)  # the declared maximum
+    if isinstance(image, PpmImageFile):
+        arguments = image.tile[0].args
+        return isinstance(arguments, tuple) and arguments[-1] == 2**16 - 1  # the declared maximum
     if image.format == "JPEG2000" and _JPEG2000_START in header:
         position = header.index(_JPEG2000_START) + _JPEG2000_DEPTH_OFFSET
         return header[position : position + 1] == bytes([16 - 1])

@@ -22,6 +22,7 @@ from appliance.config.image_options import ImageOptions
 from appliance.config.privacy_limit import find_budget
 from appliance.config.study_file import load_study
 from appliance.config.task_types.registry import task_type
+from appliance.local.simulation.workers import stop_workers
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import WorkOrder, start_id
 from appliance.tables.read_mode import ReadMode
@@ -141,7 +142,9 @@ def test_chexpert_from_init_to_prediction():
     run("init", "c", "--nodes", 3, "--data", "images:d", *table)
     run("study", "new", "s", "--force", *label, "--group", "patient[0-9]+", *SMALL, *CONFIG)
     run("check", "s.toml", *CONFIG)
+    stop_workers()  # they keep the working directory in which they were started
     run("simulate", "s.toml", "--data", "images:d", *table, "--sites", 2, "--rounds", 1)
+    stop_workers()
 
     study = load_study(Path("s.toml"))
     config = load(Path(CONFIG[1]))
