@@ -41,6 +41,9 @@ def id_keys(ids: Iterable[str]) -> Keys:
 def content_keys(samples: Samples) -> Keys:
     """Return a multilinear hash (Carter and Wegman 1979) of each sample's features and target."""
     keys = np.zeros(len(samples), np.uint64)
+    if not len(keys):  # an empty tensor can't always be viewed as bytes
+        return keys
+
     for index, tensor in enumerate(tensors_in((samples.features, samples.targets))):
         dense = tensor.detach().cpu().to_dense()
         content = dense.contiguous().view(-1).view(torch.uint8)

@@ -63,7 +63,7 @@ def decide_sides(
         verdict = _judge(samples, candidates, record, is_own=False)
         trained = verdict.trained & ~cleared
         if not _follows_change(record):
-            other_split |= trained
+            other_split |= trained & ~_find_further_copies(samples, record)
         barred |= trained
         if _is_same_dataset(record, sources, samples.contents):
             barred |= verdict.doubtful & ~cleared
@@ -79,6 +79,16 @@ def decide_sides(
 
 def _follows_change(record: Record) -> bool:
     return isinstance(record.details, Details) and record.details.follows_change
+
+
+def _find_further_copies(samples: LoadedSamples, record: Record) -> Mask:
+    """Return a mask of the samples of which the split still trains as many copies as a record has."""
+    if not samples.can_move:
+        return np.zeros_like(samples.is_held_out)
+
+    recorded = count_in(samples.contents, decode_keys(record.training))
+    training = count_in(samples.contents, samples.contents[~samples.is_held_out])
+    return (recorded > 0) & (training >= recorded)
 
 
 def _is_same_dataset(record: Record, sources: frozenset[str], contents: Keys) -> bool:

@@ -1,0 +1,130 @@
+"""Seeded histories of a table, in which no trained row validates, and exactly the present rows are used."""
+
+import itertools
+import random
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from appliance.trainer.evaluation import side_rules
+from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.process.dataset_watch import DatasetWatch
+from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, aged, make_rows
+
+STUDIES = {
+    "features": {},
+    "columns": {"split": COLUMNS},
+    "trees": {"split": COLUMNS, "model": "trees"},
+    "group": {"split": GROUP | COLUMNS},
+    "time": {"split": {"time": "age"}},
+    "group and time": {"split": GROUP | {"time": "age"}},
+}
+CHANGES = ("append", "remove", "edit", "round", "return edited", "revert", "copy", "rename")
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed < 3 else pytest.mark.release) for seed in range(8)]
+NO_CHANGES = ("reorder", "restart", "follow-up")
+
+
+class Table:
+    def __init__(self, rng):
+        self.rng = rng
+        self.ids = itertools.count()
+        self.rows = make_rows(itertools.islice(self.ids, 240))
+        self.previous = self.rows
+        self.withdrawn = []
+
+    def apply(self, step):
+        ids = sorted({row.id for row in self.rows})
+        chosen_ids = set(self.rng.sample(ids, self.rng.choice([1, 8, 30])))
+        chosen = [row for row in self.rows if row.id in chosen_ids]
+        others = [row for row in self.rows if row.id not in chosen_ids]
+
+        match step:
+            case "append":
+                rows = self.rows + make_rows(itertools.islice(self.ids, 30))
+            case "remove":
+                rows = others
+                self.withdrawn = chosen
+            case "edit":
+                rows = others + aged(chosen)
+            case "round":
+                rows = [row._replace(age=round(row.age)) for row in self.rows]
+            case "return edited":
+                rows = self.rows + aged(row for row in self.withdrawn if row.id not in ids)
+            case "revert":
+                rows = self.previous
+            case "copy":
+                rows = self.rows + chosen
+            case "rename":
+                # A row that is edited as well as renamed can't be recognized, so the withdrawn rows stay away.
+                patients = {row.patient for row in chosen}
+                rows = [
+                    row._replace(patient=row.patient + "x") if row.patient in patients else row for row in self.rows
+                ]
+                self.withdrawn = []
+            case "reorder":
+                rows = self.rng.sample(self.rows, len(self.rows))
+
+        self.previous = self.rows
+        self.rows = rows
+
+
+def find_violation(directory, study, seed):
+    """Run a history. Return the first property that it violates, with the steps so far; None if all hold."""
+    directory.mkdir()
+    rng = random.Random(seed)
+    table = Table(rng)
+    site = ChangingSite(directory, held_out=0.3, **STUDIES[study])
+    site.run(table.rows)
+    trained = set(site.training)
+
+    steps = rng.choices(CHANGES + NO_CHANGES, k=12)
+    for count, step in enumerate(steps, start=1):
+        validation = site.validation
+        revision = site.history.revision
+        if step == "restart":
+            site.restart()
+        elif step == "follow-up":
+            site.follow_up()
+        else:
+            table.apply(step)
+            site.export(table.rows)
+        site.run()
+
+        trained |= set(site.training)
+        present = Counter(row.id for row in table.rows)
+        violations = {
+            "a removed row is used": not site.training + site.validation <= present,
+            "a trained row validates": trained & set(site.validation),
+            "a row is unused": present - site.training - site.validation,
+            "a false alarm": site.history.overlap == "unknown",
+            "the validation set changes": step in NO_CHANGES and site.validation != validation,
+            "a change is counted": step in ("reorder", "restart") and site.history.revision != revision,
+        }
+        for name, is_violated in violations.items():
+            if is_violated:
+                return name, steps[:count]
+    return None
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("study", STUDIES)
+def test_random_history_validates_no_trained_row_and_trains_no_removed_row(tmp_path, study, seed):
+    assert find_violation(tmp_path / "site", study, seed) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "rule", "replacement", "study", "violation"),
+    [
+        (side_rules, "_has_vanished", False, "columns", "a trained row validates"),
+        (side_rules, "_may_return", True, "columns", "a trained row validates"),
+        (side_rules, "_find_regrouped", np.False_, "group", "a trained row validates"),
+        (SampleHistory, "_find_records", ([], ""), "columns", "a trained row validates"),
+        (DatasetWatch, "has_changed", False, "columns", "a removed row is used"),
+    ],
+)
+def test_random_histories_detect_a_missing_rule(tmp_path, monkeypatch, owner, rule, replacement, study, violation):
+    monkeypatch.setattr(owner, rule, lambda *_: replacement)
+    results = (find_violation(tmp_path / str(seed), study, seed) for seed in range(20))
+    assert any(result and result[0] == violation for result in results)
