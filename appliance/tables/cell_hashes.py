@@ -46,7 +46,8 @@ def cell_hashes(column: pa.ChunkedArray, decimal: str, date_format: str) -> Hash
     if pa.types.is_timestamp(column.type):
         column = column.cast(pa.timestamp("us", column.type.tz), safe=False)
     if pa.types.is_timestamp(column.type) or pa.types.is_date(column.type):
-        return _hash_numbers(_date_numbers(as_days(column).to_numpy()))
+        days = as_days(column).to_numpy()
+        return _hash_numbers(_date_numbers(days))
 
     if pa.types.is_decimal(column.type):
         decimal = "."
@@ -57,7 +58,8 @@ def cell_hashes(column: pa.ChunkedArray, decimal: str, date_format: str) -> Hash
     is_exact = np.abs(numbers) < _MAX_FLOAT64_INTEGER
     is_other = ~is_exact & text.is_valid().to_numpy()
     if is_other.any():
-        encoded = text.filter(is_other).cast(pa.large_string()).combine_chunks().dictionary_encode()
+        others = text.filter(is_other).cast(pa.large_string())
+        encoded = others.combine_chunks().dictionary_encode()
         distinct = pa.chunked_array([encoded.dictionary])
         hashes[is_other] = _hash_texts(distinct, decimal, date_format)[encoded.indices.to_numpy()]
     return hashes
@@ -65,7 +67,8 @@ def cell_hashes(column: pa.ChunkedArray, decimal: str, date_format: str) -> Hash
 
 def text_hash(text: str) -> int:
     """Return the first 64 bits of a text's SHA-256."""
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "little")
+    digest = hashlib.sha256(text.encode()).digest()
+    return int.from_bytes(digest[:8], "little")
 
 
 def splitmix64(values: Hashes) -> Hashes:
@@ -160,7 +163,8 @@ def _date_numbers(days: NDArray[np.float64]) -> NDArray[np.float64]:
 
     The cell 03/04/2024 alone does not show which comes first, so both readings must have the same hash.
     """
-    dates = np.floor(np.nan_to_num(days)).astype(np.int64).astype("datetime64[D]")
+    whole_days = np.floor(np.nan_to_num(days))
+    dates = whole_days.astype(np.int64).astype("datetime64[D]")
     months = dates.astype("datetime64[M]")
     month = months.astype(np.int64) % _MONTHS
     day = (dates - months).astype(np.int64)

@@ -71,9 +71,12 @@ def count_copies(table: Table, columns: Collection[str] | None = None) -> Copies
 
     text = f"{len(copies)} of {len(rows)} rows are copies of other rows"
     if ignored := [name for name in table.names if name not in codes]:
-        text += f", apart from {escape_unprintable(', '.join(ignored))[:100]}"
+        listed = escape_unprintable(", ".join(ignored))[:100]
+        text += f", apart from {listed}"
+
+    first = table.location(int(copies[0]))
     warning = (
-        f"{text}; the first is {table.location(int(copies[0]))}. Each copy counts as a case. "
+        f"{text}; the first is {first}. Each copy counts as a case. "
         "If an export ran twice, or a join or several snapshots repeat rows, export the table again"
     )
     return Copies(count=len(copies), warnings=[warning])

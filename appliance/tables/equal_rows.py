@@ -51,7 +51,8 @@ def are_equal_by_chance(columns: Sequence[Codes]) -> bool:
         return False
 
     has_many_copies = num_rows >= _MANY_COPIES * len(counts)
-    if len(counts) <= _FEW_ROWS and (has_many_copies or len(columns) <= _FEW_COLUMNS):
+    has_few_columns = len(columns) <= _FEW_COLUMNS
+    if len(counts) <= _FEW_ROWS and (has_many_copies or has_few_columns):
         return True
 
     is_repeated = counts > 1

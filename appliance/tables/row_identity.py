@@ -44,7 +44,8 @@ def row_hashes(table: Table, columns: Collection[str]) -> Hashes:
     """
     names = table.find_columns(columns)
     hashes = np.zeros(table.num_rows, np.uint64)
-    for name, (file_name, column) in zip(names, table.raw_columns(list(names.values())), strict=True):
+    raw_columns = table.raw_columns(list(names.values()))
+    for name, (file_name, column) in zip(names, raw_columns, strict=True):
         cells = _hash_column(table, file_name, column)
         salt = np.uint64(text_hash(normalize_value(name)))
         hashes += np.where(cells == MISSING_HASH, cells, splitmix64(cells ^ salt))
