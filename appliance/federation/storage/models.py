@@ -312,12 +312,12 @@ class UpdateStore:
         weight_files = self._path.parent.glob(f"*{_SUFFIX}")
         return read_checksummed(self._path, self._MAGIC, _record_decoder.decode, related=weight_files)
 
-    def discard(self, update_id: bytes) -> None:
-        """Remove the pending update durably, unless another update has replaced it."""
+    def discard(self, update_id: bytes, *, keep: Digest = "") -> None:
+        """Remove the pending update durably, unless another update has replaced it. The weights ``keep`` stay."""
         record = self._read_record()
         if isinstance(record, _Record) and record.update.update_id == update_id:
             remove(self._path)
-            self._remove_weights()
+            self._remove_weights(keep)
             fsync_directory(self._path.parent)
 
     def discard_weights(self, digest: Digest) -> None:

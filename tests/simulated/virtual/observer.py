@@ -17,6 +17,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName, Round, StudyName
 from appliance.common.training_hours import MINUTES_PER_DAY
 from appliance.federation.rounds.actions import BroadcastStatement
+from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.sealed.actions import UpdateDecrypted
 from appliance.federation.secagg.jobs import UnmaskedSum
 from appliance.federation.secagg.masking import MaskAgreement
@@ -124,6 +125,7 @@ class Observer:
         assert isinstance(trainer, VirtualTrainer)
         train, seal, save, do = jobs.train, node._services.sealed_jobs.seal_update, jobs._updates.save, trainer._do
         accepts_all = node._config.studies.accept == "all"
+        store = jobs.store_update
         batch_s = 0.0
 
         def watched_train(assignment: Assignment, *arguments: Any) -> Any:
@@ -137,9 +139,11 @@ class Observer:
             batch_s = self.training_s(random, name) / (trainer.batches * order.study.training.epochs)
             if random.random() < self.failure_rate:
                 raise OperatorError("injected training failure")
-            finished = train(assignment, *arguments)
-            if finished is not None:
-                self.finished[name] = job
+            return train(assignment, *arguments)
+
+        def watched_store(*arguments: Any) -> FinishedUpdate:
+            finished = store(*arguments)
+            self.finished[name] = finished.study, finished.round, finished.base
             return finished
 
         def watched_do(session: Session, assignment: Assignment) -> Any:
@@ -166,7 +170,7 @@ class Observer:
         trainer.after_batch = after_batch
         _override(trainer, _do=watched_do)
         _override(jobs._updates, save=watched_save)
-        _override(jobs, train=watched_train)
+        _override(jobs, train=watched_train, store_update=watched_store)
         _override(node._services.sealed_jobs, seal_update=watched_seal)
 
     # --- compression residuals ----------------------------------------------------------------------------------------
