@@ -69,6 +69,7 @@ async def test_report_reaches_result_evidence_and_archive(tmp_path, exchange):
         lines = check.check(file, tmp_path / "c/node0/tls/ca.pem", [])
         assert any("node1" in line and "changed" in line for line in lines)
 
+        cluster["node2"]._services.archive.enable(0)  # as in a cluster with trust anchors
         await submit_request(cluster, "node0", SetStudyState(view.name, "delete"))
         await cluster.until(cluster["node2"].archived_studies)
         assert cluster["node2"].archived_studies()[0].view.data.sites == view.data.sites
