@@ -14,7 +14,7 @@ from appliance.aggregation.serialization import Array
 from appliance.aggregation.share_comparison import Share, compare_missing, compare_values
 from appliance.aggregation.trees.binning import split_by_feature
 from appliance.aggregation.trees.forest import Floats, Forest
-from appliance.aggregation.trees.queries import round_query
+from appliance.aggregation.trees.queries import CountTotals
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options
 from appliance.protocol.data_reports import ValueCounts
@@ -60,16 +60,20 @@ def count_own_values(options: Options, features: Array, targets: NDArray[np.int6
     return counts
 
 
-def count_total_values(options: Options, base: Forest, totals: Floats, rows: int) -> ValueCounts:
-    """Return the noisy counts among a round's totals. Most rounds have none."""
-    sums = round_query(base).split(totals)
-    if not len(sums.counts):
+def count_total_values(options: Options, totals: CountTotals) -> ValueCounts:
+    """Return the noisy counts among a round's totals; none if the options don't describe the round's model."""
+    base = totals.base
+    rows = totals.rows
+    has_same_columns = (
+        base.numeric_features == len(options.numbers) and base.code_counts.tolist() == options.code_counts
+    )
+    if not has_same_columns or base.classes != len(options.classes):
         return {}
 
     listed = _listed_values(options)
     names = [*options.numbers, *options.categories]
     counts = {}
-    for feature, cell_rows in split_by_feature(base, sums.counts).items():
+    for feature, cell_rows in split_by_feature(base, totals.counts).items():
         name = names[feature]
         if name not in listed:
             continue
@@ -81,8 +85,8 @@ def count_total_values(options: Options, base: Forest, totals: Floats, rows: int
             cells = cell_rows[: 1 + len(listed[name])].tolist()
         counts[name] = _with_remainder(cells, rows)
 
-    if len(sums.classes):
-        counts[options.label] = _with_remainder([0, *_class_rows(options, sums.classes, rows)], rows)
+    if len(totals.classes):
+        counts[options.label] = _with_remainder([0, *_class_rows(options, totals.classes, rows)], rows)
     return counts
 
 

@@ -107,6 +107,24 @@ class RoundQuery:
 round_query = functools.lru_cache(maxsize=2)(RoundQuery)
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class CountTotals:
+    """The totals of ``Sums.counts`` and ``Sums.classes`` in a round, with its base model and its total weight."""
+
+    base: Forest
+    counts: Floats
+    classes: Floats
+    rows: int
+
+    @classmethod
+    def from_mean(cls, base: Forest, mean: Floats, rows: int) -> "CountTotals | None":
+        """Return the totals, given the mean of a round's updates; None if the round counts no rows."""
+        sums = round_query(base).split(mean)
+        if not len(sums.counts):
+            return None
+        return cls(base=base, counts=sums.counts * rows, classes=sums.classes * rows, rows=rows)
+
+
 def _histogram_queries(forest: Forest, first: int) -> list[HistogramQuery]:
     """Return a query, with a random subset of the features, for each tree from ``first`` that has undecided nodes."""
     is_undecided = forest.columns[first:] == UNDECIDED

@@ -16,7 +16,7 @@ def value_findings(columns: Columns, name: str, totals: NDArray[np.int64]) -> It
     if name in columns.options.categories:
         values = [format_value(level) for level in columns.options.levels(name)]
 
-    own = [np.count_nonzero(columns[name] == code) for code in range(len(values))]
+    own = [int(np.sum(columns[name] == code)) for code in range(len(values))]
     others = totals - own
     return compare_values(name, values, own, others.tolist())
 

@@ -4,10 +4,11 @@ Jobs may run on any thread.
 """
 
 import functools
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import LazyArray
+from appliance.aggregation.trees.queries import CountTotals
 from appliance.aggregation.update_size import UpdateSize
 from appliance.aggregation.wide_ring import WORD_BYTES, WideRing, Words, to_words
 from appliance.cluster.crypto.envelope.keys import Suite
@@ -28,7 +29,6 @@ from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.secagg.share_store import CohortSecrets
 from appliance.federation.storage.models import ModelStore, PendingUpdate, UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
-from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
 from appliance.protocol.model_metadata import TRAINING_ROUND, MaskedSum, SiteReport
 from appliance.protocol.secagg_messages import Cohort, Ranges, UnmaskShares
@@ -46,7 +46,7 @@ class UnmaskedSum(AggregationResult):
 
     counts: Counts | None = None
     has_invalid_statistics: bool = False
-    value_counts: ValueCounts = field(default_factory=dict)
+    count_totals: CountTotals | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +203,7 @@ class SecAggJobs:
             samples=result.samples,
             counts=result.counts,
             has_invalid_statistics=result.has_invalid_statistics,
-            value_counts=result.value_counts,
+            count_totals=result.count_totals,
         )
 
     def _decode(

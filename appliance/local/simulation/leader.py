@@ -6,10 +6,11 @@ from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.norm_limits import limited_sites
 from appliance.aggregation.serialization import Arrays
+from appliance.aggregation.trees.queries import CountTotals
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.config.tabular_options import parse_options
-from appliance.config.value_counts import share_findings, subtract_own
+from appliance.config.value_counts import count_total_values, share_findings, subtract_own
 from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.runtime.work_results import local_counts, shared_result
 from appliance.federation.secagg.decoding import InvalidSumError
@@ -116,12 +117,13 @@ class SimulatedLeader:
             log.commit_invalid_sum(str(error))
             return f"the sum is invalid: {error}"
 
-        if decoded.value_counts:
-            self._compare_shares(decoded.value_counts)
+        if decoded.count_totals is not None:
+            self._compare_shares(decoded.count_totals)
         return log.commit_result(decoded.model, decoded.metrics)
 
-    def _compare_shares(self, totals: ValueCounts) -> None:
+    def _compare_shares(self, count_totals: CountTotals) -> None:
         options = parse_options(self.log.plan.study.task.options)
+        totals = count_total_values(options, count_totals)
         for site, (own, weight) in self._value_counts.items():
             self.events.shares[site] = share_findings(options, own, subtract_own(totals, own, weight))
 

@@ -12,9 +12,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from appliance.aggregation.count_rounding import update_weight
+from appliance.aggregation.trees.queries import CountTotals
+from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Round, StudyName
 from appliance.config.tabular_options import parse_options
-from appliance.config.value_counts import share_findings, subtract_own
+from appliance.config.value_counts import count_total_values, share_findings, subtract_own
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.data_warnings import DataWarning, share_warning
 from appliance.protocol.data_reports import ValueCounts
@@ -62,11 +64,16 @@ class ShareChecks:
         if own != check.own:
             self._compare(state, replace(check, own=own, samples=samples))
 
-    def on_totals(self, state: StudyState, round_: Round, totals: ValueCounts, *, is_included: bool) -> None:
+    def on_totals(self, state: StudyState, round_: Round, totals: CountTotals, *, is_included: bool) -> None:
+        try:
+            options = parse_options(state.study.task.options)
+        except OperatorError:  # another site's software may have committed invalid options
+            return
+
         check = self._find(state, round_)
-        others = totals
+        others = count_total_values(options, totals)
         if is_included:
-            others = subtract_own(totals, check.own, update_weight(state.study, check.samples))
+            others = subtract_own(others, check.own, update_weight(state.study, check.samples))
         self._compare(state, replace(check, others=check.others | others))
 
     def on_analysis(self, state: StudyState, round_: Round, findings: list[str]) -> None:

@@ -96,7 +96,7 @@ async def test_trees_compare_changed_data_again_also_after_a_restart(tmp_path):
 @on_virtual_time
 async def test_analysis_warns_in_the_status_of_the_faulty_site_until_a_later_one_passes(tmp_path):
     options = COLUMNS | {"analyses": [{"method": "count", "by": "sex"}]}
-    task = TaskSettings("statistics", data="table", kind="analysis", options=options)
+    task = TaskSettings("statistics", kind="analysis", options=options)
     network = TaskSettings("tabular", data="table", options=COLUMNS | {"label": "death", "classes": [0, 1]})
     sites = write_sites(tmp_path, "sex")
     async with running(tmp_path, nodes=3, data_per_node=sites, task=network, rounds=Rounds(last=1)) as cluster:
