@@ -18,6 +18,7 @@ from appliance.protocol.settings import IMAGE_TASK, Data, Machine, TaskSettings,
 from appliance.protocol.study import Study
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.study_session import create_trainer
+from appliance.trainer.trainer import Trainer
 
 CLASSES = ["no", "yes"]
 PIXELS = 32
@@ -43,23 +44,36 @@ def write_images(root: Path, count: int) -> TaskSettings:
     return TaskSettings(name=IMAGE_TASK, data="data", options={"classes": CLASSES, "size": PIXELS})
 
 
+def time_round(trainer: Trainer, limit_s: float) -> tuple[float, float]:
+    """Return a round's duration, and the fraction of its mini-batches that ran. The others count at the same rate."""
+    base = trainer.initial_model()
+    stop = Event()
+    times: list[float] = []
+    fractions: list[float] = []
+
+    def after_batch(_epoch: int, fraction: float) -> None:
+        times.append(time.monotonic())
+        fractions.append(fraction)
+        if times[-1] - times[0] > limit_s:
+            stop.set()
+
+    began_at = time.monotonic()
+    trainer.train(base, round=1, stop=stop, progress=after_batch)
+    round_s = time.monotonic() - began_at
+
+    if stop.is_set():
+        epoch_s = (times[-1] - times[0]) / (fractions[-1] - fractions[0])
+        round_s += (1 - fractions[-1]) * epoch_s
+    return round_s, fractions[-1]
+
+
 def measure(task: TaskSettings, data: Data, directory: Path, limit_s: float) -> dict[str, object]:
-    """Time the checks and a round. If ``limit_s`` ends the round, the share is an upper bound."""
+    """Time the checks and a round."""
     study = Study(name="bench", task=task, training=Training(epochs=1, batch_size=128))
     datasets = {task.data: data}
     watch = DatasetWatch(task.data, lambda: datasets)
     trainer = create_trainer(study, datasets, Machine(threads=2), directory, code_dir=None, watch=watch)
-    base = trainer.initial_model()
-
-    stop = Event()
-    began_at = time.monotonic()
-
-    def stop_at_limit(*_: float) -> None:
-        if time.monotonic() - began_at > limit_s:
-            stop.set()
-
-    result = trainer.train(base, round=1, stop=stop, progress=stop_at_limit)
-    round_s = time.monotonic() - began_at
+    round_s, measured_fraction = time_round(trainer, limit_s)
 
     check_s = statistics.median(timeit.repeat(watch.has_changed, setup="gc.enable()", number=1, repeat=5))
     checks = 2  # before the round, and before the local model trains
@@ -71,7 +85,7 @@ def measure(task: TaskSettings, data: Data, directory: Path, limit_s: float) -> 
         "check_s": round(check_s, 6),
         "checks": checks,
         "round_s": round(round_s, 2),
-        "is_whole_round": result is not None,
+        "measured_fraction": round(measured_fraction, 3),
         "percent": round(100 * checks * check_s / round_s, 4),
     }
 
@@ -81,7 +95,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--images", type=int, default=100_000)
-    parser.add_argument("--limit", type=float, default=120.0, help="seconds after which a round is ended")
+    parser.add_argument("--limit", type=float, default=40.0, help="seconds of training; the rest is extrapolated")
     arguments = parser.parse_args()
 
     with tempfile.TemporaryDirectory() as name:

@@ -31,7 +31,9 @@ def test_running_study_follows_an_export_a_deletion_and_a_reload(tmp_path):
         Node(node.config_path).start({"name": "s", "task": TASK, "rounds": rounds, "privacy": {"trusted_sites": True}})
 
         def wait_for_rows(rows):
-            until(lambda: any(rows / 2 < model.samples <= rows for model in node.lineage("s")), f"{rows} rows train")
+            until(
+                lambda: any(rows / 2 < model.samples <= rows for model in node.lineage("s")[2:]), f"{rows} rows train"
+            )
 
         def wait_for_fault(text):
             until(lambda: text in str(node.status().faults), f"the status names {text}")
