@@ -15,7 +15,7 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 _MAGIC = b"p2pfl-node overlaps 1\n"
 _NOTES: dict[Overlap, str] = {
     "removed": "At {sites}, validation rows that trained the initial model are left out; the trainer logs how many.",
-    "unknown": "At {sites}, it is unknown whether validation rows trained the model, so the metrics may be too "
+    "unknown": "At {sites}, it is unknown whether validation rows trained the {model}, so the metrics may be too "
     "optimistic.",
 }
 
@@ -51,8 +51,9 @@ class OverlapStore:
 
 def overlap_notes(state: StudyState, reports: Mapping[NodeName, Sequence[SiteOverlap]]) -> Iterator[str]:
     """Yield the notes for the readers of a study's metrics."""
+    model = "model" if state.study.initial is None else "initial model"
     for kind, text in _NOTES.items():
         report = SiteOverlap(study=state.study.name, started_at=state.started_at, kind=kind)
         sites = sorted(site for site, site_reports in reports.items() if report in site_reports)
         if sites:
-            yield text.format(sites=", ".join(sites))
+            yield text.format(sites=", ".join(sites), model=model)

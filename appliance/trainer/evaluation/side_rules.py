@@ -147,6 +147,7 @@ def _judge_rows(samples: LoadedSamples, candidates: Mask, record: Record, *, is_
     doubtful = np.zeros_like(candidates)
     if _has_vanished(expected, present):
         doubtful = is_new.copy()
+
     if is_own:
         will_train = ~candidates
         if samples.can_move:

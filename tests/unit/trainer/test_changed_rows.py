@@ -43,7 +43,7 @@ def test_table_with_every_row_edited_trains_without_metrics(tmp_path, options):
         assert site.history.lacks_validation
 
 
-@pytest.mark.parametrize("privacy", [{}, {"epsilon": 50.0}])
+@pytest.mark.parametrize("privacy", [{}, pytest.param({"epsilon": 50.0}, marks=pytest.mark.slow)])
 def test_site_whose_validation_rows_are_all_withdrawn_keeps_training(tmp_path, privacy):
     site = started(tmp_path, split=COLUMNS | {"copies": "together"}, privacy=privacy)
     training = site.training
@@ -137,6 +137,7 @@ def test_shards_validate_no_row_that_another_shard_has_trained(tmp_path, split):
         assert not site.validation & trained
 
 
+@pytest.mark.slow
 def test_private_study_moves_no_row_but_its_follow_up_without_epsilon_does(tmp_path):
     edited = aged(ROWS[:100]) + ROWS[100:]
     site = started(tmp_path, privacy={"epsilon": 50.0})
