@@ -17,6 +17,8 @@ MAX_DISTINCT_SHARE = 0.5
 _MIN_COPIES = 5
 _MIN_COPY_SHARE = 0.01
 """Copies below both limits get no warning, because many sound tables have one or two."""
+_MAX_TIE_SHARE = 0.25
+"""In one or two columns, a rounded measurement looks like an identifier, so this share of copies is tolerated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,8 @@ def count_copies(table: Table, columns: Collection[str] | None = None) -> Copies
         return Copies(count=len(copies), are_expected=True, rule="separate" if has_few_rows else "together")
 
     are_isolated = len(copies) < min(_MIN_COPIES, _MIN_COPY_SHARE * len(rows))
-    if are_isolated or len(compared) == 1:
+    may_be_ties = len(compared) <= 2 and len(copies) < _MAX_TIE_SHARE * len(rows)
+    if are_isolated or may_be_ties:
         return Copies(count=len(copies))
 
     text = f"{len(copies)} of {len(rows)} rows are copies of other rows"

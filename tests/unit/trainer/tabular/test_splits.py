@@ -167,7 +167,7 @@ def test_predictions_and_metrics_respect_the_bounds(tmp_path, bounds, low, high)
     ("options", "word"), [({}, "min = 0"), ({"range": [0, 50]}, "clipped"), ({"range": {"min": 0}}, "")]
 )
 def test_missing_bound_and_clipped_targets_are_reported(tmp_path, options, word):
-    warnings = [note for note in costs(tmp_path, **options).notes if note.startswith("WARNING: cost")]
+    warnings = [note for note in costs(tmp_path, **options).notes if note.startswith("WARNING")]
     assert [word in text for text in warnings] == ([True] if word else [])
 
 
