@@ -317,7 +317,8 @@ async def test_diff_prints_distances_and_cosine_similarity(folder: Path, fake: F
     expected = float(np.linalg.norm((second["output.bias"] - first["output.bias"]).numpy().astype(np.float64)))
     assert float(lines[5].split()[1]) == pytest.approx(expected, rel=1e-4)
     assert re.fullmatch(r"cosine similarity of A and B: -?0\.0\d+", lines[8])
-    assert lines[9:] == ["version 1: accuracy 0.9000, loss 1.0000", "version 2: accuracy 0.9000, loss 1.0000"]
+    assert lines[9:11] == ["version 1: accuracy 0.9000, loss 1.0000", "version 2: accuracy 0.9000, loss 1.0000"]
+    assert "unknown" in lines[11], "this node does not say whether the data has changed"
     same = (await _invoke(folder, fake, "diff", 2, 3)).stdout.splitlines()
     assert same[7].split() == ["all", "0", "0", "0"]
     assert same[8] == "cosine similarity of A and B: 1.000000"

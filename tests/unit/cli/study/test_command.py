@@ -96,6 +96,8 @@ async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNo
         "exchange      sealed: the leader reads each update, but is not told its sender",
         "data shared   each round: the trained weights, and evaluation statistics from this site's validation set",
         "              once: the sum, sum of squares and count of each of 14 columns",
+        "risks         if this site's data changes, all members are told, and comparing rounds can reveal the "
+        "changed rows",
         "missing here  the dataset loans: configure it in node.toml under [data.loans]",
         "sites         node0: training",
         "              node1: finished training",
