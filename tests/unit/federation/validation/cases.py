@@ -18,6 +18,7 @@ from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REAS
 from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation.context import Observations, UnmaskResult
 from appliance.federation.validation.validator import validate
+from appliance.protocol.data_reports import DataState
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.model_metadata import (
     AnalysisSum,
@@ -39,6 +40,7 @@ from appliance.protocol.operator_requests import (
     Promote,
     ProtocolUpgrade,
     RemoveMember,
+    ReportData,
     SetApproval,
     SetStudyState,
     SignedRequest,
@@ -305,6 +307,7 @@ MOVED = MemberRecord("other 1 2")
 NAMED = replace(SECAGG_STUDY, privacy=Privacy("sum", sites=ALL[1:]))
 NAMED_START, *_ = NAMED_BEGUN = started(NAMED)
 OF_NAMED, WITH_OUTSIDER = (cohort(study_digest=NAMED.digest, members=each) for each in (ALL[1:], ALL))
+REPORT = ReportData("s", NAMED.digest, 1, DataState(changes=1))
 NAMED_REFUSAL = signed("d", SetApproval("s", NAMED.digest, False))
 DELETE = SetStudyState("s", "delete")
 
@@ -336,6 +339,9 @@ CASES = {
     "withdrawal by the member that started it": named_case(VALID, signed("a", DELETE), before=[NAMED_START]),
     "rollback request of a named site": named_case(VALID, signed("b", AuthorizeRollback(REQUEST, NAMED.digest, 0))),
     "rollback request of another member": named_case(INVALID, signed("a", AuthorizeRollback(REQUEST, NAMED.digest, 0))),
+    "data report": case(VALID, signed("b", REPORT), before=NAMED_BEGUN, protocol=4),
+    "data report of another member": case(INVALID, signed("a", REPORT), before=NAMED_BEGUN, protocol=4),
+    "data report before protocol 4": named_case(INVALID, signed("b", REPORT)),
     "sum of an analysis": case(VALID, masked(ASKING), before=ANALYSIS_STARTED, cohort=ASKING),
     "sum of an analysis without its question": case(
         INVALID, replace(masked(replace(ASKING, encoding=2)), roster=ASKING.id), before=ANALYSIS_STARTED, cohort=ASKING
