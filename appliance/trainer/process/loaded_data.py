@@ -8,6 +8,7 @@ from appliance.aggregation.column_statistics import column_count
 from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.study import Study
 from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.evaluation.sample_identity import SampleIdentity
 from appliance.trainer.process.dataset_record import count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.sent_results import SentResults
@@ -49,13 +50,13 @@ class LoadedData:
             if revision.rows and column_count(trainer.layout):
                 statistics = trainer.column_sums().encode()
 
-        identity = trainer.task.identity
+        identity = getattr(trainer.task, "identity", None)
         state = DataState(
             revision=dataset_revision,
             changes=revision.rows,
             validation_changes=revision.validation,
             lacks_validation=self._history.lacks_validation,
-            uses_fallback=identity is not None and identity.uses_fallback,
+            uses_fallback=isinstance(identity, SampleIdentity) and identity.uses_fallback,
         )
         return DataReport(
             state=state,
