@@ -31,7 +31,7 @@ class ReloadResult:
 
 def merge_reloadable(old: Config, new: Config) -> ReloadResult:
     """Compare the running configuration with the new one, and apply the changes to reloadable keys."""
-    applied = []
+    applied: list[str] = []
     needs_restart = []
     sections = {}
     new_sections = msgspec.structs.asdict(new)
