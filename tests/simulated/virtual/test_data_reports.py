@@ -81,7 +81,7 @@ async def test_report_stays_at_site_with_epsilon(tmp_path):
     async with running(tmp_path, nodes=3, rounds=settings["rounds"], privacy=Privacy("sum", epsilon=8.0)) as cluster:
         view = (await report_from_round_3(cluster)).view
         assert not view.data.sites
-        assert view.data.validation_set["data"] is None
+        assert view.data.known_from is None
         assert sites_that_know_the_count(cluster) == ["node1"]
 
 
