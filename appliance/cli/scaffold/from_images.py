@@ -27,7 +27,7 @@ from appliance.trainer.images.copies import describe_copies, read_ids
 from appliance.trainer.images.decoding import SURVEY_TIMEOUT_S, survey_images
 from appliance.trainer.images.directory import class_indices, format_examples
 from appliance.trainer.images.label_query import LabelQuery
-from appliance.trainer.images.layout import describe_patients
+from appliance.trainer.images.layout import describe_few_groups, describe_patients, find_patient_pattern
 from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
 
 _MIN_IMAGES_PER_ROUND = 800
@@ -41,8 +41,8 @@ _UNCERTAIN_WARNING = (
     "node.toml or with --value=-1=, or map it to 0 or 1."
 )
 _EXPORT_WARNING = (
-    "--weights names a study's model, so images that trained it may validate this study. Keep that study's held_out "
-    "and group, or name the file as initial, which leaves them out."
+    "--weights names a study's model, so images that trained it may validate this study. Keep that study's held_out, "
+    "group and copies (unset in release 0.4), or name the file as initial, which leaves them out."
 )
 
 
@@ -89,7 +89,7 @@ class _Images:
         classes: the class names, in the study's order.
         max_site_images: the largest number of images that a site has in one directory; at least 1.
         report: the report's lines about each directory.
-        group: the user's choice, or else the patients' column that all tables of labels have, or None.
+        group: the user's choice, or else what names the patients in all tables of labels, or None.
     """
 
     paths: list[Path]
@@ -160,6 +160,8 @@ def _listing_warnings(listing: Listing, group: str | None) -> list[str]:
     has_groups = group or listing.group_column
     if not has_groups and (patients := describe_patients(files)):
         warnings.append(patients)
+    if few_groups := describe_few_groups([image.group for image in listing.images]):
+        warnings.append(few_groups)
     if ids := read_ids([str(listing.root / file) for file in files], SURVEY_TIMEOUT_S):
         warnings += describe_copies(files, ids, [image.class_name for image in listing.images])
     return warnings
@@ -178,23 +180,31 @@ def _order_classes(counts: Counter[str]) -> tuple[list[str], list[str]]:
     return classes, class_order_warnings("the images", classes)
 
 
-def _common_group(columns: set[str]) -> str | None:
-    """Return the patients' column if all tables have the same one, and its name is also a regular expression."""
-    column = min(columns)
-    is_usable = len(columns) == 1 and re.fullmatch(r"[\w -]+", column)
-    return column if is_usable else None
+def _infer_group(data: Data, listing: Listing) -> str | None:
+    """Return the patients' column of a table of labels, or else an expression that finds them in its paths."""
+    if listing.group_column:
+        is_valid_expression = re.fullmatch(r"[\w -]+", listing.group_column)
+        return listing.group_column if is_valid_expression else None
+
+    ignores_patients = (data.columns or {}).get("group") is False
+    if not data.labels or ignores_patients:
+        return None
+    return find_patient_pattern([image.file for image in listing.images]) or None
 
 
 def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     """List the images of all sites, and infer their classes unless the user has given them. Raises OperatorError."""
+    listings = list(_listings(sites, choices))
+    groups = {choices.group or _infer_group(data, listing) for data, listing in listings}
+    group = groups.pop() if len(groups) == 1 else None
+
     report = list[tuple[str, str]]()
     warnings = list[str]()
     paths = list[Path]()
     classes = [*choices.classes]
     total_counts = Counter[str]()
-    group_columns = set[str]()
     max_site_images = 1
-    for data, listing in _listings(sites, choices):
+    for data, listing in listings:
         root = listing.root
         counts = Counter(image.class_name for image in listing.images)
         names = list(counts)
@@ -209,8 +219,7 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
 
         report.append(("images", f"{short_path(root)}, {len(listing.images)} images in {len(names)} classes"))
         report += [("", note) for note in listing.notes if not isinstance(note, WarningLine)]
-        warnings += _listing_warnings(listing, choices.group)
-        group_columns.add(listing.group_column)
+        warnings += _listing_warnings(listing, group)
         max_site_images = max(max_site_images, len(listing.images) // data.shards)
         paths += [root / image.file for image in listing.images]
 
@@ -222,7 +231,8 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
         classes, class_warnings = _order_classes(total_counts)
         warnings += class_warnings
 
-    group = choices.group or _common_group(group_columns)
+    if group:
+        report.append(("patients", format_examples([group])))
     return _Images(
         paths=paths, classes=classes, max_site_images=max_site_images, report=report, warnings=warnings, group=group
     )

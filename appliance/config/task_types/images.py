@@ -37,7 +37,7 @@ class Images(TaskType):
             options = parse_image_options(self.task)
         except OperatorError:
             return None  # another site may have committed invalid options
-        return {"held_out": options.held_out, "group": options.group, "copies": options.copies or None}
+        return {"held_out": options.held_out, "group": options.group, "copies": options.copies or "separate"}
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()

@@ -5,12 +5,16 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from appliance.tables.report_lines import warning_line
 from appliance.trainer.images.directory import format_examples
 
 _ID_BLOCKS = 32
 _ID_BLOCK_BYTES = 4096
+_READERS = 8
+"""Threads, because a file server's latency decides how long the reading takes."""
+_FILES_PER_BATCH = 32
 
 
 def image_id(path: str) -> str:
@@ -34,12 +38,15 @@ def image_id(path: str) -> str:
 def read_ids(paths: Sequence[str], timeout_s: float) -> list[str] | None:
     """Return each file's ``image_id``; None if that takes too long."""
     deadline = time.monotonic() + timeout_s
-    ids = []
-    for path in paths:
-        if time.monotonic() > deadline:
-            return None
-        ids.append(image_id(path))
-    return ids
+
+    def read_batch(start: int) -> list[str]:
+        batch = paths[start : start + _FILES_PER_BATCH]
+        return [image_id(path) for path in batch if time.monotonic() <= deadline]
+
+    with ThreadPoolExecutor(_READERS) as readers:
+        batches = readers.map(read_batch, range(0, len(paths), _FILES_PER_BATCH))
+        ids = [content_id for batch in batches for content_id in batch]
+    return ids if len(ids) == len(paths) else None
 
 
 def describe_copies(files: Sequence[str], ids: Sequence[str], labels: Sequence[object]) -> list[str]:

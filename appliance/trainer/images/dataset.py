@@ -27,7 +27,7 @@ from appliance.trainer.images.copies import describe_copies, read_ids
 from appliance.trainer.images.decoding import read_image, survey_images
 from appliance.trainer.images.directory import canonical, class_indices, format_examples
 from appliance.trainer.images.label_query import LabelQuery
-from appliance.trainer.images.layout import describe_patients
+from appliance.trainer.images.layout import describe_few_groups, describe_patients
 from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
 from appliance.trainer.tabular.holdout_split import group_mask
 
@@ -253,8 +253,10 @@ def _describe_groups(images: Sequence[LabelledImage], data: Data, mode: ReadMode
     ungrouped = "" if has_groups else describe_patients([image.name for image in images])
     if mode is not ReadMode.INFERRED and (has_groups or ungrouped):
         return [warning_line("privacy.epsilon protects one image, not all images of a patient")]
-    if ungrouped and data.held_out is None:
-        return [warning_line(ungrouped)]
+
+    doubt = ungrouped or describe_few_groups([image.group for image in images])
+    if doubt and data.held_out is None:
+        return [warning_line(doubt)]
     return []
 
 

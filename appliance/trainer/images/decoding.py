@@ -25,6 +25,7 @@ _OVERSIZED = f"has over {MAX_PIXELS // 10**6} megapixels; scale it down, or cut 
 _MAX_DARK_VALUE = 16
 """Of 255: the brightest 12-bit value in a 16-bit file."""
 _MAX_DARK_SHARE = 0.1
+_DETAIL_SIZE = 512
 _DICOM_PREAMBLE_BYTES = 128
 _DICOM_MAGIC = b"DICM"
 
@@ -185,13 +186,16 @@ class Survey:
         self.count += 1
         try:
             pixels, peak = read_image(path, size, bit_depth)
+            detailed = pixels
+            if peak is None and _is_dark(pixels):  # resizing dims small bright objects
+                detailed, _ = read_image(path, _DETAIL_SIZE, bit_depth)
         except ImageError as error:
             self.errors.append(str(error))
             return None
 
         if peak is not None:
             self.peaks.append(peak)
-        elif 0 < round(255 * float(pixels.max())) <= _MAX_DARK_VALUE:
+        elif _is_dark(detailed):
             self.dark.append(str(path))
         return pixels
 
@@ -227,6 +231,10 @@ class Survey:
     def error_text(self) -> str:
         examples = format_examples(self.errors, separator=". ")
         return f"{len(self.errors)} of {self.count} images can't be used: {examples}"
+
+
+def _is_dark(pixels: NDArray[np.float32]) -> bool:
+    return 0 < round(255 * float(pixels.max())) <= _MAX_DARK_VALUE
 
 
 def _smallest_depth(peak: float) -> int:

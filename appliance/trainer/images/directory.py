@@ -75,6 +75,11 @@ def has_image_suffix(name: str) -> bool:
     return _IMAGE.fullmatch(name) is not None
 
 
+def has_document_name(path: str) -> bool:
+    """Return whether ``list_images`` leaves out a file as a document."""
+    return _DOCUMENT.fullmatch(os.path.basename(path)) is not None
+
+
 def list_images(root: Path, *, needs_classes: bool = True) -> ImageDirectory:
     """List the images at any depth, following symbolic links. Raises OperatorError."""
     try:
@@ -142,7 +147,7 @@ def _walk(root: Path) -> tuple[list[str], list[str], list[str]]:
         name, path, is_resolved = pending.popleft()
         _, _, base = name.rpartition("/")
         is_directory = os.path.isdir(path)
-        is_document = not is_directory and _DOCUMENT.fullmatch(base) is not None
+        is_document = not is_directory and has_document_name(base)
         if is_document or _SYSTEM_NAME.fullmatch(base):
             ignored.append(name)
             continue

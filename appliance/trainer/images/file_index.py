@@ -12,12 +12,18 @@ _ABSOLUTE = re.compile(r"/|[A-Za-z]+:/")
 
 
 class FileIndex:
-    """The relative paths of the files below a directory."""
+    """The relative paths of the files below a directory.
+
+    Attributes:
+        assumed_roots: the leading directories that ``find`` has taken for this directory.
+    """
 
     def __init__(self, root: Path, files: Sequence[str]) -> None:
         roots = (Path(os.path.abspath(root)), root.resolve())
         self._prefixes = [canonical(f"{path}/") for path in roots]
         self._root_names = {canonical(path.name) for path in roots}
+        self._root = roots[0]
+        self.assumed_roots: set[str] = set()
 
         self._by_path = defaultdict[str, list[str]](list)
         self._by_base_name = defaultdict[str, list[str]](list)
@@ -47,6 +53,7 @@ class FileIndex:
         for start in range(1, len(parts)):
             rest = "/".join(parts[start:])
             if rest in self._by_path and self._may_be_root(parts[start - 1], rest):
+                self.assumed_roots.add("/".join(parts[:start]))
                 return self._by_path[rest]
 
         # The directory may be the one in which an archive was unpacked.
@@ -64,6 +71,12 @@ class FileIndex:
         """Return whether a directory in a table's path may be the root. valid/1.png must not select train/1.png."""
         if directory in self._root_names:
             return True
+
+        sibling = self._root.parent / directory
+        is_beside_root = os.path.isdir(sibling) and not sibling.samefile(self._root)
+        if is_beside_root:
+            return False
+
         root_is_split = any(SPLIT_NAME.fullmatch(name) for name in self._root_names)
         is_other_split = root_is_split and SPLIT_NAME.fullmatch(directory)
         return "/" in rest and not is_other_split

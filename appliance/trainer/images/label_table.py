@@ -15,10 +15,15 @@ from appliance.tables.value_matching import CodeList, canonical_spelling, is_mis
 from appliance.trainer.images.directory import canonical, class_indices, format_examples
 from appliance.trainer.images.label_query import LabelQuery
 
+_PATIENT_HEADERS = [
+    person + key
+    for person in ("patient", "subject", "participant", "person")
+    for key in ("id", "", "no", "nr", "nbr", "num", "number", "key")
+]
 _USUAL_HEADERS = {
     "file": ("file", "path", "filepath", "imagepath", "filename", "image", "imagename", "imageid", "isicid"),
     "class": ("class", "label"),
-    "group": ("group", "patientid", "patient", "subjectid", "lesionid"),
+    "group": (*_PATIENT_HEADERS, "mrn", "patid", "pid", "caseid", "lesionid", "group"),
 }
 """The headers that need no mapping, in lower case and without separators. An earlier header takes precedence."""
 _NUMBER = re.compile(r"-?\d+\.?\d*")
@@ -67,6 +72,8 @@ class LabelTable:
             self.group_column = self._headers[group_column]
             groups = [_code(cell) for cell in self._cells(group_column)]
             summary += f", patients in {self.group_column}"
+        elif query.group is None:
+            summary += ", no column of patients"
 
         rows = map(LabelRow, files, classes, groups)
         self.rows = [row for row in rows if row.file]
@@ -80,8 +87,9 @@ class LabelTable:
             return None
 
         is_mapped = site_name != name
+        is_chosen = name == self._query.group and name in self._headers
         candidates: Sequence[str] = [_fold(site_name)]
-        if not is_mapped:
+        if not is_mapped and not is_chosen:
             candidates = _USUAL_HEADERS.get(name, candidates)
 
         headers = [_fold(header) for header in self._headers]

@@ -13,6 +13,7 @@ _CONTAINER = re.compile(r"(?i)images?|imgs?|masks?|labels|annotations?|segmentat
 _MASK_DIRECTORY = re.compile(r"(?i)/(masks?|segmentations?|ground[ _-]?truth)/")
 _MASK_SUFFIX = re.compile(r"(?i)[ _.-](mask|seg|segmentation|superpixels|gt)([ _-]?[0-9]+)?$")
 _MIN_PATIENT_DIRECTORIES = 5
+_MIN_PATIENTS = 10
 
 
 def find_objections(files: Sequence[str], classes: Sequence[str]) -> list[str]:
@@ -40,6 +41,27 @@ def _find_masks(files: Sequence[str]) -> list[str]:
         if is_beside_original or _MASK_DIRECTORY.search(file):
             masks.append(file)
     return masks
+
+
+def find_patient_pattern(files: Sequence[str]) -> str:
+    """Return an expression that finds a patient in every path, as in CheXpert; empty if there is none."""
+    matches = [match for match in map(_PATIENT.search, files) if match]
+    words = {match[1] for match in matches}
+    patients = {match[0] for match in matches}
+    if len(matches) < len(files) or len(words) != 1 or len(patients) < _MIN_PATIENTS:
+        return ""
+    return f"{words.pop()}[0-9]+"
+
+
+def describe_few_groups(groups: Sequence[str]) -> str:
+    """Return a warning if the images' groups are so few that they may be a trial's arms; otherwise an empty string."""
+    names = sorted(set(groups))
+    if not names or "" in names or len(names) >= _MIN_PATIENTS:
+        return ""
+    return (
+        f"only {len(names)} groups decide the split ({format_examples(names)}); unless they are patients, correct "
+        "task.options.group, or columns.group in node.toml"
+    )
 
 
 def describe_patients(files: Sequence[str]) -> str:

@@ -39,6 +39,8 @@ class Listing:
         errors: the messages about invalid rows, whose images are left out.
         objections: why the class directories seem to give wrong labels.
         missing: the table's names that match no file.
+        matched: the table's names that match a file.
+        unlisted: the images that the table does not name.
     """
 
     root: Path
@@ -48,6 +50,8 @@ class Listing:
     errors: list[str] = field(default_factory=list)
     objections: list[str] = field(default_factory=list)
     missing: set[str] = field(default_factory=set)
+    matched: set[str] = field(default_factory=set)
+    unlisted: list[str] = field(default_factory=list)
 
     def require_valid(self) -> None:
         """Raise DataError if the table has invalid rows."""
@@ -82,8 +86,18 @@ def list_dataset(data: Data, query: LabelQuery) -> list[Listing]:
         training, validation = listings
         training.missing &= validation.missing
         validation.missing.clear()
+        validation.reject(
+            sorted(training.matched & validation.matched),
+            "names in the table of labels also fit training images; give this directory its own table "
+            "(held_out_labels in node.toml)",
+        )
+    if data.held_out == data.path and data.held_out_labels:  # two tables divide one directory
+        training, validation = listings
+        training.unlisted = sorted(set(training.unlisted) & set(validation.unlisted))
+        validation.unlisted.clear()
 
     for listing in listings:
+        listing.warn(listing.unlisted, "images are not in the table of labels, and are left out")
         listing.warn(sorted(listing.missing), "images in the table of labels have no file, and are left out")
     return listings
 
@@ -109,8 +123,7 @@ def _list_table(root: Path, path: Path, data: Data, query: LabelQuery) -> Listin
         examples = format_examples(sorted(listing.missing)) or "it has no rows"
         raise DataError(f"{path} names no file in {root} ({examples}); check the directory, and the column file")
 
-    unlisted = [file for file in files if file not in rows_by_file and has_image_suffix(file)]
-    listing.warn(unlisted, "images are not in the table of labels, and are left out")
+    listing.unlisted = [file for file in files if file not in rows_by_file and has_image_suffix(file)]
     _add_images(listing, rows_by_file)
     return listing
 
@@ -130,11 +143,16 @@ def _match_files(listing: Listing, rows: Sequence["LabelRow"], index: FileIndex)
             listing.missing.add(row.file)
         elif len(files) == 1 or _are_copies(listing.root, files):
             rows_by_file[files[0]].append(row)
+            listing.matched.add(row.file)
         else:
             ambiguous.append(" or ".join(files[:2]))
 
     listing.reject(outside, "paths in the table of labels lead out of this directory; make them relative to it")
     listing.reject(ambiguous, "names in the table of labels fit different files; give their relative paths")
+    if len(index.assumed_roots) > 1:
+        listing.reject(
+            sorted(index.assumed_roots), "directories in the table of labels fit this one; keep only its own rows"
+        )
     return rows_by_file
 
 
