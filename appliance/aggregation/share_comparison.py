@@ -74,17 +74,15 @@ def compare_values(column: str, values: Sequence[str], own: Sequence[float], oth
         if share.differs_by(_SWAP_GAP):
             differing.append((value, share))
 
+    # All rows have one of several values in a column of hospitals or countries.
+    if len(values) > 2 and max(own) == rows:
+        return
+
+    differing.sort(key=lambda pair: pair[1].own < pair[1].other)  # prefer to name a value that is frequent here
     for (value, share), (_, counterpart) in itertools.product(differing, repeat=2):
-        if share.own < share.other or _identifies_site(share, value_count=len(values)):
-            continue
         if share.differs_by(_LARGE_GAP) or _are_swapped(share, counterpart):
             yield f"{column} is {value} {share.describe()}"
             return
-
-
-def _identifies_site(share: Share, value_count: int) -> bool:
-    """Return whether all rows of this site have one of several values, as in a column of hospitals or countries."""
-    return value_count > 2 and share.own == 1
 
 
 def _are_swapped(first: Share, second: Share) -> bool:

@@ -5,7 +5,7 @@ type follows from its use.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -20,8 +20,13 @@ CohortOptions = Options
 """The options of ``statistics`` without analyses: conditions, derived columns, and the columns that they read."""
 
 
-def parse_cohort(where: Mapping[str, Any], derived: Mapping[str, Any], model: Schema) -> CohortOptions:
-    """Validate the two keys, and leave out the derived columns that nothing uses. Raises OperatorError."""
+def parse_cohort(
+    where: Mapping[str, Any], derived: Mapping[str, Any], model: Schema, expected: Collection[str]
+) -> CohortOptions:
+    """Validate the two keys, and leave out the derived columns that nothing uses. Raises OperatorError.
+
+    ``expected`` has the columns with a unit or a range, which makes them numbers.
+    """
     used = {model.label, *model.numbers, *model.categories, *where}
     definitions = {name: parse_derived(name, entry) for name, entry in sorted(derived.items())}
     definitions = {name: definition for name, definition in definitions.items() if name in used}
@@ -39,7 +44,7 @@ def parse_cohort(where: Mapping[str, Any], derived: Mapping[str, Any], model: Sc
     for column, condition in parse_where(where, prefix="").items():
         if column in derived:
             continue
-        if isinstance(condition, Range) or column in numbers:
+        if isinstance(condition, Range) or column in numbers or column in expected:
             numbers.add(column)
         else:
             categories[column] += condition

@@ -6,14 +6,14 @@ aim it at one patient.
 
 import contextlib
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from appliance.analysis.interface import MISSING, Category
 from appliance.analysis.statistics.columns import Columns, read_all_rows
-from appliance.analysis.statistics.conditions import format_value, to_number
+from appliance.analysis.statistics.conditions import Range, format_value, to_number
 from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -25,6 +25,8 @@ from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.tabular.analysis_rows import ExactView
 from appliance.trainer.tabular.private_table import PrivateTable
+
+_MAX_MISSING_SHARE = 0.25
 
 
 class _SourceRows:
@@ -82,20 +84,43 @@ def apply_cohort(table: Table, options: Options, *, needs_label: bool) -> None:
     numeric_lists = [column for column in _possible_numbers(options) if rows.holds_numbers(column)]
     cohort = with_numbers(cohort, numeric_lists)
     columns = read_all_rows(rows, cohort)
-    if isinstance(source, ExactView):
-        _validate_bounds(source, columns, cohort)
+    for problem in _bound_problems(source, columns, cohort):
+        if isinstance(source, ExactView):
+            raise OperatorError(problem)
+        table.file.warnings.append(problem)  # with differential privacy, one row must not decide whether a site fails
 
-    # New rows have no outcome yet, so they can't fail a condition on it.
-    absent = {column for column in dispensable if not source.has_column(column)}
-    where = {name: condition for name, condition in cohort.where.items() if absent.isdisjoint(cohort.sources(name))}
-    table.in_cohort = columns.matches(where)
+    for name, condition in cohort.where.items():
+        matches = columns.matches({name: condition})
+        outcomes = dispensable.intersection(cohort.sources(name))
+        for column in outcomes:  # new rows have no outcome yet, so they can't fail a condition on it
+            matches |= _lacks_value(source, columns, column)
+        table.in_cohort &= matches
+        if isinstance(condition, Range) and not outcomes:
+            table.file.warnings += _missing_warnings(columns, name)
 
     known_warnings = table.warnings
     table.file.warnings += [text for text in source.warnings if text not in known_warnings]
     for column in cohort.declared_categories:
         table.file.warnings += _value_warnings(source, column, cohort, table.in_cohort)
     for name in cohort.derived:
-        _add_column(table, name, columns, has_condition=name in where)
+        _add_column(table, name, columns, has_condition=name in cohort.where)
+
+
+def _lacks_value(source: Table, columns: Columns, column: str) -> NDArray[np.bool_]:
+    """Return a mask of the missing values. Unlike in ``columns``, an unlisted value of a category is not missing."""
+    if column in columns.options.numbers:
+        return ~columns.has_values([column])
+
+    listed = [format_value(value) for value in columns.options.categories[column]]
+    values, indices = source.categorical_column(column, listed)
+    return np.array([is_missing(value) for value in values], np.bool_)[indices]
+
+
+def _missing_warnings(columns: Columns, name: str) -> Iterator[str]:
+    """Warn if many rows fail a condition for lack of a value. The comparison of shares sees only the cohort."""
+    missing = np.count_nonzero(~columns.has_values([name]))
+    if missing > _MAX_MISSING_SHARE * len(columns):
+        yield f"{escape_unprintable(name)} is missing in {missing} of {len(columns)} rows, which are not in the cohort"
 
 
 def _label_only_columns(options: Options) -> set[str]:
@@ -120,15 +145,15 @@ def _possible_numbers(options: Options) -> list[str]:
     return columns
 
 
-def _validate_bounds(source: ExactView, columns: Columns, cohort: CohortOptions) -> None:
-    """Raise OperatorError if the study compares dates with a year, or numbers with a date."""
+def _bound_problems(source: ExactView | PrivateTable, columns: Columns, cohort: CohortOptions) -> Iterator[str]:
+    """Yield a message if the study compares dates with a year, or numbers with a date."""
     for column, bound in cohort.bounds():
         subject = f"{source.file.path}: {escape_unprintable(column)}"
         if column in source.dates:
             if not isinstance(bound, str) and looks_like_date(bound):
-                raise OperatorError(f'{subject} holds dates; instead of {bound}, write a date such as "2021-01-01"')
+                yield f'{subject} holds dates; instead of {bound}, write a date such as "2021-01-01"'
         elif isinstance(bound, str) and columns.has_values([column]).any():
-            raise OperatorError(
+            yield (
                 f"{subject} holds numbers, but the study compares it with a date. If they are dates, set date_format "
                 "in node.toml, under this data"
             )

@@ -25,6 +25,20 @@ class SmallCohortError(OperatorError):
     """A site has too few rows for a study. The message does not tell few rows from none."""
 
 
+def count_people(rows: Mask, groups: NDArray[np.int64] | None) -> int:
+    """Return the number of distinct groups among some rows; without groups, the number of rows."""
+    if groups is None:
+        return int(rows.sum())
+    return len(np.unique(groups[rows]))
+
+
+def selects_rows(options: Options) -> bool:
+    """Return whether the study decides which rows it uses, or which rows have a label."""
+    expectations = options.expect or {}
+    has_label_range = options.label in expectations and expectations[options.label].has_range
+    return bool(options.where) or has_label_range or options.label in options.cohort.derived
+
+
 def require_minimum_counts(
     table: Table, options: Options, usable: Mask, groups: NDArray[np.int64] | None = None
 ) -> None:
@@ -32,27 +46,23 @@ def require_minimum_counts(
 
     ``groups`` has each row's group of the split, such as its patient; None if the groups are unknown.
     """
-    has_derived_label = options.label in options.cohort.derived
-    if not options.where and not has_derived_label:
+    if not selects_rows(options):
         return
 
     selected = usable & table.in_cohort
-    counts = {"with a label": int(selected.sum())}
-    if groups is not None:
-        counts["that differ in split.group"] = len(np.unique(groups[selected]))
+    subsets = {"with a label": selected}
     if options.classes:
         values, indices = table.categorical_column(options.label, options.classes)
         for name, key in zip(options.classes, listed_keys(options.classes), strict=True):
             has_class = np.array([value == key for value in values])[indices]
-            # A site may lack a class altogether, which no study can bring about unless it derives the label.
-            if has_class.any() or has_derived_label:
-                counts[f"of the class {escape_unprintable(name)}"] = int(np.sum(has_class & selected))
+            subsets[f"of the class {escape_unprintable(name)}"] = has_class & selected
 
-    for rows, count in counts.items():
-        if count < MIN_ROWS:
+    noun = "rows" if groups is None else "groups (split.group)"
+    for description, rows in subsets.items():
+        if count_people(rows, groups) < MIN_ROWS:
             raise SmallCohortError(
-                f"{table.file.path}: the cohort has fewer than {MIN_ROWS} rows {rows}, so this site can't take part. "
-                "Refuse the study, or start one with a wider task.options.where or wider classes"
+                f"{table.file.path}: the cohort has fewer than {MIN_ROWS} {noun} {description}, so this site can't "
+                "take part. Refuse the study, or start one with a wider cohort or fewer classes"
             )
 
 
@@ -78,7 +88,9 @@ def outside_warning(table: Table, options: Options) -> str:
     return f"{outside} of {table.num_rows} rows are outside the cohort that trained the model ({conditions})"
 
 
-def merge_small_groups(features: NDArray[np.float32], options: Options) -> tuple[NDArray[np.float32], list[str]]:
+def merge_small_groups(
+    features: NDArray[np.float32], options: Options, groups: NDArray[np.int64] | None
+) -> tuple[NDArray[np.float32], list[str]]:
     """Return the features with each small group of a derived column merged into the nearest group, and warnings.
 
     Narrow cuts would otherwise give one row an input of its own. Leaving the rows out would show in the row count.
@@ -93,7 +105,7 @@ def merge_small_groups(features: NDArray[np.float32], options: Options) -> tuple
             continue
 
         codes = features[:, index]  # a view; 0 is a missing value
-        counts = {code: int(np.sum(codes == code)) for code in range(1, len(listed) + 1)}
+        counts = {code: count_people(codes == code, groups) for code in range(1, len(listed) + 1)}
         large = np.array([code for code, count in counts.items() if count >= MIN_ROWS])
         for code, count in counts.items():
             if not is_few(count):
@@ -101,6 +113,6 @@ def merge_small_groups(features: NDArray[np.float32], options: Options) -> tuple
             nearest = large[np.abs(large - code).argmin()] if len(large) else 0
             codes[codes == code] = nearest
             target = listed[nearest - 1] if nearest else "missing"
-            text = f"{name}: the group {listed[code - 1]} has fewer than {MIN_ROWS} rows, which count as {target}"
+            text = f"{name}: {listed[code - 1]} has fewer than {MIN_ROWS} rows or groups, and counts as {target}"
             warnings.append(warning_line(escape_unprintable(text)))
     return features, warnings

@@ -21,7 +21,7 @@ from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.evaluation.sample_identity import SampleKeys
 from appliance.trainer.evaluation.sample_keys import Keys, content_keys, earlier_copies, id_keys
 from appliance.trainer.tabular import holdout_split
-from appliance.trainer.tabular.cohort_limits import merge_small_groups, require_minimum_counts
+from appliance.trainer.tabular.cohort_limits import count_people, merge_small_groups, require_minimum_counts
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.narrow_ranges import clear_rare_features
 from appliance.trainer.tabular.schema_check import format_report
@@ -82,15 +82,6 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
     time_columns = [split.time] if split.time else []
     table = read_table(path, options, mapping, mode, identifiers=group_columns, times=time_columns)
 
-    if options.classes:
-        labels, keep = _class_labels(table, options)
-    else:
-        labels, keep = _regression_targets(table, options)
-    if not keep.any():
-        require_minimum_counts(table, options, keep)  # a derived label of no row must fail like one of a few rows
-        raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
-    features = feature_matrix(table, options)
-
     group_names: list[str] = []
     groups = None
     times = None
@@ -102,6 +93,15 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
     if split.time:
         times = table.time_column(split.time)
         split_columns.append((split.time, ~np.isnan(times)))
+
+    if options.classes:
+        labels, keep = _class_labels(table, options, groups)
+    else:
+        labels, keep = _regression_targets(table, options)
+    if not keep.any():
+        require_minimum_counts(table, options, keep, groups)  # no row must fail like a few rows
+        raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
+    features = feature_matrix(table, options)
 
     notes = format_report(table, options)
     notes += map(warning_line, lacking_column_warnings(table, split))
@@ -130,9 +130,10 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         labels = _clip(labels, options)
 
     features = features[rows]
+    used_groups = None if groups is None else groups[rows]
     inputs = features
     if mode is ReadMode.INFERRED:  # with differential privacy, no row may affect another
-        inputs, warnings = merge_small_groups(features, options)
+        inputs, warnings = merge_small_groups(features, options, used_groups)
         notes += warnings
 
     return Dataset(
@@ -142,7 +143,7 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         labels=labels,
         notes=notes,
         group_names=group_names,
-        groups=None if groups is None else groups[rows],
+        groups=used_groups,
         times=None if times is None else times[rows],
         start=start,
         identified=identify_rows(table, split, is_used=keep),
@@ -288,7 +289,7 @@ def _regression_targets(table: Table, options: Options) -> tuple[Labels, NDArray
     return targets, ~np.isnan(targets)
 
 
-def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bool_]]:
+def _class_labels(table: Table, options: Options, groups: NDArray[np.int64] | None) -> tuple[Labels, NDArray[np.bool_]]:
     """Return the class indices, and a mask of the rows that have a label."""
     values, indices = table.categorical_column(options.label, options.classes)
     classes = {name: class_index for class_index, name in enumerate(listed_keys(options.classes))}
@@ -305,7 +306,8 @@ def _class_labels(table: Table, options: Options) -> tuple[Labels, NDArray[np.bo
             f"{value_mapping_hint(options.label, value, options.classes)}"
         )
         count = int(is_unknown.sum())
-        if options.where and is_few(count):  # an error would tell other sites that the cohort has these rows
+        # An error would tell other sites that the cohort has these few people.
+        if options.where and is_few(count_people(is_unknown, groups)):
             table.file.warnings.append(f"{count} rows are left out. {message}")
         else:
             table.report_invalid(count=count, message=message, problem="unknown-class")

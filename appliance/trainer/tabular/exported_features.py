@@ -23,7 +23,7 @@ class _ExportMetadata(msgspec.Struct):
 def read_features(model: str | Path, table: str | Path, config: str | Path | None = None) -> Array:
     """Return a table's rows as the inputs of an exported model, float32 [rows, features]. Raises OperatorError.
 
-    The rows outside the study's cohort are included, with a ``UserWarning``.
+    The rows outside the study's cohort are included, with a ``UserWarning``. Invalid values cause one too.
 
     Args:
         model: the file from ``model export --format lightgbm``, ``onnx`` or ``torch``. Only its ``FILE.json`` is read.
@@ -49,6 +49,9 @@ def read_features(model: str | Path, table: str | Path, config: str | Path | Non
         mapping = ColumnMapping(data)
 
     rows = read_table(Path(table), options, mapping, needs_label=False)
+    if options.expect or options.derived:  # these keys turn values into missing values
+        for text in rows.warnings:
+            warnings.warn(text, stacklevel=2)
     if outside := outside_warning(rows, options):
         warnings.warn(f"{outside}; model predict marks them", stacklevel=2)
     return feature_matrix(rows, options)

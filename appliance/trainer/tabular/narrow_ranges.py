@@ -8,6 +8,7 @@ from appliance.analysis.statistics.suppression import is_few
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options
 from appliance.tables.report_lines import warning_line
+from appliance.trainer.tabular.cohort_limits import count_people
 
 
 def clear_rare_features(
@@ -27,15 +28,9 @@ def clear_rare_features(
         if ranged.isdisjoint(cohort.sources(name)):
             continue
 
-        count = _count(is_used & ~np.isnan(features[:, index]), groups)
-        if is_few(count) and count < _count(is_used, groups):
+        count = count_people(is_used & ~np.isnan(features[:, index]), groups)
+        if is_few(count) and count < count_people(is_used, groups):
             features[:, index] = np.nan
             text = f"{name} is read as missing: fewer than {MIN_ROWS} of the study's rows or groups have a valid value"
             warnings.append(warning_line(escape_unprintable(text)))
     return warnings
-
-
-def _count(mask: NDArray[np.bool_], groups: NDArray[np.int64] | None) -> int:
-    if groups is None:
-        return int(mask.sum())
-    return len(np.unique(groups[mask]))

@@ -105,6 +105,7 @@ def predict(
     else:
         suffixes = ["predicted", "low", "high"]
         columns, summary = _regression_columns(outputs)
+        lines += map(warning_line, _unit_warnings(table, settings))
 
     if settings.where:
         suffixes.append("in_cohort")
@@ -192,6 +193,15 @@ def _shift_warnings(rows: Tensor, settings: Options, model: bytes) -> Iterator[s
                 f"{escape_unprintable(name)} has a mean of {values.mean:.5g} here and {values.other_mean:.5g} in "
                 "training; check its unit, and whether dates were saved as numbers"
             )
+
+
+def _unit_warnings(table: Table, settings: Options) -> Iterator[str]:
+    """Yield a warning if the predictions have another unit than the target has in this site's files."""
+    for column in settings.cohort.sources(settings.label):
+        unit = table.mapping.expectation(column).unit
+        conversion = table.mapping.conversions(column).get(unit or "")
+        if conversion and (conversion.scale != 1 or conversion.offset):
+            yield escape_unprintable(f"the predictions use {column} in {unit}, but this site's files have another unit")
 
 
 def _unused_names(wanted: Iterable[str], existing: Iterable[str]) -> list[str]:

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.cohort_options import source_columns
 from appliance.config.tabular_options import Options
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text, is_blank, is_text
@@ -52,9 +51,9 @@ class PrivateTable(Table):
         """See ``Table``. With ``strict``, a single invalid row is an error."""
         self._options = options
         self._is_strict = strict
+        self.dates: set[str] = set()  # only for warnings, because it depends on all rows
         self._required = {*numeric_columns, *text_columns, *times} - {optional}
-        if options.optional:
-            self._required -= source_columns(options.cohort, options.optional)
+        self._required -= options.optional_sources
         super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
@@ -136,6 +135,8 @@ class PrivateTable(Table):
             return np.full(self.num_rows, np.nan)
 
         column = self._scan(name, index, self._columns[index])
+        if column.is_days:
+            self.dates.add(name)
         self._column_warnings[index] = column.warnings
         return self._in_study_unit(name, column, column.to_numpy(pa.float64()))
 

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,17 +12,24 @@ from numpy.typing import NDArray
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import Options, parse_options
+from appliance.config.tabular_options import Options, Split, parse_options
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
 from appliance.tables.read_mode import ReadMode
-from appliance.tables.report_lines import warning_line
+from appliance.tables.report_lines import WarningLine, warning_line, with_file
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.process.analysis_loader import load_rows
-from appliance.trainer.tabular.cohort_limits import SmallCohortError, cohort_report, require_minimum_counts
-from appliance.trainer.tabular.feature_encoder import read_table
+from appliance.trainer.tabular.cohort_limits import (
+    SmallCohortError,
+    cohort_report,
+    merge_small_groups,
+    require_minimum_counts,
+)
+from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
+from appliance.trainer.tabular.narrow_ranges import clear_rare_features
+from appliance.trainer.tabular.split_columns import uses_fallback
 
 _MAX_EXAMPLES = 3
 _MAX_LINES = 20
@@ -218,18 +226,42 @@ def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMod
         if task_type(task).declares_totals:
             return load_rows(task, data).report
         options = parse_options(task.options)
-        table = read_table(data.path, options, ColumnMapping(data), mode)
-        return _review_lines(table, options)
+        mapping = ColumnMapping(data)
+        if not (options.where or options.derived or options.expect):
+            return format_report(read_table(data.path, options, mapping, mode), options)
+
+        lines = _review_cohort(data.path, options, mapping, mode)
+        if data.held_out is not None:
+            validation_lines = _review_cohort(data.held_out, options, mapping, mode)
+            lines += [with_file(line, data.held_out) for line in validation_lines if isinstance(line, WarningLine)]
     except OperatorError as error:
         return [str(error)]
+    return lines
 
 
-def _review_lines(table: Table, options: Options) -> list[str]:
+def _review_cohort(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode) -> list[str]:
+    """Return ``format_report`` for one file, with the effects of the minimum counts."""
+    split = options.split or Split()
+    table = read_table(path, options, mapping, mode, identifiers=[split.group] if split.group else [])
+    if mode is not ReadMode.INFERRED:
+        return format_report(table, options)
+
+    is_used = _labelled_mask(table, options) & table.in_cohort
+    groups = None
+    if split.group and not uses_fallback(table, split):
+        names, groups = table.identifier_column(split.group)
+        is_used &= np.array([name != "" for name in names])[groups]
+
     try:
-        require_minimum_counts(table, options, _labelled_mask(table, options))
+        require_minimum_counts(table, options, is_used, groups)
     except SmallCohortError as error:
         return [*map(warning_line, table.warnings), warning_line(str(error))]
-    return format_report(table, options)
+
+    features = feature_matrix(table, options)
+    cleared = clear_rare_features(features, options, is_used, groups)
+    used_groups = None if groups is None else groups[is_used]
+    _, merged = merge_small_groups(features[is_used], options, used_groups)
+    return [*cleared, *merged, *format_report(table, options)]
 
 
 def _join_examples(texts: Iterable[str]) -> str:

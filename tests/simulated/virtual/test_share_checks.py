@@ -106,3 +106,8 @@ async def test_analysis_warns_in_the_status_of_the_faulty_site_until_a_later_one
             await wait_until_finished(cluster, name)
             assert [*warnings(cluster)] == warned
             write_site(tmp_path, 2)
+
+
+def test_value_that_is_far_rarer_here_is_found():
+    assert list(compare_values("stage", "abcde", [40, 240, 240, 240, 240], [800, 50, 50, 50, 50]))
+    assert not list(compare_values("country", "abcde", [0, 1000, 0, 0, 0], [800, 0, 50, 50, 50]))

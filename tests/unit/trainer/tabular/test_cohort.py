@@ -5,6 +5,7 @@ import json
 import numpy as np
 import pandas as pd
 import pytest
+from msgspec.structs import replace
 
 from appliance.aggregation.model_schema import find_schema_difference
 from appliance.analysis.statistics import option_parsing
@@ -166,7 +167,9 @@ def test_small_cohort_fails_like_an_empty_one(tmp_path):
 
 def test_each_class_needs_ten_rows(tmp_path):
     data = write(tmp_path, patients())
-    assert len(features(load(data, where={"x": {"to": 19}}, classes=["no", "yes", "elsewhere"]))) == 20
+    assert len(features(load(data, where={"x": {"to": 19}}))) == 20
+    with pytest.raises(SmallCohortError):
+        load(data, where=ELDERLY, classes=["no", "yes", "elsewhere"])
     with pytest.raises(SmallCohortError):
         load(data, where={"x": {"to": 18}})
 
@@ -279,3 +282,83 @@ def test_review_compares_the_cohorts_of_one_dataset():
     assert cohort_sections(whole, [whole]) == {}
     assert cohort_sections(elderly, [elderly]).keys() == {"cohort", "warning"}
     assert cohort_sections(whole, [whole, elderly])["same data"] == ["elderly: age from 65"]
+
+
+def review(data, **options):
+    return match_report(TaskSettings(name="tabular", options=OPTIONS | options), data)
+
+
+LAST_PATIENT = {"last": {"of": "patient", "cuts": [19], "names": ["no", "yes"]}}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        OPTIONS | {"where": {"patient": [3]}, "classes": ["a", "b"]},
+        OPTIONS | {"label": "last", "derived": LAST_PATIENT},
+        {"label": "x", "numbers": ["age"], "expect": {"x": {"to": 89}}},
+    ],
+)
+def test_minimum_counts_patients_in_training_and_in_the_review(tmp_path, options):
+    data = write(tmp_path, patients().assign(patient=ROWS // 10))
+    options = options | {"split": {"group": "patient"}}
+    with pytest.raises(SmallCohortError) as error:
+        tabular(data, options, tmp_path)
+    assert warned(match_report(TaskSettings(name="tabular", options=options), data), str(error.value))
+
+
+def test_derived_group_of_one_patient_is_merged(tmp_path):
+    data = write(tmp_path, patients().assign(patient=ROWS // 10))
+    options = {"derived": LAST_PATIENT, "categories": {"last": ["no", "yes"]}, "split": {"group": "patient"}}
+    assert set(features(load(data, **options))[:, 1]) == {1}
+    assert warned(review(data, **options), "last")
+
+
+def test_review_reads_the_validation_file(tmp_path):
+    validation = write(tmp_path, patients().assign(x=999), "parquet")
+    data = replace(write(tmp_path, patients()), held_out=validation.path)
+    assert warned(review(data, expect={"x": {"to": 300}}), "such as 999")
+
+
+def test_site_is_warned_of_many_rows_without_a_value_of_the_condition(tmp_path):
+    data = write(tmp_path, patients().assign(age=np.where(ROWS < 170, np.nan, 70)))
+    assert warned(review(data, where=ELDERLY), "170 of 200")
+
+
+@pytest.mark.parametrize(
+    ("column", "cut", "warns"), [("seen", 2021, True), ("x", "2021-01-01", True), ("seen", "2021-01-01", False)]
+)
+@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+def test_private_site_is_warned_of_a_cut_of_the_wrong_type(tmp_path, suffix, column, cut, warns):
+    derived = {"d": {"of": column, "cuts": [cut], "names": ["a", "b"]}}
+    task = load(write(tmp_path, patients(), suffix), ReadMode.PRIVATE, derived=derived, categories={"d": ["a", "b"]})
+    assert warned(task.notes, f": {column} holds") == warns
+
+
+def test_optional_derived_feature_leaves_other_features_required(tmp_path):
+    data = write(tmp_path, patients().drop(columns="age"))
+    assert len(features(load(data, numbers=["x", "decades"], derived=DERIVED, optional=["decades"]))) == 200
+    with pytest.raises(OperatorError, match="age"):
+        load(data, numbers=["age", "decades"], derived=DERIVED, optional=["decades"])
+
+
+def test_unit_applies_to_a_condition_and_does_not_bind_the_model(tmp_path):
+    data = replace(write(tmp_path, patients()), scale={"stage": {"mg": 10}})
+    options = {"where": {"stage": [10]}, "expect": {"stage": {"unit": "mg"}}}
+    assert features(load(data, **options))[:, 0].tolist() == ROWS[1::3].tolist()
+    assert not find_schema_difference(parse_options(OPTIONS | options).schema, parse_options(OPTIONS).schema)
+    with pytest.raises(OperatorError, match="spelling"):
+        load(data, where={"X": {"from": 100}}, expect={"x": {"to": 149}})
+
+
+def test_row_without_an_outcome_meets_a_condition_on_the_label(tmp_path):
+    data = write(tmp_path, patients().head(3).assign(y=["yes", None, "other"]))
+    run(data.path, tmp_path / "out.csv", OPTIONS | {"where": {"y": ["no", "yes"]}})
+    assert pd.read_csv(tmp_path / "out.csv").y_in_cohort.tolist() == [True, True, False]
+
+
+@pytest.mark.parametrize("scale", [1, 12])
+def test_prediction_in_another_unit_than_the_file_warns(tmp_path, scale):
+    data = replace(write(tmp_path, patients()), scale={"age": {"months": scale}})
+    options = {"label": "age", "numbers": ["x"], "expect": {"age": {"unit": "months"}}}
+    assert warned(run(data.path, tmp_path / "out.csv", options, data=data), "months") == (scale != 1)

@@ -96,7 +96,8 @@ def test_range_with_few_patients_of_a_cohort_or_few_groups_keeps_none(site, more
 
 def test_read_features_applies_the_range_to_each_of_a_few_rows(site, tmp_path):
     (tmp_path / "m.json").write_text(json.dumps({"task": {"name": "tabular", "options": training(KG).options}}))
-    np.testing.assert_array_equal(read_features(tmp_path / "m", site([70, 999]).path), [[70], [np.nan]])
+    with pytest.warns(UserWarning, match="999"):
+        np.testing.assert_array_equal(read_features(tmp_path / "m", site([70, 999]).path), [[70], [np.nan]])
 
 
 @pytest.mark.parametrize("make", [analysis, training])
