@@ -6,32 +6,47 @@ from collections.abc import Collection
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from numpy.typing import NDArray
 
 from appliance.tables.cell_hashes import MISSING_HASH, Hashes, cell_hashes, splitmix64, text_hash
 from appliance.tables.column_types import matches, readable_text
 from appliance.tables.date_parsing import looks_like_date
 from appliance.tables.equal_rows import Codes, are_equal_by_chance, combine_codes, count_distinct, encode_cells
+from appliance.tables.number_parsing import strip_and_nullify
 from appliance.tables.table import Table
 from appliance.tables.value_matching import normalize_value
 
-_ROW_NUMBER_NAME = re.compile(r"unnamed \d+|index level \d+|(row|line) ?(names?|number|num|no|nr|id|index)")
-_COUNTER_NAME = re.compile(r"|index|idx|row|line|obs|no|nr|seq|level 0|x|1")
+_ROW_NUMBER_NAME = re.compile(r"unnamed( \d+)+|index level \d+|row ?(names?|number|num|no|nr|id|index)")
+_COUNTER_NAME = re.compile(
+    r"|index|idx|row|rn|n|line|zeile|obs|seq|level 0|x( \d)?|1|(s|sr|sl|lfd|line)? ?(no|nr|number)"
+)
 """Names of row numbers that other columns have too."""
+_INDEX_NAMES = ("", "index", "idx", "level 0", "rn", "row")
+"""Names of row numbers that stay with their rows when a table is sorted."""
 _PERSON_NAME = re.compile(
-    r"patient|subject|person|participant|customer|client|member|mrn|\b(p|pat|subj|user|account|employee) ?id"
+    r"patient|subject|person|participant|customer|client|member|mrn|pseudonym|seqn|ssn|nhs|borrower"
+    r"|\b(p|e|pt|pat|u?subj|cust|user|account|employee) ?id"
 )
 _EXPORT = r"(export|extract|snapshot|dump|download|ingest|etl|load|refresh|sync|run|batch)(ed|ion)?"
-_TIME = r"(date|datum|time|timestamp|datetime|day|month|dt|ts|at|on)"
+_TIME = r"(date|datum|time|timestamp|datetime|day|month|dt|dttm|ts|at|on)"
 _EXPORT_DATE_NAME = re.compile(
     rf"(.* )?(?!(run|load|download) ?time$){_EXPORT} ?{_TIME}( utc)?|{_TIME} (of )?{_EXPORT}"
-    rf"|exported|snapshot( id)?|export id|as ?of( ?{_TIME})?"
+    rf"|snapshot( id)?|export id|as ?of( ?{_TIME})?|(.* )?(exported|extracted|generated|synced)( {_TIME})?"
 )
+_MEASUREMENT_NAME = re.compile(r".*(time|ed)")
+"""Names of export dates that durations and flags have too."""
 _EVENT_NAME = re.compile(r"visit|admi|birth|discharg|exam|encounter")
 _WHOLE_NUMBER = r"^\d{1,15}(\.0*)?$"
+_UNIX_TIME = re.compile(r"1\d{9,}(\.\d*)?")
 _COMPACT_DATE = re.compile(r"20\d\d[01]\d([0-3]\d)?")
 _MIN_ROWS = 10
 """Fewer rows, in a table or in a snapshot, show nothing about a column."""
 _MIN_ASCENDING_SHARE = 0.95
+_MIN_FILTERED_ROWS = 50
+"""In fewer rows, a measurement may have no ties, and so look like row numbers with gaps."""
+_MAX_STEP = 2
+_MAX_SORTED_STEP = 20
+_MAX_STEPS_BEFORE_FIRST = 10
 _MAX_CHANGED_SHARE = 0.25
 """The share of rows that may differ between the snapshots of one table."""
 
@@ -72,12 +87,6 @@ def identifying_columns(table: Table) -> list[str]:
     return [table.mapping.name_in_study(name) for name in identifying]
 
 
-def is_export_name(name: str) -> bool:
-    """Return whether a header alone shows a row number or an export date."""
-    words = _words(name)
-    return bool(_ROW_NUMBER_NAME.fullmatch(words) or _EXPORT_DATE_NAME.fullmatch(words))
-
-
 def is_row_number(table: Table, name: str) -> bool:
     """Return whether the file's column ``name`` numbers the rows."""
     ((_, column),) = table.raw_columns([name])
@@ -86,10 +95,9 @@ def is_row_number(table: Table, name: str) -> bool:
 
 def is_export_date(table: Table, name: str) -> bool:
     """Return whether the file's column ``name`` says when a row was exported."""
-    if _EXPORT_DATE_NAME.fullmatch(_words(name)):
-        return True
-
     ((_, column),) = table.raw_columns([name])
+    if _is_named_export_date(name, column):
+        return True
     if not _may_date_snapshots(name, column):
         return False
     if not encode_cells(column).any():  # one date in all rows
@@ -105,10 +113,12 @@ def identifying_codes(table: Table) -> dict[str, Codes]:
     """
     codes: dict[str, Codes] = {}
     dates: dict[str, Codes] = {}
-    names = [name for name in table.names if table.has_header(name) and not is_export_name(name)]
+    names = [name for name in table.names if table.has_header(name)]
     hashes = np.zeros(table.num_rows, np.uint64)
     for name, column in table.raw_columns(names):
         if pa.types.is_nested(column.type):  # embeddings would take minutes to compare
+            continue
+        if _is_named_export_date(name, column):
             continue
         if _may_date_snapshots(name, column):
             dates[name] = encode_cells(column)
@@ -135,24 +145,52 @@ def _holds_row_numbers(name: str, column: pa.ChunkedArray) -> bool:
     if _PERSON_NAME.search(words) or len(column) < _MIN_ROWS:
         return False
 
-    for cells in (column[:_MIN_ROWS], column):  # the first rows rule out most columns
-        text = pc.utf8_trim_whitespace(readable_text(cells))
+    for cells in (column[: 2 * _MIN_ROWS], column):  # the first rows rule out most columns
+        text = strip_and_nullify(readable_text(cells)).drop_null()
+        text = pc.utf8_ltrim(text, "Row")  # KNIME writes Row0
         if not matches(text, _WHOLE_NUMBER).all() or len(pc.unique(text)) < _MIN_ROWS:
             return False
 
     numbers = text.cast(pa.float64()).to_numpy()
-    is_ascending = np.mean(np.diff(numbers) > 0) >= _MIN_ASCENDING_SHARE
+    is_ascending = bool(np.mean(np.diff(numbers) > 0) >= _MIN_ASCENDING_SHARE)
     if is_ascending and _COUNTER_NAME.fullmatch(words):
         return True
-    is_consecutive = (np.diff(np.sort(numbers)) == 1).all()
-    return bool(is_consecutive and numbers.min() <= 1)
+
+    ordered = np.sort(numbers)
+    if not np.diff(ordered).all():
+        return False
+    return words in _INDEX_NAMES or _counts_from_one(ordered, is_ascending=is_ascending)
+
+
+def _counts_from_one(ordered: NDArray[np.float64], *, is_ascending: bool) -> bool:
+    """Return whether distinct integers are 1, 2, 3 and so on, or what a filter has left of them."""
+    step = np.diff(ordered).mean()
+    if len(ordered) < _MIN_FILTERED_ROWS:
+        return bool(step == 1 and ordered[0] <= 1)
+
+    max_step = _MAX_SORTED_STEP if is_ascending else _MAX_STEP
+    return bool(step <= max_step and ordered[0] <= _MAX_STEPS_BEFORE_FIRST * step)
+
+
+def _is_named_export_date(name: str, column: pa.ChunkedArray) -> bool:
+    words = _words(name)
+    if not _EXPORT_DATE_NAME.fullmatch(words):
+        return False
+    if not _MEASUREMENT_NAME.fullmatch(words):
+        return True
+
+    cells = strip_and_nullify(readable_text(column)).drop_null()
+    return any(_is_date(cell) or _UNIX_TIME.fullmatch(cell) for cell in cells[:_MIN_ROWS].to_pylist())
+
+
+def _is_date(cell: str) -> bool:
+    return bool(looks_like_date(cell) or _COMPACT_DATE.fullmatch(cell))
 
 
 def _may_date_snapshots(name: str, column: pa.ChunkedArray) -> bool:
     """Return whether a column has dates, with many rows for each."""
     first = readable_text(column[:1])[0].as_py() or ""
-    is_date = looks_like_date(first) or _COMPACT_DATE.fullmatch(first)
-    if not is_date or _EVENT_NAME.search(_words(name)):
+    if not _is_date(first) or _EVENT_NAME.search(_words(name)):
         return False
     return bool(np.bincount(encode_cells(column)).min() >= _MIN_ROWS)
 

@@ -28,7 +28,10 @@ _GENERIC_NAMES = ("id", "uuid", "guid")
 _ATTRIBUTE_NAME = re.compile(
     r"(.* )?(year|yr|month|week|day|date|time|period|age|zip|zipcode|postcode|postal|plz|phone|income|salary|price)s?"
     r"( .*)?"
+    r"|(.* )?(doctor|physician|provider|surgeon|hospital|clinic|ward|site|product|drug|diagnosis|type) (id|key|code)"
 )
+_SECONDARY_NAME = re.compile(r"(.* )?(user|account|employee).*|(?!patient|customer).*(uuid|guid|iban)")
+"""Beside a patient's or a customer's key, these name the staff, or one of a person's accounts or records."""
 _TEXT_KEY = re.compile(r"[a-z]+[_-]?\d[\w-]*|[\da-f-]{16,}")
 
 _Ranks = Callable[[str], NDArray[np.int64]]
@@ -61,9 +64,11 @@ def is_named_as_id(column: Column) -> bool:
     return _ID_NAME.fullmatch(name_words(column.name)) is not None
 
 
-def _preference(column: Column) -> tuple[bool, bool, int]:
+def _preference(column: Column) -> tuple[bool, bool, bool, int, str]:
     """Rank a patient's key above a visit's, which never repeats, and above a ward's, which has fewer values."""
-    return repeats(column), is_named_as_id(column), column.distinct
+    words = name_words(column.name)
+    is_primary = not _SECONDARY_NAME.fullmatch(words)
+    return is_primary, repeats(column), is_named_as_id(column), column.distinct, words
 
 
 def _names_person(column: Column) -> bool:
@@ -75,10 +80,10 @@ def _names_person(column: Column) -> bool:
 def _is_record_key(table: Table, column: Column) -> bool:
     """Return whether an identifier outlasts an export. Integers without a telling name may be row numbers."""
     words = name_words(column.name)
-    if is_named_as_id(column) or is_person_key(column.name):
-        return True
     if _ATTRIBUTE_NAME.fullmatch(words):
         return False
+    if is_named_as_id(column) or is_person_key(column.name):
+        return True
     if _RECORD_NAME.fullmatch(words) and not repeats(column):
         return True
     return _has_text_keys(table, column)

@@ -1,15 +1,18 @@
 """Chooses a generated study's ``split``. It depends on the tables, and never on the features, label or model."""
 
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind
+import numpy as np
+
+from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, name_words
 from appliance.cli.scaffold.feature_choice import find_column
 from appliance.cli.scaffold.group_column import MANY_KEYS, find_group, is_named_as_id, repeats
 from appliance.cli.scaffold.study_text import Target, comment, pair
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
-from appliance.tables.copies import count_copies
+from appliance.tables.copies import copy_warnings, count_copies
 from appliance.tables.row_identity import identifying_columns
 from appliance.tables.table import Table
 from appliance.tables.value_matching import normalize_value
@@ -18,12 +21,18 @@ _MAX_NAME_BYTES = 2048
 """The part of a study's size that ``split.columns`` may take."""
 _MIN_GROUPED_SHARE = 0.95
 _FEW_GROUPS = 20
+_MAX_EXPORT_DAYS = 31
+"""Dates on so few days may say when the parts of a table were exported, whatever their name."""
+_METADATA_NAME = re.compile(
+    r"(.* )?(updated?|modified|changed)( (at|on|by|date|time|ts|dt|dttm))?"
+    r"|(.* )?(load|run|batch|etl|job|extract) id|(source |input )?file ?(name)?"
+)
 _UPGRADE = "upgrade all nodes, run p2pfl-node member finalize, and repeat this"
 _NOTES = {
     "group": "rows with one value stay on one side",
     "time": "the latest rows validate",
     "fallback": "a site's table may lack the group",
-    "columns": "Their cells decide a row's side. They need not be features.",
+    "columns": "Their cells identify a row. They need not be features.",
     "copies": 'whether equal rows share a side: "together" or "separate"',
 }
 
@@ -88,17 +97,20 @@ def draft_split(
         time = find_column(table, columns, choices.time, option="--time", label=label)
         _validate_time(tables, time)
         keys["time"] = time.name
+        # With columns, rows without a label count for the start of the validation period too.
+        if target.has_protocol_4 and (names := _deciding_columns(tables, columns)):
+            keys["columns"] = [*names]
     elif group is None or group.is_optional:
         if not target.has_protocol_4:
             warnings.append(f"before protocol 4, other features give other validation rows. To avoid that, {_UPGRADE}.")
         elif names := _deciding_columns(tables, columns):
             # The largest table shows best whether different people have equal rows.
             largest = max(tables, key=lambda each: each.num_rows)
-            copies = count_copies(largest, names)
             keys["columns"] = [*names]
-            keys["copies"] = copies.rule
-            warnings += copies.warnings
+            keys["copies"] = count_copies(largest, names).rule
 
+    for each in tables:
+        warnings += copy_warnings(each)
     return SplitDraft(keys=keys, description=_describe(keys), warnings=warnings)
 
 
@@ -197,7 +209,12 @@ def _deciding_columns(tables: Sequence[Table], columns: Sequence[Column]) -> lis
         shared = [column for column in shared if _file_name(table, column.name)]
     identifying = {normalize_value(name) for name in identifying_columns(tables[0])}
     shared = [column for column in shared if normalize_value(column.name) in identifying]
-    candidates = [column for column in shared if column.kind in FEATURE_KINDS] or shared
+
+    # One mistyped cell makes a column unreadable, which must not change the split.
+    candidates = [column for column in shared if column.kind in {*FEATURE_KINDS, Kind.UNREADABLE}] or shared
+    lasting = [column for column in candidates if not _may_describe_export(tables[column.table], column)]
+    if len(lasting) > 1:  # the label alone can't decide
+        candidates = lasting
 
     # Of a wide table, the columns with most values tell its rows apart best.
     fitting = set()
@@ -208,6 +225,17 @@ def _deciding_columns(tables: Sequence[Table], columns: Sequence[Column]) -> lis
         if size > _MAX_NAME_BYTES:
             break
     return [column.name for column in candidates if column.name in fitting]
+
+
+def _may_describe_export(table: Table, column: Column) -> bool:
+    """Return whether the next export may have other cells in a column for the same rows."""
+    if _METADATA_NAME.fullmatch(name_words(column.name)):
+        return True
+    if column.kind != Kind.DATE:
+        return False
+
+    days = table.summary(table.column_name_in_file(column.name)).values
+    return len(np.unique(np.floor(days))) <= _MAX_EXPORT_DAYS
 
 
 def _describe(keys: dict[str, Value]) -> str:

@@ -18,6 +18,7 @@ from appliance.cli.jobs.runner import run_job
 from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.draft_job import DraftJob
+from appliance.cli.scaffold.earlier_splits import split_warnings
 from appliance.cli.scaffold.from_bundle import write_copy
 from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study
 from appliance.cli.scaffold.site_choice import choose_sites
@@ -393,6 +394,8 @@ def _review_and_write(
     _require_no_other_code(draft.code)
 
     setup_warnings = _setup_warnings(study, site.config, site.file)
+    if is_given("label"):
+        setup_warnings += split_warnings(study, out)
     _print_report(draft, [*draft.warnings, *setup_warnings])
     origin, remedy = _describe_copied_values(study, has_images=has_images, has_other_data=has_other_data)
     _confirm_copy(out, draft.copied, origin, remedy, is_interactive=is_interactive)

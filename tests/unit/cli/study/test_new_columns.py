@@ -2,6 +2,7 @@
 
 import random
 from pathlib import Path
+from unittest.mock import ANY
 
 import pandas as pd
 import pytest
@@ -53,6 +54,11 @@ def test_studies_of_one_table_validate_on_the_same_rows(key, variant):
         ({"encounter_id": VISITS, "patient_nbr": PERSONS}, "patient_nbr"),
         ({"patient_id": range(1, ROWS + 1)}, "patient_id"),
         ({"id": VISITS}, "id"),
+        ({"user_id": PERSONS, "patient_id": VISITS}, "patient_id"),
+        ({"user_id": PERSONS, "event_uuid": VISITS}, "user_id"),
+        ({"patient_uid": PERSONS}, "patient_uid"),
+        ({"doctor_id": PERSONS}, None),
+        ({"main_dx": [f"I{person}" for person in VISITS]}, None),
         ({"id": PERSONS}, "id"),
         ({"id": VISITS, "zper": [125_000 + 7 * person for person in PERSONS], "age": PERSON_AGES}, "zper"),
         ({"who": [f"P{person}" for person in PERSONS], "age": PERSON_AGES}, "who"),
@@ -78,6 +84,13 @@ def test_only_an_identifier_becomes_the_group(columns, group):
         ("ID", random.Random(0).sample(range(ROWS), ROWS)),
         ("Unnamed: 0", VISITS),
         ("row_id", VISITS),
+        ("Unnamed: 0.1", VISITS),
+        ("index", VISITS),
+        ("id", [*range(1, 50), *range(51, ROWS + 2)]),
+        ("position", sorted(random.Random(0).sample(range(6 * ROWS), ROWS))),
+        ("Sr No", [*range(2, ROWS + 1), ""]),
+        ("key", [f"Row{row}" for row in range(ROWS)]),
+        ("_fivetran_synced", DAYS),
         ("rownames", VISITS),
         ("index", [*range(100), *range(100)]),
         ("", range(ROWS)),
@@ -94,6 +107,62 @@ def test_row_number_or_export_date_is_not_used(name, values):
     assert features(options) == {"x"}
 
 
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("written", [f"2024-05-31 02:00:{person:02}" for person in PERSONS]),
+        ("cut", ["2024-05-30", "2024-05-31"] * 100),
+        ("last_updated", DAYS),
+        ("load_id", [771, 772] * 100),
+    ],
+)
+def test_column_that_may_describe_the_export_does_not_decide(name, values):
+    write_table({name: values})
+    options, _ = new()
+
+    assert options["split"]["columns"] == ["x", "y"]
+
+
+def test_name_alone_does_not_remove_a_feature():
+    columns = {"extraction_time": AGES, "exported": [0, 0, 1, 1] * 50, "line_number": [1, 2, 3, 1] * 50}
+    write_table(columns)
+    options, _ = new()
+
+    assert features(options) == {"x", *columns}
+
+
+def test_next_export_keeps_the_split_or_names_the_earlier_study():
+    write_table({"age": AGES})
+    first, _ = new()
+    Path("s.toml").rename("earlier.toml")
+    Path("other.toml").write_bytes(b"\xff")
+
+    write_table({"age": ["see note", *AGES[1:]]})
+    second, output = new()
+    assert second["split"] == first["split"]
+    assert "earlier.toml" not in output
+
+    Path("s.toml").unlink()
+    write_table({"age": AGES, "job": JOBS})
+    _, output = new()
+    assert "earlier.toml" in output
+
+
+def test_time_split_does_not_depend_on_the_missing_labels():
+    write_table({"day": sorted(DAYS), "age": [*[""] * 100, *AGES[100:]]})
+    first, _ = new("--time", "day")
+    second, _ = new("--force", "--time", "day", "--label", "age")
+
+    assert validation_rows(first) == validation_rows(second)
+
+
+def test_copies_are_counted_beside_a_group():
+    write_table({"patient": PERSONS, "x": PERSON_AGES})
+    _, output = new()
+
+    assert "100 of 200" in output
+
+
 def test_index_of_a_filtered_frame_is_not_used():
     write_table({})
     pd.read_csv("t.csv").query("x > 0.5").to_parquet("t.parquet")
@@ -107,6 +176,8 @@ def test_index_of_a_filtered_frame_is_not_used():
     [
         ("discharge_disposition_id", range(1, 26)),
         ("reason", [*range(390, 490), "250.01", "V57", "V45", "E888"]),
+        ("primary_diagnosis", [401.1, 250.01, 428]),
+        ("race_cd", [-9, 1, 2]),
         ("diag_1", [*range(390, 490), "250.01"]),
     ],
 )
@@ -127,7 +198,7 @@ def test_options_choose_the_features_their_types_and_the_split():
 
     assert options["numbers"] == ["x", "ward_id"]
     assert options["categories"] == {"stage": ["1", "2", "3"]}
-    assert options["split"] == {"group": "home", "time": "day"}
+    assert options["split"] == {"group": "home", "time": "day", "columns": ANY}
     assert validation_rows(options)
 
 
