@@ -13,7 +13,13 @@ from appliance.aggregation.model_schema import Schema
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.cohort_options import CohortOptions, derived_errors, describe_derived, parse_cohort
+from appliance.config.cohort_options import (
+    CohortOptions,
+    derived_errors,
+    describe_derived,
+    parse_cohort,
+    source_columns,
+)
 from appliance.protocol.expectations import Expectation, expectation_errors
 from appliance.protocol.settings import Section
 from appliance.protocol.tree_settings import TreeSettings
@@ -60,6 +66,16 @@ class Split(Section, frozen=True):
         if not self.columns or self.time:
             return False
         return not self.group or self.fallback is True
+
+    def deciding_settings(self) -> dict[str, object]:
+        """Return the settings that decide the sides, so that two spellings of one split are equal."""
+        settings: dict[str, object] = {"group": self.group or None, "time": self.time or None}
+        if self.start is not UNSET:
+            settings["start"] = self.start
+        if self.columns and self.may_use_columns:
+            settings["columns"] = sorted(column.casefold() for column in self.columns)
+            settings["copies"] = self.copies or None
+        return settings
 
     @property
     def start_time(self) -> float | None:
@@ -166,7 +182,16 @@ class Options(Section, frozen=True):
     @property
     def cohort(self) -> CohortOptions:
         """``where`` and the derived columns in use, with the columns that they read."""
-        return parse_cohort(self.where or {}, self.derived or {}, self.columns)
+        return parse_cohort(self.where or {}, self.derived or {}, self.columns, self.expect or ())
+
+    @property
+    def optional_sources(self) -> set[str]:
+        """The columns of a table that only optional features need."""
+        cohort = self.cohort
+        optional = set(self.optional or ())
+        required = {*self.numbers, *self.categories} - optional
+        required.update([self.label, *cohort.where])
+        return source_columns(cohort, optional) - source_columns(cohort, required)
 
     @property
     def schema(self) -> Schema:
@@ -174,11 +199,17 @@ class Options(Section, frozen=True):
         cohort = self.cohort
         names = [self.label, *self.numbers, *self.categories]
         derived = {name: describe_derived(cohort, name) for name in names if name in cohort.derived}
-        return msgspec.structs.replace(self.columns, derived=derived)
+
+        units = {}
+        expectations = self.expect or {}
+        for name in sorted(source_columns(cohort, names) & expectations.keys()):
+            if unit := expectations[name].unit:
+                units[name] = unit
+        return msgspec.structs.replace(self.columns, derived=derived, units=units)
 
     @property
     def columns(self) -> Schema:
-        """The label and the features, without the definitions of derived columns."""
+        """The label and the features, without units and the definitions of derived columns."""
         categories: dict[str, tuple[str, ...] | int] = {}
         for name, encoding in self.categories.items():
             categories[name] = encoding if isinstance(encoding, int) else tuple(encoding)
@@ -188,15 +219,12 @@ class Options(Section, frozen=True):
         if has_lists and self.unlisted_buckets:
             unlisted = self.unlisted_buckets
 
-        expectations = self.expect or {}
-        units = {name: expected.unit for name, expected in sorted(expectations.items()) if expected.unit}
         return Schema(
             label=self.label,
             numbers=self.numbers,
             categories=categories,
             classes=tuple(self.classes),
             unlisted_buckets=unlisted,
-            units=units,
         )
 
     @property
@@ -298,6 +326,14 @@ def _validate_expectations(options: Options) -> None:
 
     if problem := next(expectation_errors(options.expect or {}, numbers), ""):
         raise OperatorError(f"task.options.{problem}")
+
+    # The reader ignores case, so another spelling would read the same column without its unit and range.
+    expected = {normalize_value(name): name for name in options.expect or ()}
+    for name in sorted({*numbers, *options.cohort.declared_categories}):
+        spelling = expected.get(normalize_value(name), name)
+        if spelling != name:
+            message = f"task.options.expect.{spelling}: the study also writes this column as {name}; use one spelling"
+            raise OperatorError(escape_unprintable(message))
 
 
 def _validate_cohort(options: Options) -> None:
