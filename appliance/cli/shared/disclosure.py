@@ -120,6 +120,8 @@ def remaining_risks(study: Study) -> Iterator[str]:
 
     if study.privacy.epsilon is None and not study.is_evaluation_only:
         yield "if this site's data changes, all members are told, and comparing rounds can reveal the changed rows"
+        yield "a false report of changed data can prevent automatic rollbacks"
+        yield "if no other site validates, the pooled metrics are this site's"
 
     if study.privacy.exchange != "sum" or study.is_evaluation_only:
         return

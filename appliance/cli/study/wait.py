@@ -1,6 +1,7 @@
 """``p2pfl-node study wait`` and ``study start --wait``: waits for a node to be ready, and for a study to finish."""
 
 import contextlib
+import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -259,11 +260,16 @@ def _print_outcome(view: StudyView) -> None:
         samples = f"on {view.best.metrics.samples:,} validation rows"
         summary = f"best model: version {view.best.version}, {format_study_metric(view)} {samples}"
         click.echo(escape_unprintable(summary))
+    elif view.model is not None and view.data.validation_changes:
+        click.echo(f"latest model: version {view.model.version}")  # a note says why none is the best
     elif view.model is not None:
         click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")
 
     for note in view.notes:
-        click.echo(escape_unprintable(note), err=True)
+        text = escape_unprintable(note)
+        if note in view.data.notes:
+            text = textwrap.fill(text, width=80, break_on_hyphens=False)
+        click.echo(text, err=True)
 
 
 def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReporter) -> StudyView:

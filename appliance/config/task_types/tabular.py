@@ -75,8 +75,8 @@ class Tabular(TaskType):
         except OperatorError:
             return None  # another site may have committed invalid options
 
-        if split := self.task.options.get("split"):
-            return {"held_out": options.held_out, "split": split}
+        if self.task.options.get("split") and options.split:
+            return {"held_out": options.held_out, "split": options.split.deciding_settings()}
 
         # Without the key split, a row's encoded features and label decide its side.
         keys = ("label", "classes", "numbers", "categories", "unlisted_buckets")

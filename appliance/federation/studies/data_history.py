@@ -9,7 +9,7 @@ from appliance.protocol.data_reports import DataState
 RETAINED_SITE_CHANGES = 5
 RETAINED_VALIDATION_CHANGES = 100
 MAX_FREQUENT_RESTARTS = 10
-"""A study ends once model selection has restarted this often in a row before ``rounds.patience`` could expire."""
+"""A study without ``rounds.last`` ends once selection has restarted this often in a row within its patience."""
 
 
 class SiteData(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

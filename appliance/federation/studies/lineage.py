@@ -123,6 +123,9 @@ class Lineage:
         elif is_protocol_2_result and successor.digest == model.digest:
             # The round left the model unchanged. Reusing its metrics counts the round towards ``rounds.patience``.
             metrics = self.tracker.get_metrics(model.digest)
+        elif is_protocol_2_result and self.tracker.is_outdated:
+            # No site validates any more, so no model of the new data could ever replace the best model.
+            self.tracker.restart()
 
         if metrics is not None:
             absent = frozenset(successor.absent) if successor.updates else None

@@ -403,7 +403,7 @@ class StudyState:
         tracker = self.lineage.tracker
         if rounds.patience and tracker.since_best >= rounds.patience:
             return f"{tracker.metric.name} has not improved for {_format_rounds(rounds.patience)}"
-        if self.progress.data.frequent_restarts >= MAX_FREQUENT_RESTARTS:
+        if rounds.last is None and self.progress.data.frequent_restarts >= MAX_FREQUENT_RESTARTS:
             return f"its validation set changed {MAX_FREQUENT_RESTARTS} times, too often for rounds.patience"
         return ""
 

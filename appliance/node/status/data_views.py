@@ -1,7 +1,7 @@
 """Builds the view of the sites' data in a study: its changes, and what decides the validation set."""
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -54,6 +54,7 @@ def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Ite
 
     if versions := state.progress.data.validation_changes:
         yield f"Versions from {versions[-1]} on have another validation set than earlier versions."
+    yield from _best_model_notes(state)
     if lacking := [site for site, data in sites.items() if data.lacks_validation]:
         yield f"At {format_names(lacking)}, too few validation rows are left, so training there gives no metrics."
     if ungrouped := [site for site, data in sites.items() if data.uses_fallback]:
@@ -63,12 +64,31 @@ def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Ite
         )
 
 
+def _best_model_notes(state: StudyState) -> Iterator[str]:
+    """Yield what the latest change means for the best model."""
+    history = state.progress.data
+    best = state.lineage.tracker.best
+    if best is None:
+        if history.validation_changes:
+            yield "No model has metrics on the changed data, so none is the best."
+        return
+    if not history.changed_at or state.study.is_evaluation_only:
+        return
+
+    if best.version <= history.changed_at:
+        yield f"The best model, version {best.version}, was trained before the last change."
+    if best.version < history.changed_at and state.state != "finished":
+        yield "There is no automatic rollback until a later model is the best."
+
+
 def _own_notes(state: StudyState, own: DataReport, protocol: int) -> Iterator[str]:
     """Yield what only this site knows."""
     if own.state.changes and (own.added or own.removed):
         yield f"This site's data changed; rows added: {own.added:,}, removed: {own.removed:,}."
     elif own.state.changes:
         yield "This site's data changed."
+    if own.needs_restart and state.state != "finished":
+        yield "This site's program may still use the old rows. To load the present rows, restart the trainer."
 
     is_private = state.study.privacy.epsilon is not None
     if protocol >= DATASET_RULES_VERSION and not is_private:
@@ -103,17 +123,25 @@ def _validation_set(state: StudyState, data: DataView) -> ValidationSet:
         return {}
 
     task = state.study.task
-    conditions = task.options.get("where") or ()
-    derived = task.options.get("derived") if conditions else None
     has_noisy_counts = state.study.privacy.epsilon is not None
     return {
         "dataset": task.data,
         "split": _digest(task_type(task).split_settings()),
-        "cohort": _digest([conditions, derived]),
+        "cohort": _digest(_cohort_settings(task.options)),
         "sites": _digest(_evaluating_sites(state, best)),
         "data": _describe_revisions(state, data.last_validation_change(best.version)),
         "row count": None if has_noisy_counts else str(best.metrics.samples),
     }
+
+
+def _cohort_settings(options: Mapping[str, object]) -> object:
+    """Return ``where``, with the definitions of the derived columns that it reads."""
+    conditions = options.get("where") or {}
+    derived = options.get("derived") or {}
+    if not isinstance(conditions, dict) or not isinstance(derived, dict):
+        return conditions  # a plug-in's options can have any type
+
+    return {column: [condition, derived.get(column)] for column, condition in conditions.items()}
 
 
 def _evaluating_sites(state: StudyState, model: EvaluatedModel) -> list[NodeName] | None:

@@ -280,6 +280,14 @@ def describe_trend(status: Status) -> str:
     return _compare_with_best(status)
 
 
+def _last_validation_change(status: Status) -> int:
+    """Return the first version with the present validation set; 0 if that set has not changed."""
+    for study in status.studies:
+        if study.name == status.study:
+            return max(study.data.validation_changes, default=0)
+    return 0
+
+
 def _compare_with_best(status: Status) -> str:
     model = status.model
     if model is not None and model.rolled_back_to is not None:
@@ -292,8 +300,14 @@ def _compare_with_best(status: Status) -> str:
     # Version 1 may be untrained too, if the first round only collected statistics of the sites' data.
     if best is None and evaluated.version <= 1:
         return _NOT_EVALUATED_TEXT
+
+    changed_at = _last_validation_change(status)
+    if best is None and changed_at:
+        return "No model has metrics on the changed data."
     if best is None or best.version == evaluated.version:
         return f"Version {evaluated.version} is the best so far."
+    if best.version < changed_at <= evaluated.version:
+        return f"The best, version {best.version}, has another validation set."
 
     metric = MetricSpec(name=status.watch, better=status.better)
     best_value = metric.get_value(best.metrics)

@@ -126,3 +126,17 @@ async def test_comparison_names_other_split_and_table_that_changed_between_studi
 
         write_table(tmp_path / "2.csv", 7)
         assert "(data" in await compare_with("later")
+
+
+@pytest.mark.parametrize("exchange", ["sum", "sealed"])
+@on_virtual_time
+async def test_study_has_no_best_model_after_all_sites_have_edited_all_rows(tmp_path, exchange):
+    async with running(tmp_path, **plan(tmp_path, exchange, 5, {}, {}, {})) as cluster:
+        await cluster.until(lambda: len(cluster.lineage) > 3)
+        assert cluster.lineage[3].judged
+
+        for site in range(3):
+            write_table(tmp_path / f"{site}.csv", site, unit=1.5)
+        view = (await finish_first_study(cluster)).view
+        assert [data.lacks_validation for data in view.data.sites.values()] == [True, True, True]
+        assert view.best is None

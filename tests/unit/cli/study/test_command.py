@@ -98,6 +98,8 @@ async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNo
         "              once: the sum, sum of squares and count of each of 14 columns",
         "risks         if this site's data changes, all members are told, and comparing rounds can reveal the "
         "changed rows",
+        "              a false report of changed data can prevent automatic rollbacks",
+        "              if no other site validates, the pooled metrics are this site's",
         "missing here  the dataset loans: configure it in node.toml under [data.loans]",
         "sites         node0: training",
         "              node1: finished training",

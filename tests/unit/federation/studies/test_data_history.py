@@ -121,3 +121,28 @@ def test_uncommitted_report_leaves_committed_state_unchanged():
     before = log.studies.encode()
     assert log.report(studies=log.studies.copy())
     assert log.studies.encode() == before
+
+
+@pytest.mark.parametrize("site_metrics", [UNSET, "shared"])
+def test_model_of_old_data_does_not_stay_best_once_no_site_validates(site_metrics):
+    log = ChangingStudy(site_metrics)
+    log.train_round()
+    assert log.best == 2
+
+    for site in SITES:
+        assert log.report(site)
+    log.train_round()
+    assert log.state.lineage.best is None
+
+    log.evaluate(0.6, 0.7, 0.65)
+    assert log.best == 6
+
+
+def test_frequent_changes_do_not_end_study_that_has_last_round():
+    log = ChangingStudy()
+    log.state.study = replace(log.state.study, rounds=Rounds(last=100, patience=2))
+    log.state.digest = log.state.study.digest
+    for _ in range(MAX_FREQUENT_RESTARTS):
+        assert log.report()
+        log.evaluate(0.9)
+    assert log.plan.kind == "train"

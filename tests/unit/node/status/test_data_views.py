@@ -1,0 +1,62 @@
+"""What a study's view says about changed data, and about its validation set."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.node.status.data_views import with_data
+from appliance.protocol.model_metadata import Metrics
+from appliance.sdk.views.data import DataView
+from appliance.sdk.views.models import EvaluationView
+from tests.unit.federation.studies.test_data_history import ChangingStudy
+from tests.unit.node.status.test_diagnostics import healthy, study
+
+OPTIONS = {"label": "y", "classes": ["0", "1"], "numbers": ["a", "b"], "split": {"group": "id"}}
+LOG_OF_A = {"c": {"of": "a", "transform": "log"}}
+LOG_OF_B = {"c": {"of": "b", "transform": "log"}}
+
+
+def data_view(log):
+    return with_data(study(), log.state, protocol=4).data
+
+
+def validation_set(options):
+    log = ChangingStudy()
+    task = replace(log.state.study.task, name="tabular", options=OPTIONS | options)
+    log.state.study = replace(log.state.study, task=task)
+    aspects = data_view(log).validation_set
+    assert aspects["split"] is not None
+    return aspects
+
+
+@pytest.mark.parametrize(
+    ("first", "changes", "is_same"),
+    [
+        ({"split": {"columns": ["a", "b"]}}, {"split": {"columns": ["B", "a"]}}, True),
+        ({"split": {"columns": ["a", "b"]}}, {"split": {"columns": ["a"]}}, False),
+        ({}, {"split": {"group": "id", "columns": ["a"]}}, True),
+        ({}, {"split": {"group": "ward"}}, False),
+        ({"where": {"a": {"from": 1}}}, {"derived": LOG_OF_B, "numbers": ["c"]}, True),
+        ({"where": {"c": {"from": 1}}, "derived": LOG_OF_A}, {"derived": LOG_OF_B}, False),
+    ],
+)
+def test_only_options_that_decide_validation_rows_are_compared(first, changes, is_same):
+    assert (validation_set(first) == validation_set(first | changes)) == is_same
+
+
+def test_notes_name_best_model_while_it_predates_change():
+    log = ChangingStudy()
+    assert log.report(validation=False)
+    assert "version 2" in str(data_view(log).notes)
+    assert "rollback" in str(data_view(log).notes)
+
+    log.evaluate(0.5, 0.95)
+    assert "best" not in str(data_view(log).notes)
+
+
+@pytest.mark.parametrize(("changed_at", "compares"), [(40, True), (41, False), (62, False), (63, True)])
+def test_trend_compares_only_on_one_validation_set(changed_at, compares):
+    view = replace(study("digits"), data=DataView(validation_changes=(changed_at,)))
+    best = EvaluationView(40, Metrics(0.97, 0.1, 5000))
+    latest = EvaluationView(62, Metrics(0.8, 0.3, 5000))
+    trend = healthy(best=best, judged=latest, study="digits", studies=[view]).trend
+    assert ("better" in trend) == compares
