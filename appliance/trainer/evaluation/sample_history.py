@@ -246,8 +246,8 @@ class SampleHistory:
         if removed and held_out - removed < required:
             raise DataError(
                 f"{removed} of {held_out} validation rows trained the initial model of {self._study.name}, so too few "
-                "remain; use the earlier study's split (task.options held_out and split, and the dataset's seed in "
-                "node.toml), or add new rows",
+                "remain; use the earlier study's split (task.options held_out and split, for images group and copies, "
+                "and the dataset's seed in node.toml), or add new rows",
                 "trained-rows",
             )
 
