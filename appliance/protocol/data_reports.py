@@ -43,6 +43,7 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
         statistics: the changed table's encoded column statistics, as in a statistics round; empty if it has none.
         value_counts: the counts in the training rows; empty unless the study has trees.
         findings: the sentences in which an analysis says how this site differs from the totals.
+        needs_restart: whether the study's script or Flower app was started before the change.
     """
 
     state: DataState = DataState()
@@ -51,3 +52,4 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
     statistics: bytes = b""
     value_counts: ValueCounts = {}
     findings: list[str] = []
+    needs_restart: bool = False

@@ -8,13 +8,14 @@ import msgspec
 
 from appliance.common.clock import Clock
 from appliance.common.data_problems import DataProblem, is_failure
-from appliance.common.ids import Monotonic, StudyName
+from appliance.common.ids import Digest, Monotonic, StudyName
 from appliance.common.log_throttle import Throttle
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
+from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import MAX_SITE_PROBLEMS, CodeFailure, SiteProblem
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Ending, FailureKind, WorkHeldError
@@ -54,6 +55,7 @@ class WorkQueue:
         info: this site's name and its studies. The node keeps it up to date.
         code: the studies' bundles and ServerApps. The node sets it once it runs.
         problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
+        program_data: the trainer's report on the data of the script or app that it runs, by the study's digest.
     """
 
     def __init__(self, clock: Clock, evaluations: EvaluationStore, queued_jobs: QueuedJobs | None = None) -> None:
@@ -82,6 +84,7 @@ class WorkQueue:
         self.info = SiteInfo()
         self.code: StudyCode | None = None
         self.problems: tuple[SiteProblem, ...] = ()
+        self.program_data: dict[Digest, DataReport] = {}
 
     # --- called by the node ------------------------------------------------------------------------------------------
 
@@ -326,6 +329,13 @@ class WorkQueue:
         self._record_contact(assignment.order.number)
         self._last_completed = assignment
         self._record_outcome(assignment, has_failed=False)
+
+        study = assignment.order.study
+        report = self.program_data.get(study.digest)
+        if report is not None and report.state.changes:
+            assignment.data_report = report
+            if study.privacy.epsilon is None:
+                assignment.overlap = "unknown"  # the program splits the changed rows itself
         assignment.complete(result)
 
     def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task", pid: int = 0) -> None:

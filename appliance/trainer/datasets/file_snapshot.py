@@ -12,6 +12,8 @@ from appliance.tables.staging import is_staging_name
 
 _MAX_HASHED_FILES = 2000
 _MAX_HASHED_BYTES = 2**31
+_OUTPUT_SUFFIXES = (".log", ".lock", ".cache", ".pt", ".pth", ".ckpt", ".pkl", "Thumbs.db")
+"""Files that programs leave among tables and images."""
 
 _FileState = tuple[int, int, int, int]
 """A file's inode, size, modification time and change time. Unlike the others, no program can preserve the last."""
@@ -109,7 +111,7 @@ def _add(snapshot: FileSnapshot, path: str, status: os.stat_result, visited: set
 def _is_ignored(name: str) -> bool:
     if "=" in name:  # a Parquet partition
         return False
-    return name.startswith((".", "__pycache__")) or name.endswith(".log")
+    return name.startswith((".", "__pycache__")) or name.endswith(_OUTPUT_SUFFIXES)
 
 
 def _writable_descriptors() -> Iterator[os.DirEntry[str]]:

@@ -12,11 +12,15 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data
 from appliance.site.work_orders import EXPORT_WAIT
 from appliance.trainer.datasets.file_snapshot import FileSnapshot, take_snapshot
+from appliance.trainer.images.changes import are_images_intact
+from appliance.trainer.process.export_signs import FormerTables, find_open_file
 
 MIN_AGE_S = 2.0
 """Files that are older are read at once, unless the trainer has seen them change."""
 QUIET_S = 5.0
 """The time for which files must stay the same after the trainer has seen them change."""
+SHRUNK_QUIET_S = 25.0
+"""The additional time for a table that has shrunk in place. An export in chunks may close it after each chunk."""
 EXPORT_TIMEOUT_S = 60.0
 """After this wait the work fails, so that the round can close without this site. The node retries."""
 POLL_INTERVAL_S = 0.25
@@ -35,8 +39,14 @@ class DatasetWatch:
     """
 
     def __init__(
-        self, name: DataName, read_datasets: Callable[[], Mapping[DataName, Data]], clock: Clock = system_clock
+        self,
+        name: DataName,
+        read_datasets: Callable[[], Mapping[DataName, Data]],
+        clock: Clock = system_clock,
+        *,
+        trainer_dir: Path | None = None,
     ) -> None:
+        self._former = None if trainer_dir is None else FormerTables(trainer_dir, name)
         self._name = name
         self._read_datasets = read_datasets
         self._clock = clock
@@ -61,9 +71,18 @@ class DatasetWatch:
             return f"{min(self.snapshot.staging)} exists"
         if self._clock() < self._quiet_at:
             return "its files have just changed"
-        if path := self.snapshot.find_open_file():
+        if path := find_open_file(self.snapshot):
             return f"{path} is open for writing"
-        return ""
+        if self._former is None:
+            return ""
+        return self._former.find_cut(self.snapshot, may_shrink=self._clock() >= self._quiet_at + SHRUNK_QUIET_S)
+
+    def refresh(self) -> bool:
+        """Adopt the present settings and files without waiting. Return whether they have changed."""
+        previous = (self.datasets, self.snapshot)
+        self.datasets = self._read_datasets()
+        self.snapshot = self._look()
+        return previous != (self.datasets, self.snapshot)
 
     def wait_for_export(self, report: Callable[[str], object], sleep: Callable[[float], None] = time.sleep) -> None:
         """Wait until the files are complete, and make them the ``snapshot``. Data that was loaded before is void.
@@ -71,20 +90,21 @@ class DatasetWatch:
         ``report`` gets a text for the site's status, which is empty during the usual short wait and at the end. It may
         raise to end the wait. Raises OperatorError after ``EXPORT_TIMEOUT_S``.
         """
-        self.datasets = self._read_datasets()
         began_at = self._clock()
         while True:
-            snapshot = self._look()
-            if snapshot != self.snapshot:
-                self.snapshot = snapshot
+            previous = self.snapshot
+            self.refresh()
+            if self.snapshot != previous:
                 self._quiet_at = self._clock() + QUIET_S
 
             reason = escape_unprintable(self.find_unfinished_export())
             if not reason:
+                if self._former is not None:
+                    self._former.accept(self.snapshot)
                 report("")
                 return
 
-            text = f"{EXPORT_WAIT} {self._name}: {reason}; let the export finish, or end it and export the data again"
+            text = f"{EXPORT_WAIT} {self._name}: {reason}; let the export finish, or export to a new file and rename it"
             waited_s = self._clock() - began_at
             if waited_s > EXPORT_TIMEOUT_S:
                 report("")
@@ -99,7 +119,10 @@ class DatasetWatch:
             yield
         finally:
             present = self._look()
-            if allows_new_files:
+            data = self.datasets.get(self._name, Data())
+            if data.source == "images":
+                is_intact = are_images_intact(self.snapshot, present, allows_new_files=allows_new_files)
+            elif allows_new_files:
                 is_intact = self.snapshot.files.items() <= present.files.items()
             else:
                 is_intact = self.snapshot == present

@@ -24,6 +24,7 @@ from appliance.common.timing import Backoff
 from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, remove_abandoned
+from appliance.trainer.process.export_signs import follow_writes
 from appliance.trainer.process.task_process import REVOCATION_GRACE_S, ProcessSetup, SharedStatus, serve
 from appliance.trainer.programs.descendants import (
     become_subreaper,
@@ -117,7 +118,8 @@ class SupervisedProcess:
     def poll(self, now: Monotonic, *, stopping: bool) -> bool:
         """Start, stop or restart the process as needed; return whether it is running."""
         with contextlib.suppress(OperatorError):  # the task process reports it
-            self._setup.read_datasets()  # so that a later task process inherits what was reloaded
+            datasets = self._setup.read_datasets()  # a later task process inherits what was reloaded
+            follow_writes(datasets.values())
 
         if self._pid is None:
             if not stopping and self._backoff.is_due(now):

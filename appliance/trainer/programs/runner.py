@@ -4,7 +4,7 @@ import contextlib
 import logging
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -13,18 +13,22 @@ import msgspec
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
+from appliance.common.ids import DataName
 from appliance.config.approvals import Approvals
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import INITIAL_MODEL
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.site.client import Site
+from appliance.site.client import RoundOverError, Site, Work
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, WorkOrder
 from appliance.trainer.flower.exchange_files import STUDY_ENDED_STATUS, server_folder
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import workspace_path
+from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.descendants import kill_descendants
 from appliance.trainer.programs.program import Program, SiteSettings
+from appliance.trainer.programs.program_data import ProgramData
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
 POLL_INTERVAL_S = 0.25
@@ -62,6 +66,7 @@ class ProgramRunner:
 
     approvals: Approvals
     settings_for: Callable[[Study], SiteSettings]
+    read_datasets: Callable[[], Mapping[DataName, Data]]
     socket: Path
     directory: Path
 
@@ -77,22 +82,37 @@ class ProgramRunner:
         program = Program(study, bundle, settings, parent=self.directory / SCRATCH_DIR)
         return program, bundle
 
+    def _wait_for_data(self, site: Site, order: WorkOrder) -> ProgramData:
+        self.approvals.require(order.study)
+        work = Work(site, msgspec.to_builtins(order))
+
+        def report_wait(problem: str) -> None:
+            if work.progress(0.0, problem):
+                raise RoundOverError
+
+        watch = DatasetWatch(order.study.task.data, self.read_datasets, trainer_dir=self.directory)
+        watch.wait_for_export(report_wait)
+        data = ProgramData(self.directory, order, watch)
+        data.report(site)
+        return data
+
     def run(self, site: Site, order: WorkOrder) -> None:
         """Run a study's program until it exits or must end. The program gets the same order from the node."""
         study = order.study
         workspace = workspace_path(self.directory, study)
         try:
             with site:  # closing its connection lets the program take the work
+                data = self._wait_for_data(site, order)
                 program, bundle = self._prepare(site, study)
             with contextlib.closing(program):
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
                 program.start_training(workspace, self.socket)
-                status = self._wait(site, order, program)
+                status = self._wait(site, order, program, data)
                 if status is None:
                     return
                 failure = program.failure()
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
-        except NodeGoneError:
+        except (NodeGoneError, RoundOverError):
             raise
         except OperatorError as error:
             log.warning("study %s: %s", study.name, error)
@@ -124,7 +144,7 @@ class ProgramRunner:
             server_app_pids = [program.pid for program, _ in self._server_apps.values() if program.pid]
             kill_descendants(exclude=server_app_pids)
 
-    def _wait(self, site: Site, order: WorkOrder, program: Program) -> int | None:
+    def _wait(self, site: Site, order: WorkOrder, program: Program, data: ProgramData) -> int | None:
         """Return the exit status, or None if the program must be ended."""
         study = order.study
         unneeded_since = math.inf
@@ -135,6 +155,7 @@ class ProgramRunner:
                 return status
 
             self.approvals.require(study)  # the operator may revoke the approval at any time
+            data.report(site)
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
                 awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number

@@ -32,7 +32,9 @@ def test_running_study_follows_an_export_a_deletion_and_a_reload(tmp_path):
 
         def wait_for_rows(rows):
             until(
-                lambda: any(rows / 2 < model.samples <= rows for model in node.lineage("s")[2:]), f"{rows} rows train"
+                lambda: any(rows / 2 < model.samples <= rows for model in node.lineage("s")[2:]),
+                f"{rows} rows train",
+                within_s=90,
             )
 
         def wait_for_fault(text):

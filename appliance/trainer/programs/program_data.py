@@ -1,0 +1,111 @@
+"""Reports changes of the data of a script or a Flower app, which reads its files when and how it likes."""
+
+import contextlib
+import logging
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from appliance.common.clock import system_clock
+from appliance.common.errors import OperatorError
+from appliance.protocol.data_reports import DataReport, DataState
+from appliance.protocol.model_metadata import INITIAL_MODEL
+from appliance.protocol.settings import Data
+from appliance.site.client import Site
+from appliance.site.work_orders import WorkOrder
+from appliance.system.checksummed import read_or_default, write_checksummed
+from appliance.system.files import prepare_directory
+from appliance.trainer.process.dataset_record import REVISIONS_DIR, count_revisions
+from appliance.trainer.process.dataset_watch import DatasetWatch
+
+_MIN_INTERVAL_S = 1.0
+_MAX_INTERVAL_S = 60.0
+_MAX_TIME_SHARE = 0.01
+_MAGIC = b"p2pfl-node program data 1\n"
+
+log = logging.getLogger(__name__)
+
+
+class _Record(Struct, frozen=True):
+    """``revision`` is the dataset's latest known revision. ``started_at`` is None if the study had not started yet."""
+
+    started_at: float | None
+    revision: int
+    report: DataReport = DataReport()
+
+
+_decoder = msgspec.msgpack.Decoder(_Record)
+
+
+class ProgramData:
+    """The data of one run of a program. Raises OperatorError.
+
+    The program is not restarted after a change, because nothing would keep it from repeating a round on other rows.
+    """
+
+    def __init__(self, trainer_dir: Path, order: WorkOrder, watch: DatasetWatch) -> None:
+        self._directory = trainer_dir
+        self._study = order.study
+        self._watch = watch
+        self._path = trainer_dir / REVISIONS_DIR / f"{order.study.digest.removeprefix('sha256:')}+program"
+        self._next_check_at = 0.0
+
+        revision = self._count_revisions()
+        self._record = _Record(started_at=None, revision=revision)
+        if order.kind != INITIAL_MODEL:
+            stored = read_or_default(self._record, self._path, _MAGIC, _decoder.decode)
+            if stored.started_at in (None, order.started_at):
+                self._record = stored
+            self._record = replace(self._record, started_at=order.started_at)
+
+        if revision != self._record.revision or self._record.report.needs_restart:
+            self._record_change(revision, needs_restart=False)
+        elif watch.snapshot.files:
+            self._save()
+
+    def check(self) -> DataReport:
+        """Look at the files. A run counts one change at most, because the program itself may keep writing them."""
+        if not self._record.report.needs_restart and self._watch.refresh():
+            revision = self._count_revisions()
+            if revision != self._record.revision:
+                log.warning("study %s: its data changed; restart the trainer to load it again", self._study.name)
+                self._record_change(revision, needs_restart=True)
+        return self._record.report
+
+    def report(self, site: Site) -> None:
+        """Check the files and tell the node, if that is due. It is repeated, because the node may have restarted."""
+        began_at = system_clock()
+        if began_at < self._next_check_at:
+            return
+
+        # A file may have just vanished, node.toml may be unusable, or the node is down or of release 0.4.
+        with contextlib.suppress(OperatorError, OSError):
+            site.ask("PUT", f"/v1/programs/{self._study.digest}/data", msgspec.json.encode(self.check()))
+
+        interval_s = (system_clock() - began_at) / _MAX_TIME_SHARE
+        self._next_check_at = began_at + min(max(interval_s, _MIN_INTERVAL_S), _MAX_INTERVAL_S)
+
+    def _count_revisions(self) -> int:
+        """Return the dataset's revision, or -1 if it has no files."""
+        if not self._watch.snapshot.files:
+            return -1
+        name = self._study.task.data
+        return count_revisions(self._directory, name, self._watch.datasets.get(name, Data()), self._watch.snapshot)
+
+    def _record_change(self, revision: int, *, needs_restart: bool) -> None:
+        """The validation set may change both with the files and at the program's next start."""
+        previous = self._record.report.state
+        changes = previous.changes
+        if revision != self._record.revision:
+            changes += 1
+
+        state = DataState(changes=changes, validation_changes=previous.validation_changes + 1)
+        report = DataReport(state=state, needs_restart=needs_restart)
+        self._record = replace(self._record, revision=revision, report=report)
+        self._save()
+
+    def _save(self) -> None:
+        prepare_directory(self._path.parent)
+        write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(self._record))
