@@ -41,6 +41,24 @@ class LoadedSamples:
             return self.contents
         return self.contents ^ self.groups
 
+    @property
+    def table_contents(self) -> Keys:
+        """``contents``, and those of the rows outside the cohort."""
+        outside = self.identity.outside_cohort
+        if outside is None:
+            return self.contents
+        return np.concatenate([self.contents, outside.rows])
+
+    @property
+    def table_groups(self) -> Keys:
+        """The groups of ``table_contents``; zeros without groups."""
+        outside = self.identity.outside_cohort
+        if self.groups is None:
+            return np.zeros_like(self.table_contents)
+        if outside is None or outside.groups is None:
+            return self.groups
+        return np.concatenate([self.groups, outside.groups])
+
     def own(self, mask: Mask) -> Mask:
         """Return the part of a mask that covers this site's two sets."""
         return mask[: len(self.values)]

@@ -28,7 +28,7 @@ from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
 from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, earlier_copies, encode_keys, id_keys
 from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore
-from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record
+from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record, find_doubt, has_few_distinct
 from appliance.trainer.task import Task
 
 _EDITED_ROWS_REASON = "training rows were edited or removed since, and an edited row is not recognized"
@@ -72,6 +72,7 @@ class SampleHistory:
         self._origins_file = study.digest.removeprefix("sha256:")
         self._sources = frozenset[str]()
         self._assignment: _Assignment | None = None
+        self._lasting_doubt = ""
         self._recorded_start = ""
         self._has_recorded_training = False
 
@@ -185,6 +186,7 @@ class SampleHistory:
             doubt = self._compare_unidentified(task, own, origins, files) or doubt
         else:
             self._assign_identified(task, samples, own, origins)
+            doubt = doubt or self._lasting_doubt
             if own is not None and not own.is_complete:
                 doubt = doubt or _INCOMPLETE_REASON
 
@@ -221,6 +223,8 @@ class SampleHistory:
             untrained = untrained & sides.validation
             if samples.own(sides.validation & ~untrained).any():
                 self._warn(f"validation rows may have trained its models: {_EDITED_ROWS_REASON}")
+        else:
+            self._lasting_doubt = self._find_doubt(samples, sides, [own, *origins])
         if own is None:
             self._require_compatible_split(samples, sides)
 
@@ -234,6 +238,13 @@ class SampleHistory:
         validation = samples.own(sides.validation)
         _rearrange_task(task, training, validation)
         self._compare(DataRevision.first(samples.values[training], samples.values[validation]), own)
+
+    def _find_doubt(self, samples: LoadedSamples, sides: Sides, records: list[Record | None]) -> str:
+        """Return ``find_doubt`` for the newest record of training. A doubt about an older one is stored in it."""
+        for record in records:
+            if record is not None and record.training:
+                return find_doubt(samples, record, sides.validation, self._sources)
+        return ""
 
     def _require_compatible_split(self, samples: LoadedSamples, sides: Sides) -> None:
         """Raise DataError if too few validation samples remain because an origin has split the data differently."""
@@ -306,11 +317,21 @@ class SampleHistory:
         self._has_recorded_training = trains
         self.has_changed = False
 
+    def record_local_training(self) -> None:
+        """Record changed samples without a work order, because the local model will train on them."""
+        start = self._latest_start()
+        record = self._read_own(start)
+        if record is not None and self.has_changed:
+            self._store.write(start, self._with_current_samples(record, trains=True))
+
     def _with_current_samples(self, record: Record, *, trains: bool) -> Record:
         """Return the record with the task's samples added, or marked as incomplete if they train and have no keys."""
         details = replace(record.details or Details(revision=self.revision), revision=self.revision)
         if self._assignment is None:
             return replace(record, is_complete=record.is_complete and not trains, details=details)
+
+        if self._lasting_doubt:
+            record = replace(record, is_complete=False)
 
         samples = self._assignment.samples
         sides = self._assignment.sides
@@ -332,6 +353,9 @@ class SampleHistory:
             return np.zeros(len(keys), np.bool_), str(error)
 
         is_trained = _find_trained(records, keys, candidates=keys)
+        for record in records:
+            is_trained |= _find_copies(record, keys)
+
         source = str(table.absolute())
         has_changed = _may_be_edited(records, keys[~is_trained], present=keys, sources=frozenset([source]))
         if has_changed and not doubt:
@@ -463,6 +487,14 @@ def _find_trained(records: Iterable[Record], keys: Keys, candidates: Keys) -> ND
     return is_trained
 
 
+def _find_copies(record: Record, keys: Keys) -> NDArray[np.bool_]:
+    """Return a mask of the ``keys`` that have only trained, unless the table's rows are equal by chance."""
+    trained = decode_keys(record.training)
+    if not len(trained) or has_few_distinct(trained):
+        return np.zeros(len(keys), np.bool_)
+    return np.isin(keys, np.setdiff1d(trained, decode_keys(record.validation)))
+
+
 def _may_be_edited(records: Iterable[Record], keys: Keys, present: Keys, sources: frozenset[str]) -> bool:
     """Return whether some of ``keys`` may be edited training samples: they are new, and training samples are gone."""
     for record in records:
@@ -471,7 +503,8 @@ def _may_be_edited(records: Iterable[Record], keys: Keys, present: Keys, sources
         if not is_same_data or is_present.all():
             continue
 
-        has_validated = count_in(keys, decode_keys(record.validation)) > 0
+        untrained = record.details.untrained if record.details else record.validation
+        has_validated = count_in(keys, decode_keys(untrained)) > 0
         if not has_validated.all():
             return True
     return False

@@ -1,11 +1,15 @@
 """What a built-in task knows about the identity of its samples. It derives from the data, so it stays at the site."""
 
+import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
 from appliance.trainer.evaluation.sample_keys import Keys
+
+_NUMBERED_NAME = re.compile(r"\D*(\d{1,18})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +42,11 @@ class SampleIdentity:
         other_training, other_validation: the keys of the samples of all other shards; None without shards.
         unused: the row keys of the rows that the study leaves out, such as the rows outside its cohort; None if
             they are unknown.
+        outside_cohort: the labelled rows outside the cohort, with the keys of ``find_keys``; None if there are none.
         columns: the columns from whose raw cells the row keys derive. Empty if the row keys are those of ``find_keys``.
+        numbers_copies: whether equal row keys get their sides by their order in the file.
         group_source: the column or pattern that names the groups; "" without groups.
+        has_serial_groups: see ``are_serial_numbers``.
         has_validation_file: whether the validation set comes from a separate file or directory.
         uses_fallback: whether the study splits by group, but this site has no group column.
     """
@@ -49,7 +56,21 @@ class SampleIdentity:
     other_training: SampleKeys | None = None
     other_validation: SampleKeys | None = None
     unused: Keys | None = None
+    outside_cohort: SampleKeys | None = None
     columns: tuple[str, ...] = ()
+    numbers_copies: bool = False
     group_source: str = ""
+    has_serial_groups: bool = False
     has_validation_file: bool = False
     uses_fallback: bool = False
+
+
+def are_serial_numbers(names: Iterable[str]) -> bool:
+    """Return whether IDs are numbered without a gap, so that another export may give them to other people."""
+    numbers = set()
+    for name in filter(None, names):
+        match = _NUMBERED_NAME.fullmatch(name)
+        if match is None:
+            return False
+        numbers.add(int(match[1]))
+    return bool(numbers) and max(numbers) - min(numbers) < len(numbers)

@@ -15,6 +15,9 @@ from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys
 from appliance.trainer.evaluation.sample_records import Details, GroupSides, Record, RowSides
 
 _MAX_REPEATED_EXPORTS = 4
+_MIN_RENUMBERED_GROUPS = 3
+_MIN_UNEDITED_SHARE = 0.1
+"""The share of unedited rows that it takes to tell whether the groups have kept their IDs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +55,8 @@ def decide_sides(
         candidates = candidates | _find_kept_in_validation(samples, own)
     elif origins and _follows_change(origins[0]):
         candidates = candidates | _find_kept_in_validation(samples, origins[0])
+    elif origins:
+        candidates = candidates | _find_displaced(samples, origins[0]) | _find_added_copies(samples, origins[0])
 
     if own is not None:
         verdict = _judge(samples, candidates, own, is_own=True)
@@ -63,18 +68,29 @@ def decide_sides(
         verdict = _judge(samples, candidates, record, is_own=False)
         trained = verdict.trained & ~cleared
         if not _follows_change(record):
-            other_split |= trained & ~_find_further_copies(samples, record)
+            other_split |= trained & ~_find_further_copies(samples, record) & ~_find_numbered(samples, record)
         barred |= trained
         if _is_same_dataset(record, sources, samples.contents):
             barred |= verdict.doubtful & ~cleared
         if record.details:  # the study has applied these rules to all older records
             cleared |= verdict.untrained
 
+    if samples.can_move and samples.groups is None:
+        barred |= candidates & _find_untrained_copies(samples, barred & ~other_split, [own, *origins])
+
     validation = candidates & ~barred
     training = ~samples.is_held_out & ~validation
     if samples.can_move:
         training |= samples.whole_groups(barred) & ~other_split
     return Sides(training=training, validation=validation, other_split=other_split & ~training)
+
+
+def _find_untrained_copies(samples: LoadedSamples, moved: Mask, records: Sequence[Record | None]) -> Mask:
+    """Return a mask of the copies of ``moved`` samples, unless such a sample has already trained."""
+    is_copy = np.isin(samples.rows, samples.rows[moved]) & np.isin(samples.contents, samples.contents[moved])
+    for record in filter(None, records):
+        is_copy[is_copy] = ~np.isin(samples.contents[is_copy], decode_keys(record.training))
+    return is_copy
 
 
 def _follows_change(record: Record) -> bool:
@@ -113,7 +129,48 @@ def _find_kept_in_validation(samples: LoadedSamples, record: Record) -> Mask:
     if not sides.trained:
         return samples.is_held_out
     held_out = np.intersect1d(keys[samples.is_held_out], decode_keys(sides.untrained))
-    return np.isin(keys, np.setdiff1d(held_out, decode_keys(sides.trained)))
+    return np.isin(keys, np.setdiff1d(held_out, decode_keys(sides.trained))) | _find_displaced(samples, record)
+
+
+def _find_added_copies(samples: LoadedSamples, record: Record) -> Mask:
+    """Return a mask of the validation rows that have been copied since a record, and of their copies."""
+    if samples.groups is not None:
+        return np.zeros_like(samples.is_held_out)
+
+    keys, _, sides = _row_sides(samples, record)
+    has_more_copies = count_in(keys, keys) > count_in(keys, decode_keys(sides.untrained))
+    return has_more_copies & _find_kept_in_validation(samples, record)
+
+
+def _find_ambiguous(samples: LoadedSamples, record: Record) -> Mask:
+    """Return a mask of the samples whose raw cells a record has on both sides. Their features may still differ."""
+    sides = _raw_sides(samples, record)
+    if sides is None:
+        return np.zeros_like(samples.is_held_out)
+
+    on_both_sides = np.intersect1d(decode_keys(sides.trained), decode_keys(sides.untrained))
+    if len(on_both_sides) and samples.identity.numbers_copies:  # the cells then identify no row
+        return np.ones_like(samples.is_held_out)
+    return np.isin(samples.rows, on_both_sides)
+
+
+def _find_numbered(samples: LoadedSamples, record: Record) -> Mask:
+    """Return a mask of the ambiguous samples whose side in the split depends on the file's order."""
+    if not samples.can_move or not samples.identity.numbers_copies:
+        return np.zeros_like(samples.is_held_out)
+    return _find_ambiguous(samples, record)
+
+
+def _find_displaced(samples: LoadedSamples, record: Record) -> Mask:
+    """Return a mask of the validation rows that the split would train, because equal rows have changed places."""
+    is_numbered = _find_numbered(samples, record)
+    if not is_numbered.any():
+        return is_numbered
+
+    untrained = decode_keys(_content_sides(record).untrained)
+    lacking = untrained[is_beyond(untrained, samples.contents[samples.is_held_out])]
+    may_return = is_numbered & ~samples.is_held_out
+    return may_return & ~_is_beyond_among(may_return, samples.contents, lacking)
 
 
 def _judge(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: bool) -> _Verdict:
@@ -124,7 +181,19 @@ def _judge(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: 
     sides = _group_sides(samples, record)
     if sides is not None and samples.groups is not None:
         return _judge_groups(samples, samples.groups, candidates, sides, is_own=is_own)
-    return _judge_rows(samples, candidates, record, is_own=is_own)
+
+    verdict = _judge_rows(samples, candidates, record, is_own=is_own)
+    is_ambiguous = _find_ambiguous(samples, record)
+    if not record.details or not is_ambiguous.any():
+        return verdict
+
+    without_cells = replace(record, details=replace(record.details, rows=None))
+    by_content = _judge_rows(samples, candidates, without_cells, is_own=is_own)
+    return _Verdict(
+        trained=np.where(is_ambiguous, by_content.trained, verdict.trained),
+        doubtful=np.where(is_ambiguous, by_content.doubtful, verdict.doubtful),
+        untrained=np.where(is_ambiguous, by_content.untrained, verdict.untrained),
+    )
 
 
 def _judge_rows(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: bool) -> _Verdict:
@@ -136,7 +205,7 @@ def _judge_rows(samples: LoadedSamples, candidates: Mask, record: Record, *, is_
     # Equal rows can't be told apart, so as many of them stay as have validated before.
     is_new = _is_beyond_among(candidates, keys, untrained_keys)
     trained = is_new & has_trained_copy
-    if not is_own and _has_few_distinct(trained_keys):  # a further equal row is then another case, and no copy
+    if not is_own and has_few_distinct(trained_keys):  # a further equal row is then another case, and no copy
         further_keys = keys[is_beyond(keys, trained_keys)]
         trained &= _is_beyond_among(candidates, keys, further_keys)
 
@@ -169,7 +238,7 @@ def _judge_groups(
 
     doubtful = _find_regrouped(samples, sides) & ~untrained
     doubtful |= np.isin(groups, groups[doubtful]) & ~in_untrained_group
-    if _are_groups_replaced(trained_groups, groups):
+    if _are_groups_replaced(trained_groups, samples.table_groups) or _are_groups_renumbered(samples, groups, sides):
         doubtful |= ~in_untrained_group
     if is_own:  # a group of a validation file may begin to occur in the training file
         doubtful |= ~in_trained_group & np.isin(groups, groups[~candidates])
@@ -185,7 +254,7 @@ def _find_regrouped(samples: LoadedSamples, sides: GroupSides) -> Mask:
     """Return a mask of the samples that equal a trained sample which has vanished from its group."""
     members = decode_keys(sides.trained)
     contents = members ^ decode_keys(sides.trained_groups)
-    has_vanished = ~np.isin(members, samples.members)
+    has_vanished = ~np.isin(members, samples.table_contents ^ samples.table_groups)
     return np.isin(samples.contents, contents[has_vanished])
 
 
@@ -195,11 +264,59 @@ def _are_groups_replaced(trained_groups: Keys, groups: Keys) -> bool:
     return 2 * int(is_present.sum()) <= len(is_present)
 
 
+def _are_groups_renumbered(samples: LoadedSamples, groups: Keys, sides: GroupSides) -> bool:
+    """Return whether trained rows have moved between trained groups. Edited rows may then have moved too."""
+    is_new = np.isin(groups, decode_keys(sides.trained_groups)) & ~np.isin(samples.members, decode_keys(sides.trained))
+    has_moved = is_new & _find_regrouped(samples, sides)
+    if len(np.unique(groups[has_moved])) < _MIN_RENUMBERED_GROUPS:
+        return False
+
+    # An edited row can equal another group's row by chance.
+    chance = 1 - len(np.unique(samples.contents)) / len(np.unique(samples.members))
+    return bool(has_moved[is_new].mean() >= _MIN_UNEDITED_SHARE / 2 + 2 * chance)
+
+
+def find_doubt(samples: LoadedSamples, record: Record, validation: Mask, sources: frozenset[str]) -> str:
+    """Return why rows of ``validation`` may have trained although the record does not show it, or ""."""
+    if not validation.any() or not _is_same_dataset(record, sources, samples.contents):
+        return ""
+    if _may_be_renumbered(samples, record):
+        return "nearly all rows have changed, and the IDs of split.group are serial numbers, which may have changed too"
+    if _may_hide_edits(samples, record):
+        return "training rows were edited or removed, possibly while release 0.4 trained on them"
+    return ""
+
+
+def _may_be_renumbered(samples: LoadedSamples, record: Record) -> bool:
+    """Return whether groups with serial numbers have come or gone, and too few unedited rows confirm the numbers."""
+    sides = _group_sides(samples, record)
+    if sides is None or not samples.identity.has_serial_groups:
+        return False
+
+    trained_groups = decode_keys(sides.trained_groups)
+    groups = samples.table_groups
+    known_groups = np.union1d(trained_groups, decode_keys(sides.untrained_groups))
+    if np.array_equal(known_groups, np.unique(groups)):
+        return False
+
+    is_unedited = np.isin(samples.table_contents ^ groups, decode_keys(sides.trained))
+    confirmed = np.unique(groups[is_unedited])
+    return len(confirmed) < _MIN_UNEDITED_SHARE * len(np.intersect1d(trained_groups, groups))
+
+
+def _may_hide_edits(samples: LoadedSamples, record: Record) -> bool:
+    """Return whether release 0.4 may have written a record across an edit. It let edited rows validate."""
+    if record.details or samples.groups is not None or not samples.can_move:
+        return False
+
+    return _has_vanished(decode_keys(record.training), samples.table_contents)
+
+
 def _has_vanished(expected: Keys, present: Keys) -> bool:
     return bool(is_beyond(expected, present).any())
 
 
-def _has_few_distinct(keys: Keys) -> bool:
+def has_few_distinct(keys: Keys) -> bool:
     """Return whether a typical row has more copies than a few repeated exports explain."""
     return bool(np.median(count_in(keys, keys)) > _MAX_REPEATED_EXPORTS)
 
@@ -215,7 +332,7 @@ def _row_sides(samples: LoadedSamples, record: Record) -> tuple[Keys, Keys, RowS
     """Return the samples' keys, the keys of the whole table, and the record's sides, by raw cells if both have them."""
     sides = _raw_sides(samples, record)
     if sides is None:
-        return samples.contents, samples.contents, _content_sides(record)
+        return samples.contents, samples.table_contents, _content_sides(record)
     if samples.identity.unused is None:
         return samples.rows, samples.rows, sides
     return samples.rows, np.concatenate([samples.rows, samples.identity.unused]), sides
@@ -259,7 +376,7 @@ def extend_record(
         if groups is None and can_begin:
             groups = GroupSides(source=samples.identity.group_source)
         if groups is not None:
-            groups = _extend_groups(groups, samples.members, samples.groups, training, untrained)
+            groups = _extend_groups(groups, samples.members, samples.groups, untrained)
 
     contents = _extend_rows(_content_sides(record), samples.contents, training, untrained)
     details = replace(details, untrained=contents.untrained, columns=samples.identity.columns, rows=rows, groups=groups)
@@ -281,8 +398,9 @@ def _may_return(sides: RowSides, trained: bytes) -> bool:
     return trained == sides.trained
 
 
-def _extend_groups(sides: GroupSides, members: Keys, groups: Keys, training: Mask, untrained: Mask) -> GroupSides:
-    is_new = training & ~np.isin(members, decode_keys(sides.trained))
+def _extend_groups(sides: GroupSides, members: Keys, groups: Keys, untrained: Mask) -> GroupSides:
+    # A row that is left out counts as trained in its present group, or an edit would let it validate.
+    is_new = ~untrained & ~np.isin(members, decode_keys(sides.trained))
     return GroupSides(
         source=sides.source,
         trained=sides.trained + encode_keys(members[is_new]),

@@ -49,6 +49,7 @@ class Dataset:
         times: each row's ``split.time``, or the earliest of its group; None if the study does not split by time.
         start: the time at which the validation set begins; None if the study does not split by time.
         identified: the rows' keys; None without ``split.columns``.
+        outside_cohort: see ``SampleIdentity``.
         uses_fallback: whether the file lacks the column ``split.group``, so that ``groups`` is None.
     """
 
@@ -62,7 +63,15 @@ class Dataset:
     times: NDArray[np.float64] | None
     start: float | None
     identified: IdentifiedRows | None
+    outside_cohort: SampleKeys | None
     uses_fallback: bool
+
+    @property
+    def numbers_copies(self) -> bool:
+        """See ``SampleIdentity``."""
+        if self.identified is None or self.groups is not None or self.times is not None:
+            return False
+        return self.identified.copy_numbers is not None
 
     def sample_keys(self, indices: NDArray[np.int64]) -> SampleKeys:
         """Return the keys of some rows, and of their groups."""
@@ -78,9 +87,7 @@ class Dataset:
 def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode = ReadMode.INFERRED) -> Dataset:
     """Read a file's rows in the cohort, except the rows without a label, group or time. Raises OperatorError."""
     split = options.split or Split()
-    group_columns = [split.group] if split.group else []
-    time_columns = [split.time] if split.time else []
-    table = read_table(path, options, mapping, mode, identifiers=group_columns, times=time_columns)
+    table = _read_with_split_columns(path, options, mapping, mode)
 
     group_names: list[str] = []
     groups = None
@@ -118,17 +125,18 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         times, start = _split_times(times, groups, is_counted, options)
 
     require_minimum_counts(table, options, keep, groups)
+    is_outside = keep & ~table.in_cohort
     keep = keep & table.in_cohort
 
     if table.mapping.hides_few:
         notes += clear_rare_features(features, options, keep, groups)
 
-    rows = slice(None) if keep.all() else keep  # a slice copies nothing
-    labels = labels[rows]
     if not options.classes:
-        notes += map(warning_line, _range_warnings(labels, options))
+        notes += map(warning_line, _range_warnings(labels[keep], options))
         labels = _clip(labels, options)
+    outside_cohort = _select_keys(is_outside, features, labels, group_names, groups)
 
+    rows = slice(None) if keep.all() else keep  # a slice copies nothing
     features = features[rows]
     used_groups = None if groups is None else groups[rows]
     inputs = features
@@ -140,15 +148,38 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         path=path,
         features=features,
         inputs=inputs,
-        labels=labels,
+        labels=labels[rows],
         notes=notes,
         group_names=group_names,
         groups=used_groups,
         times=None if times is None else times[rows],
         start=start,
         identified=identify_rows(table, split, is_used=keep),
+        outside_cohort=outside_cohort,
         uses_fallback=uses_fallback(table, split),
     )
+
+
+def _read_with_split_columns(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode) -> Table:
+    split = options.split or Split()
+    group_columns = [split.group] if split.group else []
+    time_columns = [split.time] if split.time else []
+    return read_table(path, options, mapping, mode, identifiers=group_columns, times=time_columns)
+
+
+def _select_keys(
+    mask: NDArray[np.bool_],
+    features: NDArray[np.float32],
+    labels: Labels,
+    group_names: list[str],
+    groups: NDArray[np.int64] | None,
+) -> SampleKeys | None:
+    """Return the ``row_keys`` and the groups of the rows under a mask; None if there are no such rows."""
+    if not mask.any():
+        return None
+
+    group_keys = None if groups is None else id_keys(group_names)[groups[mask]]
+    return SampleKeys(rows=row_keys(features[mask], labels[mask]), groups=group_keys)
 
 
 def _select_splittable(

@@ -198,7 +198,8 @@ def test_record_still_applies_after_rounds_with_release_0_4(tmp_path, split, edi
 
     site.run(aged(ROWS[:edits]) + ROWS[edits:])
     assert set(site.validation) == set(validation) - set(range(edits))
-    assert (site.history.revision.rows, site.history.overlap) == (bool(edits), "none")
+    assert site.history.revision.rows == bool(edits)
+    assert (site.history.overlap == "unknown") == bool(edits and not split)
 
 
 def test_plugin_that_splits_by_position_validates_no_trained_sample(tmp_path, monkeypatch):

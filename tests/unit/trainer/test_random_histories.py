@@ -6,7 +6,9 @@ from collections import Counter
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
+from appliance.common.data_problems import DataError
 from appliance.trainer.evaluation import side_rules
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.process.dataset_watch import DatasetWatch
@@ -16,6 +18,8 @@ STUDIES = {
     "features": {},
     "columns": {"split": COLUMNS},
     "trees": {"split": COLUMNS, "model": "trees"},
+    "few columns": {"split": {"columns": ["patient"], "copies": "separate"}},
+    "group alone": {"split": GROUP},
     "group": {"split": GROUP | COLUMNS},
     "time": {"split": {"time": "age"}},
     "group and time": {"split": GROUP | {"time": "age"}},
@@ -111,6 +115,48 @@ def find_violation(directory, study, seed):
 @pytest.mark.parametrize("study", STUDIES)
 def test_random_history_validates_no_trained_row_and_trains_no_removed_row(tmp_path, study, seed):
     assert find_violation(tmp_path / "site", study, seed) is None
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("study", STUDIES)
+def test_random_history_with_other_settings_and_ids_validates_no_trained_row_unannounced(tmp_path, study, seed):
+    rng = random.Random(f"{study} {seed}")
+    table = Table(rng)
+    site = ChangingSite(tmp_path, held_out=0.6, **STUDIES[study])
+    site.run(table.rows)
+    trained = set(site.training)
+    changes = ("append", "remove", "edit", "round", "copy", "reorder")
+
+    steps = []
+    for _ in range(6):
+        steps += rng.sample(changes, 2)
+        for step in steps[-2:]:
+            table.apply(step)
+
+        steps.append(rng.choice(["renumber", "seed", "cohort", "split"]))
+        match steps[-1]:
+            case "renumber":
+                numbers = rng.sample(range(200), 200)
+                table.rows = [row._replace(patient=f"p{numbers[row.id // 3]}") for row in table.rows]
+            case "seed":
+                site.data = replace(site.data, seed=rng.randrange(100))
+            case "cohort":
+                site.follow_up()
+                site.task["options"]["where"] = {"age": {"from": rng.randrange(20, 36)}}
+            case "split":
+                site.follow_up()
+                site.task["options"]["split"] = rng.choice([COLUMNS, GROUP, {"time": "age"}])
+
+        try:
+            site.run(table.rows)
+        except DataError as error:
+            if error.problem == "trained-rows":
+                return
+            raise
+
+        assert set(site.training) <= {row.id for row in table.rows}
+        assert site.history.overlap == "unknown" or not trained & set(site.validation), " ".join(steps)
+        trained |= set(site.training)
 
 
 @pytest.mark.slow
