@@ -390,6 +390,8 @@ class Node:
             version = "latest" if view.best is None else "best"
 
         entry = self._api.lineage_entry(version, study)
+        if isinstance(version, str) and view.data.selection_warning:
+            log.warning("%s: %s", view.name, view.data.selection_warning)
         log.info("loading %s", describe_version(version, entry))
         return decode_weights(self._api.model(entry))
 

@@ -13,7 +13,13 @@ from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.cli.model.export_formats import Export
 from appliance.cli.model.export_job import Converted, ExportJob
-from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option
+from appliance.cli.shared.model_options import (
+    VERSION,
+    check_overwrite,
+    model_api,
+    study_option,
+    warn_of_restarted_selection,
+)
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
@@ -82,6 +88,7 @@ def export(
     with show_progress(f"reading {description}"):
         model = api.model(entry)
         details = api.study(entry.study, archived=True)
+    warn_of_restarted_selection(version, details.view)
 
     conversion = Export(config=config, study=details.study, entry=entry, model=model, form=form, own=own)
     if conversion.needs_task(complete=complete, adapter_config=adapter_config):

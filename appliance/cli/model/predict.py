@@ -12,7 +12,13 @@ from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
 from appliance.cli.model.predict_job import PredictJob
 from appliance.cli.shared.label_options import LabelOptions, label_options
-from appliance.cli.shared.model_options import VERSION, check_overwrite, model_api, study_option
+from appliance.cli.shared.model_options import (
+    VERSION,
+    check_overwrite,
+    model_api,
+    study_option,
+    warn_of_restarted_selection,
+)
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.row_counts import wrap_warning
@@ -95,6 +101,7 @@ def predict(
         data = config.data.get(task.data, Data(source="images"))
         [labelled] = labels.apply([replace(data, path=table, held_out=None, held_out_labels=UNSET)])
 
+    warn_of_restarted_selection(version, details.view)
     description = describe_version(version, entry)
     with show_progress(f"reading {description}"):
         model = api.model(entry)

@@ -1,16 +1,19 @@
 """Options and helpers that the ``model`` commands share."""
 
 import os
+import textwrap
 from pathlib import Path
 from typing import Any
 
 import click
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import StudyName
+from appliance.common.ids import StudyName, Version
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VERSION_ALIASES, require_training
+from appliance.sdk.views.studies import StudyView
 from appliance.site.client import INSTALLED_STATE_DIR
 from appliance.system.files import TRAINER_SERVICE_DIR
 
@@ -45,6 +48,13 @@ def model_api(config: Config, study: StudyName | None) -> NodeApi:
     if views and all(view.is_analysis for view in views):
         require_training(views[-1])
     return api
+
+
+def warn_of_restarted_selection(requested: Version | str, view: StudyView) -> None:
+    """Warn if ``best`` or ``latest`` stands for a model that was never compared with an earlier best model."""
+    if requested in VERSION_ALIASES and view.data.selection_warning:
+        text = escape_unprintable(f"Warning: {view.data.selection_warning}")
+        click.echo(textwrap.fill(text, width=80), err=True)
 
 
 def trainer_dir(config: Config) -> Path:

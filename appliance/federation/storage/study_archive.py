@@ -119,13 +119,17 @@ class StudyArchive:
         fsync_directory(directory)
 
     def _select_models(self, state: StudyState) -> set[Digest]:
-        """Return the best model, or else the newest. If this node lacks that model, return all stored versions."""
+        """Return the best model, or else the newest, and the former best models.
+
+        If this node lacks the first of these, return all stored versions.
+        """
         lineage = state.lineage
         wanted = lineage.head
         if lineage.best is not None:
             wanted, _metrics = lineage.best
         if wanted is not None and self._models.has(wanted.digest):
-            return {wanted.digest}
+            former_best = lineage.former_best_digests & self._models.digests()
+            return {wanted.digest, *former_best}
 
         if not state.study.kind.has_model:
             return set()

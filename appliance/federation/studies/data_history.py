@@ -3,20 +3,28 @@
 from msgspec import Struct
 from msgspec.structs import replace
 
-from appliance.common.ids import NodeName, Version
+from appliance.common.ids import NodeName, Round, Version
 from appliance.protocol.data_reports import DataState
 
 RETAINED_SITE_CHANGES = 5
 RETAINED_VALIDATION_CHANGES = 100
+MAX_REPORTS_PER_ROUND = 5
+"""A site needs one report in a round, and another only if its data changes again before the round ends."""
 MAX_FREQUENT_RESTARTS = 10
 """A study without ``rounds.last`` ends once selection has restarted this often in a row within its patience."""
 
 
 class SiteData(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A site's latest report, and the latest training rounds before which its data changed."""
+    """A site's latest report, and the latest training rounds before which its data changed.
+
+    Attributes:
+        reported_in, reports: the cluster's round of the latest report, and the site's number of reports in that round.
+    """
 
     state: DataState = DataState()
     rounds: tuple[int, ...] = ()
+    reported_in: Round = 0
+    reports: int = 0
 
 
 class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -41,7 +49,13 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
     def state_of(self, site: NodeName) -> DataState:
         return self.sites.get(site, SiteData()).state
 
-    def with_report(self, site: NodeName, state: DataState, *, base: Version, study_round: int) -> "DataHistory":
+    def count_reports(self, site: NodeName, round_: Round) -> int:
+        record = self.sites.get(site, SiteData())
+        return record.reports if record.reported_in == round_ else 0
+
+    def with_report(
+        self, site: NodeName, state: DataState, *, base: Version, round_: Round, study_round: int
+    ) -> "DataHistory":
         previous = self.sites.get(site, SiteData())
         rounds = previous.rounds
         changed_at = self.changed_at
@@ -49,7 +63,8 @@ class DataHistory(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults
             rounds = tuple(sorted({*rounds, study_round}))
             changed_at = base
 
-        record = SiteData(state=state, rounds=rounds[-RETAINED_SITE_CHANGES:])
+        reports = self.count_reports(site, round_) + 1
+        record = SiteData(state=state, rounds=rounds[-RETAINED_SITE_CHANGES:], reported_in=round_, reports=reports)
         return replace(self, sites={**self.sites, site: record}, changed_at=changed_at)
 
     def with_validation_change(self, version: Version) -> "DataHistory":

@@ -6,14 +6,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, pairwise
 from operator import attrgetter
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from appliance.common.ids import Digest, Version
 from appliance.federation.studies.best_model import BestModelTracker, EvaluatedModel, SavedTracker, without_details
 from appliance.federation.studies.retention import select_models
 from appliance.protocol.metric_noise import MetricNoise
-from appliance.protocol.metrics import ACCURACY, MetricSpec
+from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.settings import Models
 
@@ -26,6 +26,7 @@ DETAILED_ENTRIES = 100
 _FIRST_VERSIONS = 3
 """The initial model, the result of the statistics round and the first trained model are never dropped."""
 _RETAINED_ROLLBACKS = 20
+_RECENT_FORMER_BEST = 2
 
 
 class SavedLineage(Struct, frozen=True, forbid_unknown_fields=True):
@@ -36,6 +37,7 @@ class SavedLineage(Struct, frozen=True, forbid_unknown_fields=True):
         metrics: the metrics of each evaluated version whose successor was dropped.
         study_rounds: the training round of each version, up to the first version after the last gap.
         untrained: the digests of newly initialized networks.
+        former_best: ``Lineage.former_best``, unless it is empty.
     """
 
     thinned_at: Version | None
@@ -44,6 +46,7 @@ class SavedLineage(Struct, frozen=True, forbid_unknown_fields=True):
     untrained: list[Digest]
     last_evaluated: tuple[Version, Metrics] | None
     tracker: SavedTracker
+    former_best: dict[Version, Metrics] | UnsetType = UNSET
 
 
 class Lineage:
@@ -87,6 +90,8 @@ class Lineage:
         self._metrics_before_gaps: dict[Version, Metrics] = {}
         self.study_rounds: dict[Version, int | None] = {}
         """The training round of each version for which a gap makes it impossible to count the rounds."""
+        self.former_best: dict[Version, Metrics] = {}
+        """The retained models that were the best until selection restarted, with their metrics at that time."""
 
         if saved is None:
             self._rebuild_tracker(self.entries)
@@ -117,6 +122,8 @@ class Lineage:
         if metrics is not None:
             self._last_evaluated = model.version, metrics
             if self._restarts_selection(successor):
+                if successor.is_better is UNSET:
+                    self._retain_best()
                 self.tracker.restart()
             elif self.tracker.is_outdated and successor.is_better is UNSET:
                 metrics = None  # they can't be compared with the best model's
@@ -125,6 +132,7 @@ class Lineage:
             metrics = self.tracker.get_metrics(model.digest)
         elif is_protocol_2_result and self.tracker.is_outdated:
             # No site validates any more, so no model of the new data could ever replace the best model.
+            self._retain_best()
             self.tracker.restart()
 
         if metrics is not None:
@@ -156,6 +164,35 @@ class Lineage:
             return entry.is_better
         # In the final evaluation, the last model would become the best without any comparison.
         return not entry.is_tally
+
+    def _retain_best(self) -> None:
+        """Add the best model to ``former_best``. No model has beaten it, and the new data may be faulty."""
+        best = self.tracker.best
+        if best is None:
+            return
+
+        # The model with the best value always stays, so that a series of reports can't displace it.
+        self.former_best = {**self.former_best, best.version: without_details(best.metrics)}
+        recent = sorted(self.former_best)[-_RECENT_FORMER_BEST:]
+        versions = sorted({self._find_top_former_best(), *recent})
+        self.former_best = {version: self.former_best[version] for version in versions}
+
+    def _find_top_former_best(self) -> Version:
+        """Return the oldest version in ``former_best`` that has the best value."""
+        metric = self._metric
+        if any(metric.get_value(metrics) is None for metrics in self.former_best.values()):
+            metric = LOSS
+
+        def score(version: Version) -> float:
+            value = metric.get_value(self.former_best[version]) or 0.0
+            return metric.improvement(value, 0.0)
+
+        return max(sorted(self.former_best), key=score)
+
+    @property
+    def former_best_digests(self) -> set[Digest]:
+        models = [self.get(version) for version in self.former_best]
+        return {model.digest for model in models if model is not None}
 
     def with_outdated_metrics(self) -> "Lineage":
         """Return a copy that compares no pooled metrics so far with later ones, because a validation set changed."""
@@ -262,7 +299,7 @@ class Lineage:
         return self.get(version + 1)
 
     def retained_models(self, policy: Models) -> frozenset[Digest]:
-        """Return the digests of the models to retain on disk: the best model, and the policy's selection."""
+        """Return the digests of the models to retain on disk: the best models, and the policy's selection."""
         if self._retained_cache is not None:
             cached_policy, cached_digests = self._retained_cache
             if cached_policy == policy:
@@ -273,7 +310,7 @@ class Lineage:
             best, _ = self.best
             retained.append(best)
 
-        digests = frozenset(model.digest for model in retained)
+        digests = frozenset(model.digest for model in retained) | self.former_best_digests
         self._retained_cache = policy, digests
         return digests
 
@@ -349,6 +386,7 @@ class Lineage:
 
         versions = {model.version for model in selected}
         versions.update(range(_FIRST_VERSIONS))
+        versions.update(self.former_best)
         if self._last_evaluated is not None:
             last_evaluated_version, _ = self._last_evaluated
             versions.add(last_evaluated_version)
@@ -367,6 +405,7 @@ class Lineage:
             untrained=sorted(self._untrained),
             last_evaluated=self._last_evaluated,
             tracker=self.tracker.save(results.get),
+            former_best=self.former_best or UNSET,
         )
 
     def _restore(self, saved: SavedLineage) -> None:
@@ -375,6 +414,7 @@ class Lineage:
         self.study_rounds = saved.study_rounds
         self._untrained = set(saved.untrained)
         self._last_evaluated = saved.last_evaluated
+        self.former_best = saved.former_best or {}
         self.tracker.restore(saved.tracker, self._get_result)
 
     def _get_result(self, version: Version) -> tuple[Digest, Metrics] | None:

@@ -258,11 +258,13 @@ class StudyState:
         if not approves and site in progress.analysis.sites:
             self.fail_analysis(f"{site} has withdrawn, and sums without it would reveal its numbers")
 
-    def record_data(self, site: NodeName, reported: DataState) -> None:
+    def record_data(self, site: NodeName, reported: DataState, round_: Round) -> None:
         """Record the state of a site's data in the open round. Changes no object that a copy of this state shares."""
         previous = self.progress.data.state_of(site)
         base = self.lineage.models[-1].version
-        data = self.progress.data.with_report(site, reported, base=base, study_round=self.trained_rounds + 1)
+        data = self.progress.data.with_report(
+            site, reported, base=base, round_=round_, study_round=self.trained_rounds + 1
+        )
         sites = self.progress.sites
 
         has_metrics = self.lineage.last_evaluated is not None

@@ -1,6 +1,8 @@
 """Commits the new state of this site's data before an update from that data may leave the node."""
 
 import asyncio
+import logging
+import math
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -9,6 +11,7 @@ from appliance.common.ids import RequestId
 from appliance.common.random import RandomBytes
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.runtime.work_results import empty_statistics, local_counts
+from appliance.federation.studies.data_history import MAX_REPORTS_PER_ROUND
 from appliance.node.handlers.operator_requests import REQUEST_ID_BYTES, RETRY_INTERVAL_S
 from appliance.node.handlers.participant_jobs import UnreportedResult
 from appliance.node.handlers.request_processor import POLL_INTERVAL_S
@@ -16,6 +19,8 @@ from appliance.protocol.model_metadata import STATISTICS_ROUND
 from appliance.protocol.operator_requests import ReportData
 from appliance.protocol.versioning import DATASET_RULES_VERSION
 from appliance.site.work_orders import WorkResult
+
+log = logging.getLogger(__name__)
 
 
 class DataReporter(Handler):
@@ -42,8 +47,16 @@ class DataReporter(Handler):
                 return unreported.result
 
             if self._clock() >= retry_at:
-                self._send(self._random(REQUEST_ID_BYTES), request)
-                retry_at = self._clock() + RETRY_INTERVAL_S
+                if history.count_reports(self._core.node, request.round) < MAX_REPORTS_PER_ROUND:
+                    self._send(self._random(REQUEST_ID_BYTES), request)
+                    retry_at = self._clock() + RETRY_INTERVAL_S
+                else:
+                    log.warning(
+                        "study %s: this site skips the round, in which its data changed too often; if the round "
+                        "needs this site, run p2pfl-node study stop",
+                        request.study,
+                    )
+                    retry_at = math.inf
             await asyncio.sleep(POLL_INTERVAL_S)
         return None
 

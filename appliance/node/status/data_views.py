@@ -9,12 +9,14 @@ from msgspec.structs import replace
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Version
 from appliance.config.task_types.registry import task_type
-from appliance.federation.studies.best_model import EvaluatedModel
+from appliance.federation.studies.best_model import MAX_VALIDATION_SET_DIFFERENCE, EvaluatedModel
 from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.data_reports import DataReport
+from appliance.protocol.metrics import LOSS
+from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.versioning import DATASET_RULES_VERSION
-from appliance.sdk.views.data import DataView, SiteDataView, ValidationSet
+from appliance.sdk.views.data import DATA_FILES, DataView, SiteDataView, ValidationSet
 from appliance.sdk.views.studies import StudyView
 
 
@@ -31,11 +33,19 @@ def with_data(view: StudyView, state: StudyState, *, protocol: int, own: DataRep
         )
 
     notes = list(_shared_notes(state, sites))
+    warning = _selection_warning(state)
+    if warning:
+        notes.append(warning)
     if own is not None:
         notes.extend(_own_notes(state, own, protocol))
 
     data = DataView(
-        sites=sites, notes=notes, validation_changes=history.validation_changes, known_from=_known_from(state, protocol)
+        sites=sites,
+        notes=notes,
+        validation_changes=history.validation_changes,
+        known_from=_known_from(state, protocol),
+        changed_at=_changed_at(state, own, protocol),
+        selection_warning=warning,
     )
     data = replace(data, validation_set=_validation_set(state, data))
     return replace(view, data=data, notes=[*view.notes, *notes])
@@ -81,6 +91,36 @@ def _best_model_notes(state: StudyState) -> Iterator[str]:
         yield "There is no automatic rollback until a later model is the best."
 
 
+def _selection_warning(state: StudyState) -> str:
+    """Return the value of ``DataView.selection_warning``. It has no threshold, because a model can fit faulty data."""
+    lineage = state.lineage
+    if not lineage.former_best:
+        return ""
+
+    def describe(version: Version, metrics: Metrics) -> str:
+        metric = lineage.tracker.metric
+        if metric.get_value(metrics) is None:
+            metric = LOSS
+        return f"version {version} ({metric.name} {metric.get_value(metrics):.4g})"
+
+    former = ", ".join(describe(version, metrics) for version, metrics in sorted(lineage.former_best.items()))
+    sentences = ["Model selection restarted after a change of data."]
+    if best := lineage.tracker.best:
+        sentences.append(f"The best model, {describe(best.version, best.metrics)}, is the best only on the new data.")
+    sentences.append(f"If that export was faulty, use the best model of the earlier data: {former}.")
+    return " ".join(sentences)
+
+
+def _changed_at(state: StudyState, own: DataReport | None, protocol: int) -> Version:
+    """Return the value of ``DataView.changed_at``."""
+    history = state.progress.data
+    if protocol >= DATASET_RULES_VERSION or state.study.privacy.epsilon is not None:
+        return history.changed_at
+    if own is None or not own.state.changes:
+        return 0
+    return state.lineage.next_version  # the round of the change is not recorded
+
+
 def _own_notes(state: StudyState, own: DataReport, protocol: int) -> Iterator[str]:
     """Yield what only this site knows."""
     if own.state.changes and (own.added or own.removed):
@@ -101,7 +141,9 @@ def _own_notes(state: StudyState, own: DataReport, protocol: int) -> Iterator[st
     if own.state.validation_changes and not is_private:
         yield (
             f"This site shares no more metrics, because protocol {protocol} can't record that its validation set "
-            "changed. To share them again, run p2pfl-node member finalize."
+            "changed. Selection and rollback compare the other sites' metrics with earlier ones that include this "
+            f"site, if the rows differ by at most {MAX_VALIDATION_SET_DIFFERENCE:.0%}. If no site shares metrics, the "
+            "best model stays. To record the change, run p2pfl-node member finalize."
         )
 
 
@@ -129,7 +171,8 @@ def _validation_set(state: StudyState, data: DataView) -> ValidationSet:
         "split": _digest(task_type(task).split_settings()),
         "cohort": _digest(_cohort_settings(task.options)),
         "sites": _digest(_evaluating_sites(state, best)),
-        "data": _describe_revisions(state, data.last_validation_change(best.version)),
+        "data": _describe_changes(state, data.last_validation_change(best.version)),
+        DATA_FILES: _describe_revisions(state),
         "row count": None if has_noisy_counts else str(best.metrics.samples),
     }
 
@@ -150,13 +193,17 @@ def _evaluating_sites(state: StudyState, model: EvaluatedModel) -> list[NodeName
     return [site for site in state.sites(state.approvals) if site not in model.absent]
 
 
-def _describe_revisions(state: StudyState, last_change: Version | None) -> str | None:
-    """Return a value that is equal for studies that have validated on the same revisions of the sites' data."""
+def _describe_changes(state: StudyState, last_change: Version | None) -> str | None:
+    """Return a value that is equal for studies whose validation sets did not change while they ran."""
     if last_change is None:
         return None
     if last_change:  # after a change, the sides also depend on which rows this study has trained
         return _digest([state.digest, state.started_at])
+    return "unchanged"
 
+
+def _describe_revisions(state: StudyState) -> str | None:
+    """Return a value that is equal for studies that began with the same reported revisions of the sites' files."""
     first_revisions = {}
     for site, record in state.progress.data.sites.items():
         if revision := record.state.revision - record.state.changes:

@@ -8,6 +8,8 @@ from appliance.common.ids import NodeName, Version
 
 ValidationSet = dict[str, str | None]
 """What decides a model's validation rows: for each aspect, such as "split", an opaque value, or None if unknown."""
+DATA_FILES = "data files"
+"""The aspect that also differs if an export has the same rows in another order or format."""
 
 
 class SiteDataView(Struct, frozen=True, kw_only=True):
@@ -35,6 +37,8 @@ class DataView(Struct, frozen=True, kw_only=True):
         validation_changes: the latest versions that were the first to be evaluated on a changed validation set.
         known_from: the version from which ``validation_changes`` is complete; None if the sites don't report changes.
         validation_set: the validation set of the best model; empty without a best model.
+        changed_at: a rollback to a lower version may make a site repeat a round on changed data.
+        selection_warning: the note that selection has restarted, with the former best models; empty if it has not.
     """
 
     sites: dict[NodeName, SiteDataView] = {}
@@ -42,6 +46,8 @@ class DataView(Struct, frozen=True, kw_only=True):
     validation_changes: tuple[Version, ...] = ()
     known_from: Version | None = None
     validation_set: ValidationSet = {}
+    changed_at: Version = 0
+    selection_warning: str = ""
 
     def last_validation_change(self, version: Version) -> Version | None:
         """Return the first version that was evaluated on the same data as ``version``; None if that is unknown."""
@@ -64,6 +70,8 @@ def compare_validation_sets(sets: Collection[ValidationSet]) -> str:
         elif None in values:
             unknown.append(aspect)
 
+    if different == [DATA_FILES]:
+        return f"The validation sets may differ ({DATA_FILES}), so the metrics may not be comparable."
     if different:
         return f"The validation sets differ ({', '.join(different)}), so the metrics are not comparable."
     if unknown:

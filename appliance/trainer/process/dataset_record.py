@@ -13,7 +13,8 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory, state_errors
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
 
-REVISIONS_DIR = "data-revisions"
+REVISIONS_DIR = "analyses/data-revisions"
+"""Release 0.4 restores no backup with an unknown top-level directory, and never lists ``analyses``."""
 _MAGIC = b"p2pfl-node data revision 1\n"
 
 

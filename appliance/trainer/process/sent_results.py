@@ -13,7 +13,8 @@ from appliance.site.work_orders import WorkOrder
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory
 
-SENT_RESULTS_DIR = "sent-results"
+SENT_RESULTS_DIR = "analyses/sent-results"
+"""Release 0.4 restores no backup with an unknown top-level directory, and never lists ``analyses``."""
 MAX_ROUNDS = 10_000
 _MAGIC = b"p2pfl-node sent results 1\n"
 _KEY_BYTES = 8

@@ -122,6 +122,13 @@ FORMATS = {
     "residual bins": "appliance.federation.storage.residuals:BinsByModel",
     "trainer/trained-samples": "appliance.trainer.evaluation.sample_records:Record",
     "trainer/trained-samples: origins": "appliance.trainer.evaluation.sample_records:Origins",
+    "data-reports": "appliance.protocol.data_reports:DataReport",
+    "value-counts": "appliance.node.status.share_checks:_Check",
+    "trainer/sent-results": "appliance.trainer.process.sent_results:_Record",
+    "trainer/data-revisions": "appliance.trainer.process.dataset_record:_Record",
+    "trainer/data-revisions: program": "appliance.trainer.programs.program_data:_Record",
+    "trainer/data-revisions: tables": "appliance.trainer.process.export_signs:_TextTable",
+    "trainer/checkpoint: private result": "appliance.trainer.process.study_session:_PrivateResult",
 }
 """Wire and on-disk formats."""
 PYTHON = {

@@ -73,6 +73,8 @@ async def test_report_reaches_result_evidence_and_archive(tmp_path, exchange):
         await submit_request(cluster, "node0", SetStudyState(view.name, "delete"))
         await cluster.until(cluster["node2"].archived_studies)
         assert cluster["node2"].archived_studies()[0].view.data.sites == view.data.sites
+        assert "version 2" in view.data.selection_warning
+        assert await cluster["node2"].find_model("2", view.name)
 
 
 @on_virtual_time

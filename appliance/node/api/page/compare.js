@@ -175,6 +175,9 @@ function validationCaveat(entries) {
     if (values.size > 1) different.push(aspect);
   }
 
+  if (different.length === 1 && different[0] === "data files") {
+    return note("The validation sets may differ (data files), so the metrics may not be comparable.");
+  }
   if (different.length > 0) {
     return note(`The validation sets differ (${different.join(", ")}), so the metrics are not comparable.`);
   }

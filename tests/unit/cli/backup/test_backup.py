@@ -22,6 +22,8 @@ from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.system.files import lock_directory
+from appliance.trainer.process.dataset_record import REVISIONS_DIR
+from appliance.trainer.process.sent_results import SENT_RESULTS_DIR
 from tests.unit.cli.backup.sites import KEPT, LEFT_OUT, create_sites, run, tree
 
 
@@ -212,3 +214,9 @@ def test_node_and_trainer_each_own_their_restored_files(site, tmp_path):
     for directory, owner in owners.items():
         assert {(p.stat().st_uid, p.stat().st_gid) for p in (directory, *directory.rglob("*"))} == {(owner, owner)}
     assert (site.stat().st_uid, state.stat().st_mode & 0o777) == (0, 0o711)
+
+
+def test_records_of_datasets_are_in_directories_that_release_0_4_restores() -> None:
+    restored = {"privacy", "local-layers", "own", "analyses", "trained-samples", "programs"}
+    assert set(TRAINER_STATE) == restored
+    assert {REVISIONS_DIR.split("/")[0], SENT_RESULTS_DIR.split("/")[0]} <= restored

@@ -21,6 +21,7 @@ from appliance.config.tabular_options import parse_options
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import LineageEntry
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
@@ -333,6 +334,18 @@ async def test_rollback_waits_for_commit(folder: Path, fake: FakeNode) -> None:
     assert result.stdout.splitlines()[-1].startswith("version 4 is a copy of version 1;")
     fake.refusal = "version 1 is not stored on this node"
     assert _error_message(await _invoke(folder, fake, "rollback", 1)) == fake.refusal
+
+
+async def test_rollback_and_export_warn_after_change_of_data(folder: Path, fake: FakeNode) -> None:
+    data = DataView(changed_at=2, selection_warning="restarted")
+    latest = msgspec.structs.replace(fake.status().model, version=3)
+    view = msgspec.structs.replace(fake.details[0].view, data=data, model=latest)
+    fake.details = [msgspec.structs.replace(fake.details[0], view=view)]
+
+    assert "Warning" in (await _invoke(folder, fake, "rollback", 1)).stderr
+    assert "Warning" not in (await _invoke(folder, fake, "rollback", 2)).stderr
+    assert "restarted" in (await _invoke(folder, fake, "export", "latest", "--out", folder / "a")).stderr
+    assert "restarted" not in (await _invoke(folder, fake, "export", 1, "--out", folder / "b")).stderr
 
 
 async def test_rollback_fails_when_not_committed(folder: Path, fake: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,11 +7,15 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.federation.studies.best_model import EvaluatedModel
-from appliance.federation.studies.data_history import MAX_FREQUENT_RESTARTS, RETAINED_SITE_CHANGES
+from appliance.federation.studies.data_history import (
+    MAX_FREQUENT_RESTARTS,
+    MAX_REPORTS_PER_ROUND,
+    RETAINED_SITE_CHANGES,
+)
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import CommittedChange, ReportData
-from appliance.protocol.settings import Rounds
+from appliance.protocol.settings import Models, Rounds
 from tests.unit.federation.studies.test_state import SITES, SummedStudy
 
 
@@ -146,3 +150,41 @@ def test_frequent_changes_do_not_end_study_that_has_last_round():
         assert log.report()
         log.evaluate(0.9)
     assert log.plan.kind == "train"
+
+
+@pytest.mark.parametrize("accuracies", [(0.5,) * 4, ()])
+def test_former_best_model_outlasts_further_reports_thinning_and_snapshot(accuracies):
+    log = ChangingStudy()
+    log.evaluate(0.91, 0.95)
+    digest = log.state.lineage.tracker.best.digest
+    for _ in range(12):
+        assert log.report()
+        log.train_round(*accuracies)
+
+    log.state.retention_limit = 2
+    log.state.thin()
+    restored = log.studies.decode(log.studies.encode())
+    retained = restored.retained_models(Models(keep=2, hourly=0, daily=0))
+    assert digest in retained
+    assert len(retained) <= 5
+
+
+def test_reports_of_one_site_are_limited_and_reopen_round_at_most_twice():
+    log = ChangingStudy()
+    reopenings = 0
+    for index in range(MAX_REPORTS_PER_ROUND):
+        plan = log.plan
+        assert log.report(validation=bool(index % 2))
+        reopenings += log.plan != plan
+    assert reopenings == 2
+    assert not log.report()
+    assert log.report("node2")
+
+    log.evaluate(0.9)
+    assert log.report()
+
+
+def test_finished_study_takes_no_report():
+    log = ChangingStudy()
+    log.state.state = "finished"
+    assert not log.report()

@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.node.status.data_views import with_data
+from appliance.protocol.data_reports import DataState
 from appliance.protocol.model_metadata import Metrics
-from appliance.sdk.views.data import DataView
+from appliance.sdk.views.data import DataView, compare_validation_sets
 from appliance.sdk.views.models import EvaluationView
 from tests.unit.federation.studies.test_data_history import ChangingStudy
 from tests.unit.node.status.test_diagnostics import healthy, study
@@ -60,3 +61,23 @@ def test_trend_compares_only_on_one_validation_set(changed_at, compares):
     latest = EvaluationView(62, Metrics(0.8, 0.3, 5000))
     trend = healthy(best=best, judged=latest, study="digits", studies=[view]).trend
     assert ("better" in trend) == compares
+
+
+def test_best_model_of_faulty_export_comes_with_warning():
+    log = ChangingStudy()
+    assert not data_view(log).selection_warning
+    assert log.report()
+    log.evaluate(0.5, 0.6)
+
+    view = data_view(log)
+    assert view.changed_at == 3
+    assert "version 2 (accuracy 0.9)" in view.selection_warning
+    assert "version 4 (accuracy 0.6)" in view.selection_warning
+    assert view.selection_warning in view.notes
+
+
+def test_export_between_studies_is_only_a_possible_difference():
+    log = ChangingStudy()
+    before = data_view(log).validation_set
+    assert log.report(state=DataState(revision=1))
+    assert "may differ" in compare_validation_sets([before, data_view(log).validation_set])
