@@ -28,7 +28,8 @@ _GENERIC_NAMES = ("id", "uuid", "guid")
 _ATTRIBUTE_NAME = re.compile(
     r"(.* )?(year|yr|month|week|day|date|time|period|age|zip|zipcode|postcode|postal|plz|phone|income|salary|price)s?"
     r"( .*)?"
-    r"|(.* )?(doctor|physician|provider|surgeon|hospital|clinic|ward|site|product|drug|diagnosis|type) (id|key|code)"
+    r"|(.* )?(doctor|physician|clinician|nurse|provider|surgeon) (id|key|code)"
+    r"|(.* )?(hospital|clinic|ward|site|product|drug|diagnosis|type) (id|key|code)"
 )
 _SECONDARY_NAME = re.compile(r"(.* )?(user|account|employee).*|(?!patient|customer).*(uuid|guid|iban)")
 """Beside a patient's or a customer's key, these name the staff, or one of a person's accounts or records."""
@@ -64,11 +65,12 @@ def is_named_as_id(column: Column) -> bool:
     return _ID_NAME.fullmatch(name_words(column.name)) is not None
 
 
-def _preference(column: Column) -> tuple[bool, bool, bool, int, str]:
+def _preference(column: Column) -> tuple[bool, bool, bool, bool, int, str]:
     """Rank a patient's key above a visit's, which never repeats, and above a ward's, which has fewer values."""
     words = name_words(column.name)
     is_primary = not _SECONDARY_NAME.fullmatch(words)
-    return is_primary, repeats(column), is_named_as_id(column), column.distinct, words
+    is_specific = words not in _GENERIC_NAMES
+    return is_primary, repeats(column), is_specific, is_named_as_id(column), column.distinct, words
 
 
 def _names_person(column: Column) -> bool:

@@ -24,7 +24,7 @@ _FEW_GROUPS = 20
 _MAX_EXPORT_DAYS = 31
 """Dates on so few days may say when the parts of a table were exported, whatever their name."""
 _METADATA_NAME = re.compile(
-    r"(.* )?(updated?|modified|changed)( (at|on|by|date|time|ts|dt|dttm))?"
+    r"(.* )?(updated?|modified|changed|insert(ed)?|import(ed)?|emitted)( (at|on|by|date|time|ts|dt|dttm))?"
     r"|(.* )?(load|run|batch|etl|job|extract) id|(source |input )?file ?(name)?"
 )
 _UPGRADE = "upgrade all nodes, run p2pfl-node member finalize, and repeat this"

@@ -57,6 +57,9 @@ def test_studies_of_one_table_validate_on_the_same_rows(key, variant):
         ({"user_id": PERSONS, "patient_id": VISITS}, "patient_id"),
         ({"user_id": PERSONS, "event_uuid": VISITS}, "user_id"),
         ({"patient_uid": PERSONS}, "patient_uid"),
+        ({"id": [row // 2 for row in range(ROWS)], "mrn": PERSONS}, "mrn"),
+        ({"uniquepid": [f"002-{10_000 + person}" for person in PERSONS]}, "uniquepid"),
+        ({"nurse_id": PERSONS}, None),
         ({"doctor_id": PERSONS}, None),
         ({"main_dx": [f"I{person}" for person in VISITS]}, None),
         ({"id": PERSONS}, "id"),
@@ -113,6 +116,7 @@ def test_row_number_or_export_date_is_not_used(name, values):
         ("written", [f"2024-05-31 02:00:{person:02}" for person in PERSONS]),
         ("cut", ["2024-05-30", "2024-05-31"] * 100),
         ("last_updated", DAYS),
+        ("dw_insert_date", DAYS),
         ("load_id", [771, 772] * 100),
     ],
 )
@@ -129,6 +133,14 @@ def test_name_alone_does_not_remove_a_feature():
     options, _ = new()
 
     assert features(options) == {"x", *columns}
+
+
+def test_measurements_are_numbers_and_keys_of_stays_are_not():
+    measurements = {"diag": [age / 10 for age in AGES], "dx1": [visit / 123 for visit in VISITS]}
+    write_table({**measurements, "patientunitstayid": VISITS})
+    options, _ = new()
+
+    assert options["numbers"] == ["x", *measurements]
 
 
 def test_next_export_keeps_the_split_or_names_the_earlier_study():
