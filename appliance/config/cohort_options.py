@@ -14,6 +14,7 @@ from appliance.aggregation.model_schema import Schema
 from appliance.analysis.statistics.conditions import Range, Value, format_value
 from appliance.analysis.statistics.option_parsing import parse_columns, parse_derived, parse_where
 from appliance.analysis.statistics.options import Options
+from appliance.common.errors import OperatorError
 from appliance.tables.value_matching import listed_keys, normalize_value
 
 CohortOptions = Options
@@ -47,12 +48,23 @@ def parse_cohort(
         if isinstance(condition, Range) or column in numbers or column in expected:
             numbers.add(column)
         else:
+            _require_same_types(column, condition, merged=categories[column])
             categories[column] += condition
 
     declared = {}
     for column, values in categories.items():
         declared[column] = _distinct([*values, *_case_sensitive_values(column, model)])
     return parse_columns(sorted(numbers), declared, where, {name: derived[name] for name in definitions})
+
+
+def _require_same_types(column: str, selected: Iterable[Value], merged: list[Value]) -> None:
+    merged_texts = [format_value(value) for value in merged]
+    for value in selected:
+        text = format_value(value)
+        if value not in merged and text in merged_texts:
+            raise OperatorError(
+                f'task.options.where.{column}: where and merge have both {text} and "{text}"; use one spelling'
+            )
 
 
 def _distinct(values: list[Value]) -> list[Value]:

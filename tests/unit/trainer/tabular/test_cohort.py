@@ -362,3 +362,10 @@ def test_prediction_in_another_unit_than_the_file_warns(tmp_path, scale):
     data = replace(write(tmp_path, patients()), scale={"age": {"months": scale}})
     options = {"label": "age", "numbers": ["x"], "expect": {"age": {"unit": "months"}}}
     assert warned(run(data.path, tmp_path / "out.csv", options, data=data), "months") == (scale != 1)
+
+
+def test_value_with_and_without_quotes_is_refused_under_its_own_key():
+    options = {"where": {"stage": ["0"]}, "derived": DERIVED, "categories": {"late": ["no", "yes"]}}
+
+    with pytest.raises(OperatorError, match=r"where\.stage"):
+        parse_options(OPTIONS | options)
