@@ -146,9 +146,6 @@ def _listings(sites: Sequence[Data], choices: ImageChoices) -> Iterator[tuple[Da
     for data in sites:
         for listing in list_dataset(data, query):
             listing.require_valid()
-            if listing.objections and not choices.classes:
-                objections = "; ".join(listing.objections)
-                raise OperatorError(f"{objections}; {LAYOUT_REMEDY}, or confirm the classes with --class")
             yield data, listing
 
 

@@ -97,7 +97,9 @@ def list_dataset(data: Data, query: LabelQuery) -> list[Listing]:
         validation.unlisted.clear()
 
     for listing in listings:
-        listing.warn(listing.unlisted, "images are not in the table of labels, and are left out")
+        listing.warn(
+            listing.unlisted, "images are not in the table of labels, and are left out of training and metrics"
+        )
         listing.warn(sorted(listing.missing), "images in the table of labels have no file, and are left out")
     return listings
 
@@ -180,7 +182,10 @@ def _add_images(listing: Listing, rows_by_file: dict[str, list["LabelRow"]]) -> 
         "images have several classes or patients; correct the table of labels, or choose one of its columns with "
         "study new --label",
     )
-    listing.warn(unlabelled, 'images have no label, and are left out unless values.class maps "" to a class')
+    listing.warn(
+        unlabelled,
+        'images have no label, and are left out of training and metrics unless values.class maps "" to a class',
+    )
 
     repeated = [image.file for image in listing.images if len(rows_by_file[image.file]) > 1]
     listing.warn(repeated, "images are in several rows of the table of labels, and count once")

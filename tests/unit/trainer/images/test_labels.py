@@ -204,12 +204,10 @@ def test_table_of_labels_shares_the_budget_of_its_images():
         ["covid/images/1.png", "covid/masks/1.png", "normal/images/1.png"],
     ],
 )
-def test_misleading_directories_are_refused_unless_named_as_classes(files):
+def test_misleading_directories_get_a_warning(files):
     write(files)
-    classes = {f"--class={Path(file).parts[0]}" for file in files}
 
-    assert "--labels" in run(*NEW, status=1)
-    assert "--labels" in run(*NEW, *classes)
+    assert "--labels" in run(*NEW)
 
 
 @pytest.mark.parametrize(
