@@ -325,9 +325,9 @@ class Backend:
             raise
 
         # This makes the trainer read [data] again (``trainer.process.data_settings``).
-        socket_directory = (self._config.state / SOCKET).parent
-        with state_errors("write", socket_directory), contextlib.suppress(FileNotFoundError):
-            os.utime(socket_directory)
+        site_socket = self._config.state / SOCKET
+        with state_errors("write", site_socket), contextlib.suppress(FileNotFoundError):
+            os.utime(site_socket)
 
         self._config = result.config
         self._services.participant_jobs.datasets = result.config.data

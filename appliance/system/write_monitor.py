@@ -17,6 +17,7 @@ _IN_DELETE = 0x200
 _IN_Q_OVERFLOW = 0x4000
 _IN_EXCL_UNLINK = 0x4000000
 _MASK = _IN_MODIFY | _IN_CLOSE_WRITE | _IN_MOVE | _IN_DELETE | _IN_EXCL_UNLINK
+_MFD_CLOEXEC = 0x1
 _EVENT = struct.Struct("iIII")
 _MAX_FILES = 1000
 _BUFFER_BYTES = 2**20
@@ -35,7 +36,8 @@ class WriteMonitor:
 
     def __init__(self) -> None:
         self._events: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._state = os.memfd_create("unclosed-files")
+        # A Python that was built for an older C library lacks os.memfd_create.
+        self._state: int = _libc.memfd_create(b"unclosed-files", _MFD_CLOEXEC)
         self._unwatched: set[str] = set()
 
     def watch(self, directory: str) -> int:

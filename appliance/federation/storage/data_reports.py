@@ -27,8 +27,9 @@ class DataReportStore:
         return self._latest.get(start, DataReport())
 
     def put(self, start: str, report: DataReport) -> None:
-        """Store a report without its statistics, unless its state is known. Raises StateError."""
-        if report.state == self.get(start).state:
+        """Store a report without its statistics, unless its state and warnings are known. Raises StateError."""
+        known = self.get(start)
+        if report.state == known.state and report.warnings == known.warnings:
             return
 
         reports = [(other, stored) for other, stored in self._latest.items() if other != start]

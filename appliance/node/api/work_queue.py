@@ -336,6 +336,8 @@ class WorkQueue:
             assignment.data_report = report
             if study.privacy.epsilon is None:
                 assignment.overlap = "unknown"  # the program splits the changed rows itself
+        elif assignment.data_report is None:
+            assignment.data_report = report  # it sets or clears the warnings
         assignment.complete(result)
 
     def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task", pid: int = 0) -> None:

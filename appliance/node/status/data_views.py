@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Version
+from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.task_types.registry import task_type
 from appliance.federation.studies.best_model import MAX_VALIDATION_SET_DIFFERENCE, EvaluatedModel
 from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES
@@ -129,6 +130,7 @@ def _own_notes(state: StudyState, own: DataReport, protocol: int) -> Iterator[st
         yield "This site's data changed."
     if own.needs_restart and state.state != "finished":
         yield "This site's program may still use the old rows. To load the present rows, restart the trainer."
+    yield from map(escape_unprintable, own.warnings)
 
     is_private = state.study.privacy.epsilon is not None
     if protocol >= DATASET_RULES_VERSION and not is_private:

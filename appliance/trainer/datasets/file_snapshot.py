@@ -4,6 +4,7 @@ import contextlib
 import hashlib
 import os
 import stat
+import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,7 +13,8 @@ from appliance.tables.staging import is_staging_name
 
 _MAX_HASHED_FILES = 2000
 _MAX_HASHED_BYTES = 2**31
-_OUTPUT_SUFFIXES = (".log", ".lock", ".cache", ".pt", ".pth", ".ckpt", ".pkl", "Thumbs.db")
+_NO_DATA_SUFFIXES = (".log", ".lock", "Thumbs.db")
+_OUTPUT_SUFFIXES = (".cache", ".pt", ".pth", ".ckpt", ".safetensors", ".pkl", ".npy", ".npz", ".h5", ".json")
 """Files that programs leave among tables and images."""
 
 _FileState = tuple[int, int, int, int]
@@ -26,12 +28,24 @@ class FileSnapshot:
     Attributes:
         staging: the directories of unfinished exports.
         changed_at: the wall time of the latest change of a file or directory.
+        ignored_suffixes: those of the entries that are left out of directories.
     """
 
     roots: tuple[Path, ...]
     files: dict[str, _FileState] = field(default_factory=dict)
     staging: set[str] = field(default_factory=set)
     changed_at: float = field(default=0.0, compare=False)
+    ignored_suffixes: tuple[str, ...] = _NO_DATA_SUFFIXES + _OUTPUT_SUFFIXES
+    max_files: int = sys.maxsize
+
+    @property
+    def is_truncated(self) -> bool:
+        """Whether the listing has stopped at ``max_files``."""
+        return len(self.files) >= self.max_files
+
+    def changed_files(self, other: "FileSnapshot") -> set[str]:
+        """Return the files that differ, or that only one of the snapshots has."""
+        return {path for path, _ in self.files.items() ^ other.files.items()}
 
     def digest(self) -> str:
         """Return a digest that changes whenever a file is written or replaced; empty if there are no files."""
@@ -75,7 +89,15 @@ class FileSnapshot:
 
 def take_snapshot(roots: Iterable[Path]) -> FileSnapshot:
     """Return the present state of files and directory trees, with one ``stat`` for each file."""
-    snapshot = FileSnapshot(roots=tuple(roots))
+    return _fill(FileSnapshot(roots=tuple(roots)))
+
+
+def take_full_snapshot(roots: Iterable[Path], max_files: int) -> FileSnapshot:
+    """Like ``take_snapshot``, but include the files that may be a program's output."""
+    return _fill(FileSnapshot(roots=tuple(roots), ignored_suffixes=_NO_DATA_SUFFIXES, max_files=max_files))
+
+
+def _fill(snapshot: FileSnapshot) -> FileSnapshot:
     for root in snapshot.roots:
         visited: set[tuple[int, int]] = set()
         with contextlib.suppress(OSError):  # the dataset's reader reports it
@@ -98,20 +120,23 @@ def _add(snapshot: FileSnapshot, path: str, status: os.stat_result, visited: set
     visited.add(identity)
 
     for name in sorted(os.listdir(path)):
+        if snapshot.is_truncated:
+            return
+
         child = f"{path}/{name}"
         if is_staging_name(name):
             snapshot.staging.add(child)
-        elif not _is_ignored(name):
+        elif not _is_ignored(name, snapshot.ignored_suffixes):
             try:
                 _add(snapshot, child, os.stat(child), visited)
             except OSError:  # the dataset's reader reports it
                 continue
 
 
-def _is_ignored(name: str) -> bool:
+def _is_ignored(name: str, suffixes: tuple[str, ...]) -> bool:
     if "=" in name:  # a Parquet partition
         return False
-    return name.startswith((".", "__pycache__")) or name.endswith(_OUTPUT_SUFFIXES)
+    return name.startswith((".", "__pycache__")) or name.endswith(suffixes)
 
 
 def _writable_descriptors() -> Iterator[os.DirEntry[str]]:

@@ -10,7 +10,7 @@ _MAX_ARRIVING_SHARE = 0.01
 def are_images_intact(before: FileSnapshot, after: FileSnapshot, *, allows_new_files: bool) -> bool:
     """Return whether the images and tables of labels are unchanged, apart from a few or any new images."""
     tables = {str(root) for root in before.roots}
-    changed = {path for path, _ in before.files.items() ^ after.files.items()}
+    changed = before.changed_files(after)
     relevant = [path for path in changed if path in tables or not _is_unread(path)]
     if any(path in before.files for path in relevant):
         return False

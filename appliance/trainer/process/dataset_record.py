@@ -1,6 +1,5 @@
 """What the trainer remembers of a dataset's files from one study to the next."""
 
-import shutil
 from pathlib import Path
 
 import msgspec
@@ -10,7 +9,7 @@ from msgspec.structs import replace
 from appliance.common.ids import DataName, compute_digest
 from appliance.protocol.settings import Data
 from appliance.system.checksummed import read_or_default, write_checksummed
-from appliance.system.files import prepare_directory, state_errors
+from appliance.system.files import prepare_directory
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
 
 REVISIONS_DIR = "analyses/data-revisions"
@@ -53,19 +52,6 @@ def count_revisions(trainer_dir: Path, name: DataName, data: Data, snapshot: Fil
     prepare_directory(path.parent)
     write_checksummed(path, _MAGIC, msgspec.msgpack.encode(record))
     return revision
-
-
-def select_cache(trainer_dir: Path, name: DataName, data: Data, snapshot: FileSnapshot) -> Path:
-    """Return a plug-in's cache directory for these files, and remove those of earlier files. Raises StateError."""
-    key = compute_digest((snapshot.digest() + _digest_settings(data)).encode())
-    cache = trainer_dir / "caches" / name / key.removeprefix("sha256:")
-
-    with state_errors("make", cache):
-        cache.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for other in cache.parent.iterdir():
-            if other != cache:
-                shutil.rmtree(other, ignore_errors=True)
-    return cache
 
 
 def _digest_settings(data: Data) -> str:

@@ -36,6 +36,7 @@ class DatasetWatch:
     Attributes:
         datasets: the settings of all of the site's datasets, since they may share a privacy budget.
         snapshot: the dataset's files.
+        is_reread: whether the files changed while the previous task process read them.
     """
 
     def __init__(
@@ -45,7 +46,9 @@ class DatasetWatch:
         clock: Clock = system_clock,
         *,
         trainer_dir: Path | None = None,
+        is_reread: bool = False,
     ) -> None:
+        self.is_reread = is_reread
         self._former = None if trainer_dir is None else FormerTables(trainer_dir, name)
         self._name = name
         self._read_datasets = read_datasets
@@ -57,9 +60,13 @@ class DatasetWatch:
         age_s = max(0.0, time.time() - self.snapshot.changed_at)
         self._quiet_at = clock() + MIN_AGE_S - age_s
 
+    @property
+    def data(self) -> Data:
+        """The dataset's settings."""
+        return self.datasets.get(self._name, Data())
+
     def _look(self) -> FileSnapshot:
-        data = self.datasets.get(self._name, Data())
-        return take_snapshot(_watched_paths(data))
+        return take_snapshot(_watched_paths(self.data))
 
     def has_changed(self) -> bool:
         """Return whether the data must be loaded again. Raises OperatorError if node.toml is unusable."""
@@ -75,7 +82,7 @@ class DatasetWatch:
             return f"{path} is open for writing"
         if self._former is None:
             return ""
-        return self._former.find_cut(self.snapshot, may_shrink=self._clock() >= self._quiet_at + SHRUNK_QUIET_S)
+        return self._former.find_cut(self.snapshot, has_rested=self._clock() >= self._quiet_at + SHRUNK_QUIET_S)
 
     def refresh(self) -> bool:
         """Adopt the present settings and files without waiting. Return whether they have changed."""
@@ -91,10 +98,14 @@ class DatasetWatch:
         raise to end the wait. Raises OperatorError after ``EXPORT_TIMEOUT_S``.
         """
         began_at = self._clock()
+        changed: set[str] = set()
+        quiet_from = self.snapshot
         while True:
             previous = self.snapshot
             self.refresh()
-            if self.snapshot != previous:
+            if self.snapshot != previous and not self._is_steady_change(previous, quiet_from, changed):
+                changed |= previous.changed_files(self.snapshot)
+                quiet_from = self.snapshot
                 self._quiet_at = self._clock() + QUIET_S
 
             reason = escape_unprintable(self.find_unfinished_export())
@@ -112,6 +123,24 @@ class DatasetWatch:
             report(text if waited_s > QUIET_S else "")
             sleep(POLL_INTERVAL_S)
 
+    def _is_steady_change(self, previous: FileSnapshot, quiet_from: FileSnapshot, changed: set[str]) -> bool:
+        """Return whether a change is no reason to wait longer: a few more images, or files that are replaced again.
+
+        ``changed`` has the files that have already extended this wait, and ``quiet_from`` is their state since then.
+        """
+        if not changed:
+            return False
+        if self.data.source == "images" and are_images_intact(quiet_from, self.snapshot, allows_new_files=False):
+            return True
+        if previous.files.keys() != self.snapshot.files.keys():
+            return False
+
+        for path in previous.changed_files(self.snapshot):
+            has_same_inode = previous.files[path][0] == self.snapshot.files[path][0]
+            if has_same_inode or path not in changed:
+                return False
+        return True
+
     @contextlib.contextmanager
     def reading(self, *, allows_new_files: bool = False) -> Iterator[None]:
         """Raise ChangedDuringReadError at the end if the files have changed, also instead of a reader's error."""
@@ -119,8 +148,7 @@ class DatasetWatch:
             yield
         finally:
             present = self._look()
-            data = self.datasets.get(self._name, Data())
-            if data.source == "images":
+            if self.data.source == "images":
                 is_intact = are_images_intact(self.snapshot, present, allows_new_files=allows_new_files)
             elif allows_new_files:
                 is_intact = self.snapshot.files.items() <= present.files.items()
@@ -140,5 +168,5 @@ def _watched_paths(data: Data) -> list[Path]:
         return paths
     if data.source == "mnist":
         return [path / "MNIST" / "raw" for path in paths]
-    # A plug-in's own kind of directory may hold millions of files, or the plug-in's output.
+    # A plug-in's own kind of directory may hold millions of files, or the plug-in's output. See TaskFiles.
     return [path for path in paths if not path.is_dir()]

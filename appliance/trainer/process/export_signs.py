@@ -2,7 +2,9 @@
 
 import contextlib
 import functools
+import logging
 import os
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -21,8 +23,14 @@ _TEXT_SUFFIXES = (".csv", ".tsv", ".txt")
 _DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".duckdb", ".mdb")
 """A database stays open between its transactions."""
 _NEWEST_FILES = 100
+MAX_PAUSE_S = 900.0
+"""Inotify reports truncate(2) as a write that is never closed, so its evidence must expire."""
 _MIN_SIZE_RATIO = 0.9
+_BLOCK_BYTES = 4096
+_SAMPLE_BYTES = 2**20
 _MAGIC = b"p2pfl-node complete tables 1\n"
+
+log = logging.getLogger(__name__)
 
 
 class _TextTable(Struct, frozen=True):
@@ -50,9 +58,11 @@ def follow_writes(datasets: Iterable[Data]) -> None:
 
 def find_open_file(snapshot: FileSnapshot) -> str | None:
     """Return a file that a process on this machine is still writing."""
+    oldest_ns = (time.time() - MAX_PAUSE_S) * 1e9
     written_at = {}
     for name, (_, _, modified_ns, changed_ns) in snapshot.files.items():
-        if modified_ns == changed_ns:  # otherwise the time was set, which inotify also reports as a write
+        is_time_set = modified_ns != changed_ns  # inotify also reports that as a write
+        if modified_ns > oldest_ns and not is_time_set:
             written_at[name] = modified_ns
     newest = sorted(written_at, key=written_at.__getitem__)[-_NEWEST_FILES:]
 
@@ -69,23 +79,47 @@ class FormerTables:
         self._path = trainer_dir / REVISIONS_DIR / f"{name}+tables"
         self._by_inode: dict[int, _TextTable] = read_or_default({}, self._path, _MAGIC, _decoder.decode)
 
-    def find_cut(self, snapshot: FileSnapshot, *, may_shrink: bool) -> str:
+    def find_cut(self, snapshot: FileSnapshot, *, has_rested: bool) -> str:
         """Return why a table looks incomplete, or an empty string."""
         for path, inode, table in _text_tables(snapshot):
             former = self._by_inode.get(inode, table)
-            if former.has_line_end and not table.has_line_end:
-                return f"the last line of {path} has no line break, unlike before"
-            if not may_shrink and table.size < former.size * _MIN_SIZE_RATIO:
+            has_shrunk = table.size < former.size * _MIN_SIZE_RATIO
+            has_lost_line_end = former.has_line_end and not table.has_line_end
+            if has_lost_line_end and (not has_rested or has_shrunk or _ends_within_row(path, table.size)):
+                return f"the last line of {path} has no line break, unlike before (add one if it is complete)"
+            if has_shrunk and not has_rested:
                 return f"{path} is much shorter than before"
         return ""
 
     def accept(self, snapshot: FileSnapshot) -> None:
         """Record the tables as complete."""
-        tables = {inode: table for _, inode, table in _text_tables(snapshot)}
+        tables = {}
+        for path, inode, table in _text_tables(snapshot):
+            tables[inode] = table
+            if self._by_inode.get(inode, table).has_line_end and not table.has_line_end:
+                log.warning("%s has lost its final line break; check that its last row is complete", path)
+
         if tables and tables != self._by_inode:
             prepare_directory(self._path.parent)
             write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(tables))
             self._by_inode = tables
+
+
+def _ends_within_row(path: Path, size: int) -> bool:
+    """Return whether a table ends where a writer's buffer would, or its last line has fewer cells than its first."""
+    if size % _BLOCK_BYTES == 0:
+        return True
+
+    try:
+        with path.open("rb") as file:
+            header = file.readline(_SAMPLE_BYTES)
+            file.seek(max(0, size - _SAMPLE_BYTES))
+            _, _, last_line = file.read(_SAMPLE_BYTES).rpartition(b"\n")
+    except OSError:  # the dataset's reader reports it
+        return False
+
+    delimiter = max(b",;\t|", key=header.count)
+    return last_line.count(delimiter) < header.count(delimiter)
 
 
 def _text_tables(snapshot: FileSnapshot) -> list[tuple[Path, int, _TextTable]]:

@@ -4,7 +4,10 @@ import contextlib
 import functools
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from appliance.aggregation.column_statistics import column_count
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.study import Study
 from appliance.trainer.evaluation.sample_history import SampleHistory
@@ -12,7 +15,10 @@ from appliance.trainer.evaluation.sample_identity import SampleIdentity
 from appliance.trainer.process.dataset_record import count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.sent_results import SentResults
+from appliance.trainer.process.task_files import TaskFiles
 from appliance.trainer.trainer import Trainer
+
+CACHE_DIR = "data"
 
 
 class LoadedData:
@@ -27,6 +33,10 @@ class LoadedData:
         self._history = history
         self._watch = watch
 
+        self._task_files: TaskFiles | None = None
+        if not study.task.is_built_in and task_type(study.task).source != "images":
+            self._task_files = TaskFiles(watch, cache=trainer_dir / CACHE_DIR)
+
         rows = history.revision.rows_digest
         self.sent_results = SentResults(trainer_dir, study, rows)
 
@@ -36,9 +46,15 @@ class LoadedData:
             return self._watch.reading(allows_new_files=True)
         return contextlib.nullcontext()
 
-    @functools.cached_property
+    @property
     def report(self) -> DataReport:
         """The state of the data. Raises StateError."""
+        if self._task_files is None:
+            return self._loaded_report
+        return replace(self._loaded_report, warnings=self._task_files.check())
+
+    @functools.cached_property
+    def _loaded_report(self) -> DataReport:
         trainer = self._trainer
         revision = self._history.revision
 

@@ -19,6 +19,7 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR, count_revisions
 from appliance.trainer.process.dataset_watch import DatasetWatch
+from appliance.trainer.process.task_files import TaskFiles
 
 _MIN_INTERVAL_S = 1.0
 _MAX_INTERVAL_S = 60.0
@@ -49,6 +50,7 @@ class ProgramData:
         self._directory = trainer_dir
         self._study = order.study
         self._watch = watch
+        self._task_files = TaskFiles(watch)
         self._path = trainer_dir / REVISIONS_DIR / f"{order.study.digest.removeprefix('sha256:')}+program"
         self._next_check_at = 0.0
 
@@ -72,7 +74,10 @@ class ProgramData:
             if revision != self._record.revision:
                 log.warning("study %s: its data changed; restart the trainer to load it again", self._study.name)
                 self._record_change(revision, needs_restart=True)
-        return self._record.report
+
+        if self._record.report.needs_restart:
+            return self._record.report
+        return replace(self._record.report, warnings=self._task_files.check())
 
     def report(self, site: Site) -> None:
         """Check the files and tell the node, if that is due. It is repeated, because the node may have restarted."""

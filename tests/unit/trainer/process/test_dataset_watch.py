@@ -9,10 +9,11 @@ from msgspec.structs import replace
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.protocol.settings import Data
+from appliance.site.client import SOCKET
 from appliance.trainer.datasets.file_snapshot import take_snapshot
 from appliance.trainer.process import dataset_watch
 from appliance.trainer.process.data_settings import DataSettings
-from appliance.trainer.process.dataset_record import count_revisions, select_cache
+from appliance.trainer.process.dataset_record import count_revisions
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
 from tests.end_to_end.process.waiting import until
 from tests.unit.config.test_config import MINIMAL_CONFIG
@@ -117,17 +118,13 @@ def test_change_during_a_read_voids_it(tmp_path):
         (tmp_path / "train/cat/1.png").unlink()
 
 
-def test_only_other_content_is_a_revision_and_no_cache_outlasts_its_files(tmp_path):
+def test_only_other_content_is_a_revision(tmp_path):
     revisions = []
     for index, content in enumerate("aab"):
         path = tmp_path / f"{index}.csv"
         path.write_text(content)
         arguments = (tmp_path, "rows", Data("table", path), take_snapshot([path]))
         revisions.append(count_revisions(*arguments))
-
-        cache = select_cache(*arguments)
-        cache.mkdir()
-        assert list(cache.parent.iterdir()) == [select_cache(*arguments)]
     assert revisions == [0, 0, 1]
 
 
@@ -135,9 +132,11 @@ def test_edited_settings_apply_only_after_a_reload(tmp_path):
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL_CONFIG)
     (tmp_path / "site").mkdir()
+    (tmp_path / SOCKET).touch()
     settings = DataSettings(file, replace(load(file), state=tmp_path))
 
     file.write_text(MINIMAL_CONFIG + "\n[data.new]\n")
+    os.utime(tmp_path / "site", (2, 2))
     assert "new" not in settings.read()
-    os.utime(tmp_path / "site", (1, 1))
+    os.utime(tmp_path / SOCKET, (1, 1))
     assert "new" in settings.read()

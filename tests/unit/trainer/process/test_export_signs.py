@@ -9,6 +9,7 @@ from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.datasets.file_snapshot import take_snapshot
+from appliance.trainer.process import export_signs
 from appliance.trainer.process.dataset_watch import SHRUNK_QUIET_S, DatasetWatch
 from appliance.trainer.process.export_signs import find_open_file, follow_writes
 from appliance.trainer.programs.program_data import ProgramData
@@ -50,7 +51,7 @@ def test_open_database_is_no_export(tmp_path):
 
 def test_cut_last_line_is_refused_unless_the_file_is_new(table):
     waiting_time(table)
-    content = table.read_text()[:-2]
+    content = table.read_text()[:-7]
     table.write_text(content)
     with pytest.raises(OperatorError, match="last line"):
         waiting_time(table)
@@ -58,6 +59,20 @@ def test_cut_last_line_is_refused_unless_the_file_is_new(table):
     table.with_name("new").write_text(content)
     os.replace(table.with_name("new"), table)
     assert waiting_time(table) < SHRUNK_QUIET_S
+
+
+def test_complete_table_may_lose_its_final_line_break(table):
+    waiting_time(table)
+    table.write_text(table.read_text().rstrip())
+    assert waiting_time(table) > SHRUNK_QUIET_S
+
+
+def test_write_without_a_descriptor_is_not_awaited_for_ever(table, monkeypatch):
+    follow_writes([Data("table", table)])
+    os.truncate(table, 6)
+    assert find_open_file(take_snapshot([table]))
+    monkeypatch.setattr(export_signs, "MAX_PAUSE_S", 0.0)
+    assert not find_open_file(take_snapshot([table]))
 
 
 def test_first_chunk_of_an_export_is_given_time_once(table):
