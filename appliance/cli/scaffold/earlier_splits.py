@@ -5,13 +5,14 @@ from pathlib import Path
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import load_study
 from appliance.config.tabular_options import Options, Split, parse_options
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
 from appliance.tables.value_matching import normalize_value
 
 
 def split_warnings(study: Study, out: Path) -> list[str]:
     """Return a warning if the latest study file of the same table, which may be ``out``, has another split."""
-    if study.task.name != "tabular":
+    if not task_type(study.task).has_feature_columns:
         return []
 
     options = parse_options(study.task.options)
@@ -33,7 +34,7 @@ def _read_options(path: Path, dataset: str) -> Options | None:
     """Return the options of a tabular study of the dataset; None for any other file."""
     try:
         task = load_study(path).task
-        if task.name == "tabular" and task.data == dataset:
+        if task_type(task).has_feature_columns and task.data == dataset:
             return parse_options(task.options)
     except OperatorError:
         pass

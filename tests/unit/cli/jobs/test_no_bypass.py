@@ -42,7 +42,12 @@ EXCEPTIONS = {
     "trainer": RESTRICTED,  # it is the trainer, which checks the approvals itself
     "backup": LEDGER_ACCESS,  # one archive holds the keys and the trainer's state
     "restore": LEDGER_ACCESS,
-    "init": ("appliance.tables.table.Table", "appliance.trainer.images.directory.list_images"),  # no node exists yet
+    # No node exists yet.
+    "init": (
+        "appliance.tables.table.Table",
+        "appliance.trainer.images.label_query.",
+        "appliance.trainer.images.listing.",
+    ),
 }
 
 
