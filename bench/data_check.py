@@ -80,7 +80,6 @@ def measure(task: TaskSettings, data: Data, directory: Path, limit_s: float) -> 
     if trainer.reads_lazily:
         checks += 1  # before the result is sent
     return {
-        "source": data.source,
         "samples": len(trainer.task.training) + len(trainer.task.held_out),
         "check_s": round(check_s, 6),
         "checks": checks,
@@ -91,7 +90,7 @@ def measure(task: TaskSettings, data: Data, directory: Path, limit_s: float) -> 
 
 
 def main() -> None:
-    """Print one line of JSON for the table, and one for the images."""
+    """Print the figures for a table and for images as JSON."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--images", type=int, default=100_000)
@@ -102,11 +101,13 @@ def main() -> None:
         directory = Path(name)
         table = directory / "rows.csv"
         task = write_table(table, arguments.rows)
-        print(json.dumps(measure(task, Data(source="table", path=table), directory, arguments.limit)), flush=True)
+        for_table = measure(task, Data(source="table", path=table), directory, arguments.limit)
 
         images = directory / "images"
         task = write_images(images, arguments.images)
-        print(json.dumps(measure(task, Data(source="images", path=images), directory, arguments.limit)))
+        for_images = measure(task, Data(source="images", path=images), directory, arguments.limit)
+
+    print(json.dumps({"table": for_table, "images": for_images}, indent=2))
 
 
 if __name__ == "__main__":

@@ -106,6 +106,20 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
             for name in dict.fromkeys((*MAIN, "nine", *TABLES))
         ),
     ),
+    "data_check": _table(
+        ("Dataset", "Samples", "One check, s", "Checks in a round", "Round, s", "Share of the round, %"),
+        (
+            (
+                source,
+                f"{{data_check[{source} samples]:,.0f}}",
+                f"{{data_check[{source} check_s]:.5f}}",
+                f"{{data_check[{source} checks]:.0f}}",
+                f"{{data_check[{source} round_s]:.0f}}",
+                f"{{data_check[{source} percent]:.3f}}",
+            )
+            for source in ("table", "images")
+        ),
+    ),
     "tree_cost": _table(
         ("Rows", "Rounds", "Seconds", "CPU seconds", "CPU time relative to LightGBM", "Largest process, MB"),
         (
