@@ -44,7 +44,7 @@ class DataReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, 
         value_counts: the counts in the training rows; empty unless the study has trees.
         findings: the sentences in which an analysis says how this site differs from the totals.
         needs_restart: whether the study's script or Flower app was started before the change.
-        warnings: the sentences that say why a plug-in or a program may use old rows.
+        warnings: sentences on the rows that a change keeps from validating, and on code that may use old rows.
     """
 
     state: DataState = DataState()

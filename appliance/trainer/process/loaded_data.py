@@ -49,9 +49,12 @@ class LoadedData:
     @property
     def report(self) -> DataReport:
         """The state of the data. Raises StateError."""
-        if self._task_files is None:
-            return self._loaded_report
-        return replace(self._loaded_report, warnings=self._task_files.check())
+        warnings = []
+        if self._history.revision.rows:
+            warnings += [f"At this site, {text}." for text in self._history.warnings]
+        if self._task_files is not None:
+            warnings += self._task_files.check()
+        return replace(self._loaded_report, warnings=warnings)
 
     @functools.cached_property
     def _loaded_report(self) -> DataReport:
