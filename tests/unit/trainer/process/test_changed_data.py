@@ -81,6 +81,7 @@ def test_edited_rows_only_train_and_their_columns_are_reported_for_the_checks(tm
     assert site.report.state.changes == 1
     assert site.report.state.lacks_validation
     assert site.report.statistics
+    assert site.report.warnings
 
 
 def test_private_round_is_sent_again_for_free_and_the_row_count_stays(tmp_path):
