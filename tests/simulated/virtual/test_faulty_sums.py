@@ -310,4 +310,4 @@ async def test_upgrade_in_each_phase_of_round_loses_no_round(tmp_path, phase):
         vars(cluster[leader]._dispatcher.handlers.secagg.aggregator).pop("advance", None)
         await wait_for_end(cluster)
         assert [model.updates for model in cluster.lineage] == [0, 4, 4, 4, 4, 4]
-        assert (core.studies.protocol, len(cluster.invariants.leaders), cluster.faults()) == (3, 1, {})
+        assert (core.studies.protocol, len(cluster.invariants.leaders), cluster.faults()) == (4, 1, {})
