@@ -115,7 +115,7 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
                 f"{{data_check[{source} check_s]:.5f}}",
                 f"{{data_check[{source} checks]:.0f}}",
                 f"{{data_check[{source} round_s]:.0f}}",
-                f"{{data_check[{source} percent]:.3f}}",
+                f"{{data_check[{source} percent]:.2g}}",
             )
             for source in ("table", "images")
         ),
