@@ -32,7 +32,7 @@ from appliance.protocol.versioning import (
 MAX_SEQUENCE_GAP = 2**32
 """How far a request's sequence number may be ahead of the member's next number.
 
-Without a limit, one request with a stolen key could use up a member's sequence numbers for good.
+Without a limit, one request with a stolen key could use up a member's sequence numbers permanently.
 """
 
 

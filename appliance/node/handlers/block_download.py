@@ -189,8 +189,8 @@ class ModelDownload:
             return True
 
         claims = Counter(self._claimed_sizes.values())
-        most_claims = max(claims.values(), default=0)
-        return claims[assembly.size] == most_claims
+        max_claims = max(claims.values(), default=0)
+        return claims[assembly.size] == max_claims
 
     def _is_paused(self) -> bool:
         """Return whether this is a background download that must give way to another transfer."""
