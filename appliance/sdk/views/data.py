@@ -20,12 +20,16 @@ class SiteDataView(Struct, frozen=True, kw_only=True):
         rounds: the latest training rounds before which it changed.
         lacks_validation: whether the site trains without metrics.
         uses_fallback: whether the site split its rows without the study's group column.
+        evaluated_rows: how many rows the site evaluated in a study without training; None unless it shared that.
+        total_rows: how many rows the site had, including those that it could not evaluate; None unless it shared that.
     """
 
     changes: int = 0
     rounds: tuple[int, ...] = ()
     lacks_validation: bool = False
     uses_fallback: bool = False
+    evaluated_rows: int | None = None
+    total_rows: int | None = None
 
 
 class DataView(Struct, frozen=True, kw_only=True):
@@ -39,6 +43,9 @@ class DataView(Struct, frozen=True, kw_only=True):
         validation_set: the validation set of the best model; empty without a best model.
         changed_at: a rollback to a lower version may make a site repeat a round on changed data.
         selection_warning: the note that selection has restarted, with the former best models; empty if it has not.
+        trained_sites: the sites whose updates may be in the initial model or its ancestors; None if that is unknown,
+            or if the study has no initial model.
+        selecting_sites: the sites whose validation rows took part in selecting the initial model; None likewise.
     """
 
     sites: dict[NodeName, SiteDataView] = {}
@@ -48,6 +55,8 @@ class DataView(Struct, frozen=True, kw_only=True):
     validation_set: ValidationSet = {}
     changed_at: Version = 0
     selection_warning: str = ""
+    trained_sites: list[NodeName] | None = None
+    selecting_sites: list[NodeName] | None = None
 
     def last_validation_change(self, version: Version) -> Version | None:
         """Return the first version that was evaluated on the same data as ``version``; None if that is unknown."""
