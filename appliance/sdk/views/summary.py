@@ -1,0 +1,122 @@
+"""The summary of a model's result: ``/v1/studies/NAME/summary``. The node formats all numbers."""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from appliance.common.ids import Digest, NodeName, Version
+
+Role = Literal["internal", "external", "mixed", "unknown"]
+"""An ``internal`` site has trained or selected the model, and an ``external`` site has done neither."""
+
+
+class Estimate(Struct, frozen=True, kw_only=True):
+    """The value of one metric.
+
+    Attributes:
+        lower, upper: the 95 % confidence interval; None if the sums allow none.
+        method: the method of the interval, such as "DeLong"; empty without an interval.
+        noise_margin: the 99 % margin of the noise of differential privacy; None without that noise.
+        is_site_adjusted: whether an AUROC compares only rows of the same site.
+        text, interval_text: for display, such as "0.687" and "0.631 to 0.743". The latter may be empty.
+    """
+
+    value: float
+    lower: float | None = None
+    upper: float | None = None
+    method: str = ""
+    noise_margin: float | None = None
+    is_site_adjusted: bool = False
+    text: str = ""
+    interval_text: str = ""
+
+
+class CalibrationPoint(Struct, frozen=True, kw_only=True):
+    """The rows with similar predicted probabilities.
+
+    Attributes:
+        predicted: the mean predicted probability of the event.
+        observed, lower, upper: the fraction of the rows that have the event, with its 95 % confidence interval.
+    """
+
+    rows: int
+    events: int
+    predicted: float
+    observed: float
+    lower: float
+    upper: float
+
+
+class Performance(Struct, frozen=True, kw_only=True):
+    """A model's results on the rows of one or more sites.
+
+    Attributes:
+        name: the site's name, or the group's: "internal", "external" or "all".
+        sites: the sites that the results describe.
+        rows: the evaluated rows.
+        total_rows: the rows that the sites have; None unless the study shares that number.
+        events: the evaluated rows of a binary task's second class; None for other tasks, or if it is not shared.
+        rows_text: for display, such as "151 of 800".
+        estimates: by the keys of ``ResultSummary.metrics``. A metric without a value is omitted.
+        calibration: the points of the calibration plot, by ascending prediction; empty if there is no plot.
+    """
+
+    name: str
+    role: Role
+    sites: list[NodeName]
+    rows: int
+    total_rows: int | None = None
+    events: int | None = None
+    rows_text: str = ""
+    estimates: dict[str, Estimate] = {}
+    calibration: list[CalibrationPoint] = []
+
+
+class SitePart(Struct, frozen=True, kw_only=True):
+    """A site's part in a result.
+
+    Attributes:
+        trained: whether the site's updates are in this study's model; None if that is unknown.
+        training: for display, such as "trained in 3 of 4 rounds", or "validation only".
+        evaluated: whether the site took part in the model's evaluation; None if that is unknown.
+        reason: why the site did not evaluate the model; otherwise empty.
+    """
+
+    site: NodeName
+    role: Role
+    trained: bool | None
+    training: str
+    evaluated: bool | None
+    reason: str = ""
+
+
+class ResultSummary(Struct, frozen=True, kw_only=True):
+    """The result of a study's best model, and whom it describes.
+
+    Attributes:
+        version, digest: the best model; None until a trained model has been evaluated.
+        is_final: whether the study has finished.
+        event: the name of a binary task's second class; empty for other tasks, or if the study does not name it.
+        metrics: the label of each metric that has a value, by its key, most important first. The key of a task's
+            custom metric begins with ``own.``.
+        main_metrics: the first few keys of ``metrics``, for a short display.
+        groups: the results of the internal sites, of the external sites, and of all sites, in this order. If all
+            sites have the same role, or their results can't be told apart, there is only one group.
+        by_site: each site's results; empty unless the study shares site metrics.
+        sites: every site of the study, including the missing ones.
+        participation: for display, the sites that "trained", "evaluated" and are "missing", under these headings.
+        notes: sentences that a reader needs to interpret the figures. They don't repeat ``StudyView.notes``.
+    """
+
+    study: str
+    version: Version | None = None
+    digest: Digest | None = None
+    is_final: bool = False
+    event: str = ""
+    metrics: dict[str, str] = {}
+    main_metrics: list[str] = []
+    groups: list[Performance] = []
+    by_site: list[Performance] = []
+    sites: list[SitePart] = []
+    participation: dict[str, str] = {}
+    notes: list[str] = []
