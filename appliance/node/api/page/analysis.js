@@ -1,9 +1,10 @@
 // The result of an analysis: its tables, survival curves and forest plots. The node formats all numbers.
 
-import { band, chart, left, legend, legendEntry, rule, shape } from "./charts.js";
+import { band, chart, left, legend, legendEntry, shape } from "./charts.js";
 import { h, memo } from "./elements.js";
-import { capitalize, listed } from "./format.js";
-import { percentScale } from "./scales.js";
+import { forestChart } from "./forest.js";
+import { listed } from "./format.js";
+import { axis, percentScale } from "./scales.js";
 import { tablesOf } from "./store.js";
 import { table } from "./tables.js";
 import { card, command, note, pending, textList } from "./widgets.js";
@@ -12,16 +13,6 @@ const COLORS = 8;
 const VISIBLE_ROWS = 30;
 /** `shape` thins a longer list of points in a way that suits lines, but not bands. */
 const MAX_STEPS = 450;
-const TRIANGLE_LEFT = "M2-5v10l-9-5z";
-const TRIANGLE_RIGHT = "M-2-5v10l9-5z";
-
-/** Return a linear scale with the ticks that the node chose. */
-function axis({ low, high, ticks }) {
-  return {
-    at: (value) => (value - low) / (high - low),
-    ticks: ticks.map(([value, label]) => ({ value, label })),
-  };
-}
 
 function seriesClass(index) {
   const color = index % COLORS;
@@ -77,36 +68,6 @@ function survivalChart({ time, end, ticks, curves, test }) {
   const attributes = { "aria-label": "Kaplan-Meier curves" };
   const plot = chart({ x, y, xTitle: time, yTitle, kind: "survival", attributes }, marks);
   return h("div", {}, plot, h("div", { class: "at-risk" }, atRiskRows));
-}
-
-function arrowhead(x, value, outline) {
-  return h("svg", { x: left(x, value), y: "50%" }, h("path", { class: "beyond", d: outline }));
-}
-
-function forestRow(x, forest, term) {
-  const isEstimateVisible = term.estimate >= forest.low && term.estimate <= forest.high;
-  const drawing = h(
-    "svg",
-    { "aria-hidden": "true" },
-    rule(x, 0, "reference"),
-    h("line", { class: "interval", x1: left(x, term.lower), x2: left(x, term.upper), y1: "50%", y2: "50%" }),
-    isEstimateVisible && h("circle", { class: "point", cx: left(x, term.estimate), cy: "50%", r: 4 }),
-    term.lower < forest.low && arrowhead(x, forest.low, TRIANGLE_LEFT),
-    term.upper > forest.high && arrowhead(x, forest.high, TRIANGLE_RIGHT),
-  );
-  return h("li", {}, h("span", {}, term.name), drawing);
-}
-
-function forestChart(forest) {
-  const x = axis(forest);
-  const rows = forest.terms.map((term) => forestRow(x, forest, term));
-
-  let xTitle = `${capitalize(forest.measure)} with 95 % interval`;
-  if (forest.is_log) xTitle += ", log scale";
-
-  const attributes = { "aria-label": "Axis of the forest plot" };
-  const sharedAxis = chart({ x, y: { ticks: [] }, xTitle, kind: "forest", attributes });
-  return h("div", {}, h("ul", { class: "terms" }, rows), sharedAxis);
 }
 
 function chartOf({ survival, forest }) {

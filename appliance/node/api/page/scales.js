@@ -73,6 +73,14 @@ export function linearScale(range, { parts = 4, format = formatTick, min = -Infi
   };
 }
 
+/** Return a linear scale with the ticks that the node chose. */
+export function axis({ low, high, ticks }) {
+  return {
+    at: (value) => (value - low) / (high - low),
+    ticks: ticks.map(([value, label]) => ({ value, label })),
+  };
+}
+
 function logScale({ low, high }, { parts }) {
   const lowExponent = Math.log10(low);
   const highExponent = Math.log10(high);
