@@ -37,6 +37,7 @@ def with_data(view: StudyView, state: StudyState, *, protocol: int, own: DataRep
     warning = _selection_warning(state)
     if warning:
         notes.append(warning)
+    shared_notes = [*view.shared_notes, *notes]
     if own is not None:
         notes.extend(_own_notes(state, own, protocol))
 
@@ -49,7 +50,7 @@ def with_data(view: StudyView, state: StudyState, *, protocol: int, own: DataRep
         selection_warning=warning,
     )
     data = replace(data, validation_set=_validation_set(state, data))
-    return replace(view, data=data, notes=[*view.notes, *notes])
+    return replace(view, data=data, notes=[*view.notes, *notes], shared_notes=shared_notes)
 
 
 def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Iterator[str]:

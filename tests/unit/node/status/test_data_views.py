@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.node.status.data_views import with_data
-from appliance.protocol.data_reports import DataState
+from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.data import DataView, compare_validation_sets
 from appliance.sdk.views.models import EvaluationView
@@ -81,3 +81,12 @@ def test_export_between_studies_is_only_a_possible_difference():
     before = data_view(log).validation_set
     assert log.report(state=DataState(revision=1))
     assert "may differ" in compare_validation_sets([before, data_view(log).validation_set])
+
+
+def test_shared_notes_omit_what_only_this_site_knows():
+    log = ChangingStudy()
+    assert log.report(validation=False)
+    own = DataReport(state=DataState(), warnings=("a warning about /srv/table.csv",))
+    view = with_data(study(), log.state, protocol=4, own=own)
+    assert view.shared_notes == data_view(log).notes
+    assert view.notes == [*view.shared_notes, *own.warnings]
