@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.aggregation.score_histograms import curve_areas, roc_curve
+from appliance.aggregation.score_statistics import score_statistics
 from appliance.protocol.model_metadata import MAX_REPORTED_CLASSES, ClassResults, Metrics
 
 
@@ -58,7 +59,9 @@ def with_class_metrics(
     if is_binary and is_defined.all():
         recalls = correct / actual
         specificity, sensitivity = recalls.tolist()
-        metrics = replace(metrics, sensitivity=sensitivity, specificity=specificity)
+        positives, negatives = histograms[0]
+        scores = score_statistics(positives, negatives)
+        metrics = replace(metrics, sensitivity=sensitivity, specificity=specificity, scores=scores)
     return metrics
 
 

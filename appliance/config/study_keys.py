@@ -85,6 +85,14 @@ _NEEDS_LARGE_TENSORS = KeyRule(
     holds=lambda study: study.privacy.exchange == "sum",
     is_warning=False,
 )
+_NEEDS_SITE_METRICS = KeyRule(
+    text='has no effect without privacy.site_metrics = "shared"',
+    holds=lambda study: not study.privacy.shares_site_metrics,
+)
+_NEEDS_EXACT_METRICS = KeyRule(
+    text="has no effect with privacy.epsilon, where sites share only a noisy accuracy and loss",
+    holds=lambda study: study.privacy.epsilon is not None,
+)
 _OBSOLETE_LYING = KeyRule(text="has no effect; privacy.colluding also covers Byzantine members")
 
 STUDY_KEYS: KeyRules = {
@@ -132,6 +140,7 @@ STUDY_KEYS: KeyRules = {
     "privacy.epsilon": ALWAYS_APPLIES,
     "privacy.delta": (_NEEDS_EPSILON,),
     "privacy.site_metrics": ALWAYS_APPLIES,
+    "privacy.site_calibration": (_NEEDS_SITE_METRICS, _NEEDS_EXACT_METRICS),
     "privacy.sites": ALWAYS_APPLIES,
 }
 

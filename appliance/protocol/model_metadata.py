@@ -95,6 +95,37 @@ RocCurve = Annotated[
 """Item i is the true positive rate, in thousandths, at the false positive rate (i / 32)². Low rates matter most."""
 
 
+MAX_CALIBRATION_BINS = 10
+_CountByBin = Annotated[tuple[SampleCount, ...], Meta(max_length=MAX_CALIBRATION_BINS)]
+_ProbabilitySum = Annotated[float, Meta(ge=0.0, le=MAX_SAMPLES)]
+
+
+class ScoreStatistics(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What a binary classifier's score histograms say beyond the AUROC. An event is a sample of the second class.
+
+    Attributes:
+        auroc_error: the standard error of the AUROC (DeLong et al. 1988).
+        expected: the sum of the predicted probabilities of the event.
+        expected_squares: the sum of their squares.
+        expected_at_events: their sum over the events.
+        bin_samples, bin_events, bin_predicted: the samples, the events and the mean predicted probability in each bin
+            of the calibration plot, by ascending probability.
+    """
+
+    auroc_error: Accuracy
+    expected: _ProbabilitySum
+    expected_squares: _ProbabilitySum
+    expected_at_events: _ProbabilitySum
+    bin_samples: _CountByBin = ()
+    bin_events: _CountByBin = ()
+    bin_predicted: Annotated[tuple[Accuracy, ...], Meta(max_length=MAX_CALIBRATION_BINS)] = ()
+
+    def __post_init__(self) -> None:
+        for samples, events, _ in zip(self.bin_samples, self.bin_events, self.bin_predicted, strict=True):
+            if not samples or events > samples:
+                raise ValueError("a calibration bin is empty, or has more events than samples")
+
+
 class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A model's evaluation results on validation data.
 
@@ -110,8 +141,10 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         sensitivity, specificity: in binary classification, the recall of the second and of the first class.
         by_class: the results for each class.
         roc: the curve whose area is ``auroc``.
+        scores: in binary classification, the statistics for confidence intervals and calibration.
 
-    ``sensitivity``, ``specificity``, ``by_class`` and ``roc`` are set from protocol 2, for pooled metrics.
+    ``sensitivity``, ``specificity``, ``by_class`` and ``roc`` are set from protocol 2, for pooled metrics. ``scores``
+    is set from protocol 4, for pooled metrics, and in a site's report with ``privacy.site_calibration``.
     """
 
     accuracy: Accuracy
@@ -127,6 +160,7 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     specificity: Accuracy | UnsetType = UNSET
     by_class: ClassResults | UnsetType = UNSET
     roc: RocCurve | UnsetType = UNSET
+    scores: ScoreStatistics | UnsetType = UNSET
 
     @property
     def has_accuracy(self) -> bool:

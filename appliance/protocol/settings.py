@@ -489,6 +489,8 @@ class Privacy(Section, frozen=True):
         site_metrics: with ``sum``, ``shared`` publishes each site's row count, validation metrics and update norm to
             the members, by name. That permits exact weights, norm limits and a vote on the best model.
         sites: the members that take part in the study, and control it; any member if unset.
+        site_calibration: with ``site_metrics``, ``shared`` adds each site's calibration and the standard error of its
+            AUROC, if the task has two classes.
     """
 
     exchange: ExchangeName = "sealed"
@@ -499,10 +501,15 @@ class Privacy(Section, frozen=True):
     delta: Annotated[float, Meta(gt=0, lt=1)] = 1e-5
     site_metrics: Literal["shared"] | UnsetType = UNSET
     sites: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+    site_calibration: Literal["shared"] | UnsetType = UNSET
 
     @property
     def shares_site_metrics(self) -> bool:
         return self.site_metrics == "shared"
+
+    @property
+    def shares_site_calibration(self) -> bool:
+        return self.site_calibration == "shared" and self.shares_site_metrics and self.epsilon is None
 
     @property
     def hides_row_counts(self) -> bool:

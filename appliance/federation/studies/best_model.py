@@ -75,10 +75,10 @@ class EvaluatedModel(Struct, frozen=True):
 
 
 def without_details(metrics: Metrics) -> Metrics:
-    """Return metrics without the results by class and the ROC curve, which make up most of their size."""
-    if metrics.by_class is UNSET and metrics.roc is UNSET:
+    """Return metrics without the results by class, the ROC curve and the calibration, which are most of their size."""
+    if metrics.by_class is UNSET and metrics.roc is UNSET and metrics.scores is UNSET:
         return metrics
-    return structs.replace(metrics, by_class=UNSET, roc=UNSET)
+    return structs.replace(metrics, by_class=UNSET, roc=UNSET, scores=UNSET)
 
 
 class _SavedEvaluation(Struct, frozen=True, forbid_unknown_fields=True, array_like=True):
