@@ -37,6 +37,7 @@ from appliance.node.status.membership import (
 from appliance.node.status.model_views import lineage_view
 from appliance.node.status.study_details import study_details
 from appliance.node.study_start import StudyStarter
+from appliance.node.summary.builder import build_summary
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import ResignRequest
@@ -48,6 +49,7 @@ from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import EventView, ReloadedView, Status
 from appliance.sdk.views.studies import StudyDetails, StudyView
+from appliance.sdk.views.summary import ResultSummary
 from appliance.site.client import SOCKET
 from appliance.system.checksummed import Absent
 from appliance.system.files import state_errors
@@ -252,6 +254,13 @@ class Backend:
                 f"p2pfl-node model list --study {study_name}"
             )
         return digest, content
+
+    def summary(self, study: StudyName) -> ResultSummary:
+        """Return the summary of the result of a study's best model. Raises OperatorError for an analysis."""
+        state = self._require_state(study)
+        view = self._study_view(study)
+        require_training(view)
+        return build_summary(view, state, self._services.consensus.voter_history)
 
     async def result(self, study: StudyName) -> ResultView:
         """Return the result of an analysis. Raises OperatorError if there is none, or it is not stored here."""

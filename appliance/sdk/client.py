@@ -20,6 +20,7 @@ from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import ReloadedView, Status
 from appliance.sdk.views.studies import Review, StudyDetails
+from appliance.sdk.views.summary import ResultSummary
 from appliance.system.socket_auth import SOCKET_NAME, permission_hint
 from appliance.system.unix_sockets import UnixConnection
 
@@ -38,6 +39,7 @@ _members_decoder = msgspec.json.Decoder(MembersView)
 _lineage_decoder = msgspec.json.Decoder(list[LineageEntry])
 _reviews_decoder = msgspec.json.Decoder(dict[StudyName, Review])
 _studies_decoder = msgspec.json.Decoder(list[StudyDetails])
+_summary_decoder = msgspec.json.Decoder(ResultSummary)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +118,11 @@ class NodeApi:
         if compute_digest(content) != entry.digest:
             raise OperatorError(f"the model from the node does not match version {entry.version}; see the node's log")
         return content
+
+    def summary(self, study: StudyName) -> ResultSummary:
+        """Return the summary of the result of a study's best model. Raises OperatorError for an analysis."""
+        name = urllib.parse.quote(study, safe="")
+        return _summary_decoder.decode(self.get(f"/v1/studies/{name}/summary"))
 
     def result(self, study: StudyName) -> "ResultView":
         """Return the result of an analysis. Raises OperatorError if there is none."""

@@ -282,17 +282,18 @@ class Lineage:
         metrics = self._metrics_before_gaps.get(version)
         if metrics is not None:
             return metrics
-        successor = self._get_successor(version)
+        successor = self.get_successor(version)
         return None if successor is None else successor.judged
 
     def evaluating_sites(self, model: GlobalModel) -> int:
         """Return an upper bound on the number of sites that evaluated a model."""
-        successor = self._get_successor(model.version)
+        successor = self.get_successor(model.version)
         if successor is None:
             return model.members
         return successor.updates or successor.members or model.members
 
-    def _get_successor(self, version: Version) -> GlobalModel | None:
+    def get_successor(self, version: Version) -> GlobalModel | None:
+        """Return the entry of the round that started from a version; None if there is none, or it was dropped."""
         head_version = self.next_version - 1
         if version == head_version:
             return self._final_evaluation

@@ -16,6 +16,7 @@ from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import EventView, ReloadedView, Status
 from appliance.sdk.views.studies import StudyDetails
+from appliance.sdk.views.summary import ResultSummary
 
 
 class NodeBackend(Protocol):
@@ -73,6 +74,9 @@ class NodeBackend(Protocol):
 
         Raises OperatorError if this node does not store the model.
         """
+
+    def summary(self, study: StudyName) -> ResultSummary:
+        """Return the summary of the result of a study's best model. Raises OperatorError for an analysis."""
 
     async def result(self, study: StudyName) -> ResultView:
         """Return the result of an analysis. Raises OperatorError if there is none, or this node does not store it."""

@@ -62,6 +62,13 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     async def result(request: web.Request) -> web.Response:
         return await _result_response(backend.node, request.match_info["study"], encode_result)
 
+    async def summary(request: web.Request) -> web.Response:
+        study = request.match_info["study"]
+        with on_operator_error(web.HTTPNotFound):
+            backend.node.lineage(newest=1, study=study)  # rejects an unknown study
+        with on_operator_error(web.HTTPConflict):
+            return json_response(msgspec.json.encode(backend.node.summary(study)))
+
     async def display(request: web.Request) -> web.Response:
         return await _result_response(backend.node, request.query.get("study", ""), encode_display)
 
@@ -89,6 +96,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/curves", curves),
         web.get("/v1/studies", studies),
         web.get("/v1/studies/{study}/result", result),
+        web.get("/v1/studies/{study}/summary", summary),
         web.get("/v1/tables", display),
         web.get("/v1/importance", importance),
         web.get("/v1/history", history),

@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.absence_reasons import OFFLINE_REASONS, PLANNED_ABSENCES, SiteAbsence
-from appliance.common.ids import NodeName
+from appliance.common.ids import NodeName, Version
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.past_members import PastMembers
@@ -51,6 +51,13 @@ def site_participation(
     views = _participation_views(state, frozenset(members), PastMembers(history))
     _cache[state.lineage] = key, views
     return views
+
+
+def participation_until(
+    state: StudyState, version: Version, history: VoterHistory | None
+) -> dict[NodeName, ParticipationView]:
+    """Return each site's participation in the training rounds up to a version; empty if the lineage lacks them all."""
+    return _participation_views(state, frozenset(), PastMembers(history), last_version=version)
 
 
 def missing_updates(state: StudyState) -> int:
@@ -98,12 +105,15 @@ def _training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
 
 
 def _participation_views(
-    state: StudyState, members: frozenset[NodeName], past: PastMembers
+    state: StudyState, members: frozenset[NodeName], past: PastMembers, last_version: Version | None = None
 ) -> dict[NodeName, ParticipationView]:
     # Group the rounds that must have the same outcomes. A long study has few groups, and each is evaluated once.
     groups: dict[object, list[GlobalModel]] = {}
     first_round = 1
     for model, number in _training_rounds(state):
+        if last_version is not None and model.version > last_version:
+            continue
+
         joined = sum(1 for since in state.progress.joined.values() if since <= model.round)
         cohort = state.cohorts.get(model.base or "")
         absent = tuple(model.absent.items())

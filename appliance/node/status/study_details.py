@@ -20,7 +20,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) ->
         at=state.started_at,
         columns=state.initial.columns,
         file=render_study(state.study),
-        classes=_class_names(state.study),
+        classes=class_names(state.study),
         residuals=_residuals_view(state.lineage, residuals) if residuals else None,
         fingerprint=state.initial.task,
         initial_model=state.initial.digest,
@@ -41,7 +41,7 @@ def _residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView |
     return None
 
 
-def _class_names(study: Study) -> list[str]:
+def class_names(study: Study) -> list[str]:
     try:
         schema = task_type(study.task).schema()
     except OperatorError:

@@ -51,7 +51,7 @@ class Performance(Struct, frozen=True, kw_only=True):
     """A model's results on the rows of one or more sites.
 
     Attributes:
-        name: the site's name, or the group's: "internal", "external" or "all".
+        name: the site's name, or the group's: "internal", "external", "possibly external" or "all".
         sites: the sites that the results describe.
         rows: the evaluated rows.
         total_rows: the rows that the sites have; None unless the study shares that number.

@@ -1,0 +1,121 @@
+"""Prints the summary of a model's result."""
+
+import textwrap
+from collections.abc import Iterable, Sequence
+
+import click
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.sdk.views.summary import Performance, ResultSummary
+
+_WIDTH = 79
+_GAP = "   "
+_HEADING_WIDTH = 11
+_MAX_SITES_WIDTH = 24
+_NO_VALUE = "-"
+
+
+def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
+    """Print who trained and evaluated the best model, and its main metrics.
+
+    Args:
+        is_complete: also print all other metrics, each site's results, and the results of internal and external rows
+            together.
+    """
+    if summary.version is None:
+        click.echo("no trained model was evaluated, so none is the best")
+        return
+
+    so_far = "" if summary.is_final else " so far"
+    click.echo(f"best model{so_far}: version {summary.version}")
+    for heading, text in summary.participation.items():
+        _print_wrapped(text, first_indent=heading.ljust(_HEADING_WIDTH))
+
+    metrics = list(summary.metrics) if is_complete else summary.main_metrics
+    separate = summary.groups[:-1]
+    _print_groups(summary, separate or summary.groups, metrics)
+    if is_complete and separate:
+        _print_groups(summary, summary.groups[-1:], metrics)
+    if is_complete and summary.by_site:
+        _print_sites(summary)
+
+    click.echo()
+    for note in summary.notes:
+        _print_wrapped(note, first_indent="- ")
+
+
+def _print_wrapped(text: str, first_indent: str) -> None:
+    indent = " " * len(first_indent)
+    wrapper = textwrap.TextWrapper(_WIDTH, first_indent, indent, break_on_hyphens=False)
+    click.echo(wrapper.fill(escape_unprintable(text)))
+
+
+def _print_groups(summary: ResultSummary, groups: Sequence[Performance], metrics: Iterable[str]) -> None:
+    """Print a column for each group, and a row for each metric."""
+    rows = [
+        ["", *(group.name for group in groups)],
+        ["Sites", *map(_format_sites, groups)],
+        ["Rows", *(group.rows_text for group in groups)],
+    ]
+    if any(group.events is not None for group in groups):
+        label = f"Events ({summary.event})" if summary.event else "Events"
+        rows.append([label, *map(_format_events, groups)])
+
+    for metric in metrics:
+        if any(metric in group.estimates for group in groups):
+            rows.append([summary.metrics[metric], *(_format_estimate(group, metric) for group in groups)])
+    _print_table(rows)
+
+
+def _print_sites(summary: ResultSummary) -> None:
+    """Print a row for each site, with the interval of the first metric and the value of the second."""
+    first, *others = summary.main_metrics
+    second = others[:1]
+    has_events = any(site.events is not None for site in summary.by_site)
+
+    headings = ["Site", "Rows"]
+    if has_events:
+        headings.append("Events")
+    headings += [summary.metrics[metric] for metric in (first, *second)]
+
+    rows = [headings]
+    for site in sorted(summary.by_site, key=lambda site: site.role != "internal"):
+        name = f"{site.name} (external)" if site.role == "external" else site.name
+        cells = [name, site.rows_text]
+        if has_events:
+            cells.append(_format_events(site))
+        cells.append(_format_estimate(site, first))
+        cells += [_format_estimate(site, metric, with_interval=False) for metric in second]
+        rows.append(cells)
+    _print_table(rows)
+
+
+def _print_table(rows: Sequence[Sequence[str]]) -> None:
+    escaped = [[escape_unprintable(cell) for cell in row] for row in rows]
+    widths = [max(map(len, column)) for column in zip(*escaped, strict=True)]
+    click.echo()
+    for row in escaped:
+        cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
+        click.echo(_GAP.join(cells).rstrip())
+
+
+def _format_sites(group: Performance) -> str:
+    """Return the names of a group's sites, or their number if the names would not fit."""
+    names = format_names(group.sites) if group.sites else ""
+    if names and len(names) <= _MAX_SITES_WIDTH:
+        return names
+    return str(len(group.sites))
+
+
+def _format_events(result: Performance) -> str:
+    return _NO_VALUE if result.events is None else f"{result.events:,}"
+
+
+def _format_estimate(result: Performance, metric: str, *, with_interval: bool = True) -> str:
+    estimate = result.estimates.get(metric)
+    if estimate is None:
+        return _NO_VALUE
+    if estimate.interval_text and with_interval:
+        return f"{estimate.text} ({estimate.interval_text})"
+    return estimate.text

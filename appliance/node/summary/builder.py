@@ -1,0 +1,183 @@
+"""Builds the summary of the result of a study's best model, from the replicated state."""
+
+from collections.abc import Collection, Sequence
+
+from msgspec.structs import replace
+
+from appliance.cluster.raft.hard_state import VoterHistory
+from appliance.common.ids import NodeName
+from appliance.federation.studies.best_model import EvaluatedModel
+from appliance.federation.studies.state import StudyState
+from appliance.node.status.privacy_views import pooled_metrics
+from appliance.node.status.study_details import class_names
+from appliance.node.summary.estimates import BUILTIN_LABELS, CUSTOM_PREFIX, OBSERVED_EXPECTED, REGRESSION_LABELS
+from appliance.node.summary.notes import summary_notes
+from appliance.node.summary.performance import Outcome, build_performance, find_outcome
+from appliance.node.summary.site_groups import SiteGroup
+from appliance.node.summary.site_parts import describe_participation, site_parts
+from appliance.protocol.metric_noise import with_margins
+from appliance.protocol.metrics import BUILTIN_METRICS
+from appliance.protocol.model_metadata import GlobalModel, Metrics
+from appliance.protocol.study import Study
+from appliance.sdk.views.data import DataView
+from appliance.sdk.views.studies import StudyView
+from appliance.sdk.views.summary import Performance, ResultSummary, Role, SitePart
+
+_GROUP_NAMES: dict[Role, str] = {"internal": "internal", "external": "external", "unknown": "possibly external"}
+_ALL_SITES = "all"
+_MAIN_METRICS: dict[Outcome, tuple[str, ...]] = {
+    "binary": ("auroc", "sensitivity", "specificity", OBSERVED_EXPECTED),
+    "classes": ("accuracy", "auroc", "f1"),
+    "regression": tuple(REGRESSION_LABELS),
+    "other": (),
+}
+_MIN_MAIN_METRICS = 3
+
+
+def build_summary(view: StudyView, state: StudyState, history: VoterHistory | None) -> ResultSummary:
+    """Return the summary of a study that trains or evaluates a model."""
+    summary = ResultSummary(study=view.name, is_final=view.state == "finished")
+    best = state.lineage.tracker.best
+    model = None if best is None else state.lineage.get(best.version)
+    if best is None or model is None:
+        return summary
+
+    outcome = find_outcome(state.initial)
+    parts = site_parts(view, state, best, history)
+    roles = {part.site: part.role for part in parts}
+    reports = _site_metrics(state, best)
+
+    by_site = []
+    for site, reported in reports.items():
+        metrics, margins = with_margins(state.study, reported)
+        by_site.append(build_performance(site, metrics, outcome, role=roles[site], sites=[site], margins=margins))
+
+    pooled = _pooled_performance(state, model, best.metrics, parts)
+    groups = [*_role_groups(state, by_site, reports, best.metrics), pooled]
+
+    labels = _metric_labels([*groups, *by_site], outcome, state.study)
+    summary = replace(
+        summary,
+        version=best.version,
+        digest=best.digest,
+        event=_event_name(state.study) if outcome == "binary" else "",
+        metrics=labels,
+        main_metrics=_main_metrics(labels, outcome, state.study),
+        groups=[_with_total_rows(group, view.data) for group in groups],
+        by_site=[_with_total_rows(site, view.data) for site in by_site],
+        sites=parts,
+        participation=describe_participation(parts, state),
+    )
+    return replace(summary, notes=summary_notes(summary, state))
+
+
+def _site_metrics(state: StudyState, best: EvaluatedModel) -> dict[NodeName, Metrics]:
+    """Return the metrics that the sites have reported for a model, in the order of their names."""
+    reports = state.progress.sites.reports.get(best.version, {})
+    by_site = {}
+    for site, report in sorted(reports.items()):
+        if report.metrics is not None and report.metrics.samples:
+            by_site[site] = report.metrics
+    return by_site
+
+
+def _pooled_performance(state: StudyState, model: GlobalModel, pooled: Metrics, parts: list[SitePart]) -> Performance:
+    """Return the results on the rows of all sites that may have evaluated the model."""
+    evaluating = [part for part in parts if part.evaluated is not False]
+    roles = {part.role for part in evaluating}
+    role: Role = "mixed"
+    if len(roles) == 1:
+        role = roles.pop()
+
+    name = role if role in ("internal", "external") else _ALL_SITES
+    metrics, margins = pooled_metrics(state, model, pooled)
+    sites = [part.site for part in evaluating]
+    return build_performance(name, metrics, find_outcome(state.initial), role=role, sites=sites, margins=margins)
+
+
+def _role_groups(
+    state: StudyState, by_site: Sequence[Performance], reports: dict[NodeName, Metrics], pooled: Metrics
+) -> list[Performance]:
+    """Return the results of the sites of each role; empty if all have one role, or their reports are not retained."""
+    if len({site.role for site in by_site}) <= 1:
+        return []
+
+    groups = []
+    for role, name in _GROUP_NAMES.items():
+        members = [site for site in by_site if site.role == role]
+        if len(members) == 1:
+            groups.append(replace(members[0], name=name))
+        elif members:
+            group = SiteGroup(sites=[site.name for site in members], reports=reports, pooled=pooled)
+            groups.append(_group_performance(state, name, role, group))
+    return groups
+
+
+def _group_performance(state: StudyState, name: str, role: Role, group: SiteGroup) -> Performance:
+    outcome = find_outcome(state.initial)
+    metrics, margins = with_margins(state.study, group.metrics(outcome), len(group.sites))
+    performance = build_performance(name, metrics, outcome, role=role, sites=list(group.sites), margins=margins)
+    if outcome != "binary":
+        return performance
+
+    estimates = dict(performance.estimates)
+    if auroc := group.site_adjusted_auroc():
+        estimates["auroc"] = auroc
+    return replace(performance, estimates=estimates, calibration=group.calibration())
+
+
+def _with_total_rows(performance: Performance, data: DataView) -> Performance:
+    """Add the number of rows from which the evaluated rows were taken, if all of the sites have shared it."""
+    total = 0
+    for site in performance.sites:
+        shared = data.sites.get(site)
+        if shared is None or shared.total_rows is None:
+            return performance
+        total += shared.total_rows
+
+    if total < performance.rows:
+        return performance  # a site's report of its rows contradicts its metrics
+    return replace(performance, total_rows=total, rows_text=f"{performance.rows:,} of {total:,}")
+
+
+def _watched_metric(study: Study) -> str:
+    watch = study.rounds.watch
+    return watch if watch in BUILTIN_METRICS else CUSTOM_PREFIX + watch
+
+
+def _metric_labels(results: Collection[Performance], outcome: Outcome, study: Study) -> dict[str, str]:
+    """Return ``ResultSummary.metrics``."""
+    available = {metric for performance in results for metric in performance.estimates}
+    custom = sorted(metric for metric in available if metric.startswith(CUSTOM_PREFIX))
+    preferred = [*_MAIN_METRICS[outcome], _watched_metric(study), *custom, *BUILTIN_LABELS]
+
+    labels = {}
+    for metric in preferred:
+        if metric in available:
+            labels[metric] = _label(metric, outcome)
+    return labels
+
+
+def _label(metric: str, outcome: Outcome) -> str:
+    if metric in BUILTIN_LABELS:
+        return BUILTIN_LABELS[metric]
+    if outcome == "regression" and metric in REGRESSION_LABELS:
+        return REGRESSION_LABELS[metric]
+
+    name = metric.removeprefix(CUSTOM_PREFIX)
+    looks_built_in = name.casefold() in map(str.casefold, BUILTIN_LABELS.values())
+    return f"{name} (custom)" if looks_built_in else name
+
+
+def _main_metrics(labels: dict[str, str], outcome: Outcome, study: Study) -> list[str]:
+    """Return the metrics that suit the task and the watched metric, or at least the first few that have a value."""
+    wanted = {*_MAIN_METRICS[outcome], _watched_metric(study)}
+    main = [metric for metric in labels if metric in wanted]
+    if len(main) < _MIN_MAIN_METRICS:
+        return list(labels)[:_MIN_MAIN_METRICS]
+    return main
+
+
+def _event_name(study: Study) -> str:
+    names = class_names(study)
+    return names[1] if len(names) == 2 else ""

@@ -1,0 +1,78 @@
+"""The metrics of a summary: their keys, labels and formats."""
+
+import math
+
+from appliance.node.summary.intervals import Interval
+from appliance.protocol.metric_noise import format_interval
+from appliance.sdk.views.summary import Estimate
+
+OBSERVED_EXPECTED = "observed_expected"
+CUSTOM_PREFIX = "own."
+R2 = CUSTOM_PREFIX + "R2"
+MAE = CUSTOM_PREFIX + "absolute error"
+RMSE = CUSTOM_PREFIX + "RMSE"
+COVERAGE = CUSTOM_PREFIX + "share in range"
+
+BUILTIN_LABELS = {
+    "auroc": "AUROC",
+    "sensitivity": "Sensitivity",
+    "specificity": "Specificity",
+    OBSERVED_EXPECTED: "Observed/expected",
+    "precision": "Precision",
+    "accuracy": "Accuracy",
+    "f1": "F1",
+    "average_precision": "Average precision",
+    "calibration_error": "Calibration error",
+    "loss": "Loss",
+}
+REGRESSION_LABELS = {MAE: "Mean absolute error", RMSE: "RMSE", R2: "R2", COVERAGE: "Interval coverage"}
+
+_PERCENTAGES = frozenset({"sensitivity", "specificity", "precision", "accuracy"})
+_FRACTIONS = frozenset({"auroc", "f1", "average_precision", "calibration_error"})
+_SIGNIFICANT_DIGITS = 4
+_MIN_NOISE_MARGIN = 0.001
+"""The smallest margin that a percentage with one decimal can show."""
+
+
+def build_estimate(
+    metric: str, value: float, interval: Interval | None = None, noise_margin: float | None = None
+) -> Estimate:
+    """Return a metric's value with its interval, or with the margin of its noise, and their texts."""
+    if noise_margin:
+        text = _format_noisy(metric, value, noise_margin)
+        return Estimate(value=value, noise_margin=noise_margin, text=text)
+
+    text = _format_number(metric, value)
+    unit = " %" if metric in _PERCENTAGES else ""
+    if interval is None or not math.isfinite(interval.upper):
+        return Estimate(value=value, text=text + unit)
+
+    lower = _format_number(metric, interval.lower)
+    upper = _format_number(metric, interval.upper)
+    return Estimate(
+        value=value,
+        lower=interval.lower,
+        upper=interval.upper,
+        method=interval.method,
+        text=text + unit,
+        interval_text=f"{lower} to {upper}",
+    )
+
+
+def _format_noisy(metric: str, value: float, margin: float) -> str:
+    if metric not in _PERCENTAGES:
+        return format_interval(value, margin)
+    displayed_margin = max(margin, _MIN_NOISE_MARGIN)
+    return f"{100 * value:.1f} ± {100 * displayed_margin:.1f} %"
+
+
+def _format_number(metric: str, value: float) -> str:
+    if metric in _PERCENTAGES:
+        return f"{100 * value:.1f}"
+    if metric in _FRACTIONS:
+        return f"{value:.3f}"
+    if metric == OBSERVED_EXPECTED and 0.1 <= value < 1000:
+        return f"{value:.2f}"
+    if 1000 <= abs(value) < 1e15:
+        return f"{value:,.0f}"
+    return f"{value:#.{_SIGNIFICANT_DIGITS}g}".removesuffix(".")

@@ -1,0 +1,126 @@
+"""The sentences that tell a reader how to interpret the figures of a summary."""
+
+from collections.abc import Iterator
+
+from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
+from appliance.common.absence_reasons import format_names
+from appliance.config.task_types.registry import task_type
+from appliance.federation.studies.state import StudyState
+from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
+from appliance.node.summary.site_parts import has_pooled_selection
+from appliance.protocol.metric_noise import MARGIN_NOTE
+from appliance.protocol.study import Study
+from appliance.sdk.views.summary import Estimate, Performance, ResultSummary
+
+FEW_EVENTS = 50
+"""With fewer rows of a class, the normal interval of an AUROC can cover much less than 95 %."""
+
+
+def summary_notes(summary: ResultSummary, state: StudyState) -> list[str]:
+    """Return ``ResultSummary.notes``, most important first."""
+    return [
+        *_role_notes(summary, state),
+        *_row_notes(summary, state.study),
+        *_metric_notes(summary, state),
+        *_interval_notes(summary, state.study),
+    ]
+
+
+def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
+    study = state.study
+    evaluating = [part for part in summary.sites if part.evaluated is not False]
+    roles = {part.role for part in evaluating}
+    if "internal" in roles and study.is_evaluation_only:
+        yield "Internal sites trained or selected the model. Unless their rows are new, their metrics are optimistic."
+    elif "internal" in roles:
+        yield "The internal rows selected the model, so their metrics are optimistic."
+
+    validating = [part.site for part in evaluating if not study.trains_at(part.site)]
+    if validating and has_pooled_selection(state):
+        names = format_names(validating)
+        yield f"The validation at {names} is not external, because pooled metrics selected the model."
+
+    if unknown := [part.site for part in evaluating if part.role == "unknown"]:
+        yield f"It is unknown whether {format_names(unknown)} trained or selected the initial model."
+
+    external = [part.site for part in evaluating if part.role == "external"]
+    if external and len(roles) > 1 and len(summary.groups) == 1:
+        yield (
+            f"The metrics mix the external rows of {format_names(external)} with other rows, because there are no "
+            "results by site."
+        )
+
+
+def _row_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
+    if study.privacy.epsilon is not None:
+        yield f"{MARGIN_NOTE} It omits the sampling error. Noisy sums allow no confidence intervals or calibration."
+    elif study.privacy.hides_row_counts and not study.is_evaluation_only:
+        yield "Each site evaluated only a part of its validation set, to hide its row count."
+
+    if not summary.by_site:
+        yield "A site with very few validation rows adds none. Without results by site, it still counts as evaluating."
+
+
+def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
+    outcome = find_outcome(state.initial)
+    if outcome == "classes" and "auroc" in summary.metrics:
+        yield "AUROC and F1 are averages over the classes."
+    if outcome != "binary":
+        return
+
+    yield "Sensitivity and specificity are at a probability of 0.5."
+    if small := [site.name for site in summary.by_site if "auroc" not in site.estimates]:
+        yield (
+            f"At {format_names(small)}, a class has fewer than {MIN_SHARED_SAMPLES} rows, so the events and the "
+            "metrics that depend on them are withheld there."
+        )
+
+    for group in summary.groups:
+        auroc = group.estimates.get("auroc")
+        if auroc is None or not auroc.is_site_adjusted:
+            continue
+        text = f"The {group.name} AUROC is site-adjusted: the mean of the sites' AUROCs, weighted by their events."
+        if omitted := [site for site in group.sites if site in small]:
+            text += f" Like the calibration plot, it omits {format_names(omitted)}."
+        yield text
+
+    if summary.by_site and not state.study.privacy.shares_site_calibration:
+        yield 'Calibration by site needs a study with privacy.site_calibration = "shared".'
+
+
+def _interval_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
+    results = [*summary.groups, *summary.by_site]
+    estimates: list[Estimate] = []
+    for performance in results:
+        estimates.extend(performance.estimates.values())
+    if not any(estimate.method for estimate in estimates):
+        return
+
+    split = task_type(study.task).split_settings() or {}
+    if _has_groups(split):
+        yield (
+            "The 95 % intervals treat the rows of one patient or other group as independent. They are too narrow if "
+            "groups have several rows."
+        )
+    else:
+        yield "The 95 % intervals treat all rows as independent, also if a patient has several."
+
+    if any(estimate.method == HANLEY_MCNEIL for estimate in estimates):
+        yield "Where DeLong's standard error is not recorded, an AUROC's interval is Hanley and McNeil's approximation."
+    if any(_has_few_events(performance) for performance in results):
+        yield f"With fewer than {FEW_EVENTS} rows of a class, an AUROC's interval tends to be too narrow."
+
+
+def _has_groups(split: dict[str, object]) -> bool:
+    """Return whether a table's or an image directory's ``split_settings`` keep groups together."""
+    nested = split.get("split")
+    if isinstance(nested, dict):
+        return bool(nested.get("group"))
+    return bool(split.get("group"))
+
+
+def _has_few_events(performance: Performance) -> bool:
+    auroc = performance.estimates.get("auroc")
+    if auroc is None or not auroc.method or performance.events is None:
+        return False
+    return min(performance.events, performance.rows - performance.events) < FEW_EVENTS

@@ -1,0 +1,57 @@
+"""The summary of a model's result as tables, for CSV files and ``pandas.DataFrame``."""
+
+from collections.abc import Iterator, Sequence
+
+from appliance.sdk.views.summary import Performance, ResultSummary
+
+Cell = bool | int | float | str | None
+Table = dict[str, list[Cell]]
+"""Lists of equal length, by the column's name."""
+
+_ROW_COLUMNS = ("name", "role", "sites", "rows", "total_rows", "events")
+_ESTIMATE_COLUMNS = ("metric", "value", "lower", "upper", "method", "noise_margin", "is_site_adjusted")
+_POINT_COLUMNS = ("rows", "events", "predicted", "observed", "lower", "upper")
+_SITE_COLUMNS = ("site", "role", "trained", "training", "evaluated", "reason")
+
+
+def summary_tables(summary: ResultSummary) -> dict[str, Table]:
+    """Return the tables by name. A table without rows is omitted."""
+    model_row = (summary.study, summary.version, summary.digest, summary.is_final, summary.event)
+    site_rows = [[getattr(part, column) for column in _SITE_COLUMNS] for part in summary.sites]
+    performance_columns = (*_ROW_COLUMNS, *_ESTIMATE_COLUMNS)
+    calibration_columns = ("name", *_POINT_COLUMNS)
+
+    tables = {
+        "model": _table(("study", "version", "digest", "is_final", "event"), [model_row]),
+        "performance": _table(performance_columns, list(_estimate_rows(summary, summary.groups))),
+        "performance_by_site": _table(performance_columns, list(_estimate_rows(summary, summary.by_site))),
+        "calibration": _table(calibration_columns, list(_calibration_rows(summary.groups))),
+        "calibration_by_site": _table(calibration_columns, list(_calibration_rows(summary.by_site))),
+        "participation": _table(_SITE_COLUMNS, site_rows),
+        "notes": _table(("note",), [(note,) for note in summary.notes]),
+    }
+    return {name: table for name, table in tables.items() if any(table.values())}
+
+
+def _table(columns: Sequence[str], rows: Sequence[Sequence[Cell]]) -> Table:
+    return {column: [row[index] for row in rows] for index, column in enumerate(columns)}
+
+
+def _estimate_rows(summary: ResultSummary, results: Sequence[Performance]) -> Iterator[Sequence[Cell]]:
+    """Yield a row for each result and each metric that has a value there."""
+    for result in results:
+        sites = ", ".join(result.sites)
+        described = (result.name, result.role, sites, result.rows, result.total_rows, result.events)
+        for metric in summary.metrics:
+            estimate = result.estimates.get(metric)
+            if estimate is None:
+                continue
+            interval = (estimate.lower, estimate.upper, estimate.method)
+            yield *described, metric, estimate.value, *interval, estimate.noise_margin, estimate.is_site_adjusted
+
+
+def _calibration_rows(results: Sequence[Performance]) -> Iterator[Sequence[Cell]]:
+    for result in results:
+        for point in result.calibration:
+            values = [getattr(point, column) for column in _POINT_COLUMNS]
+            yield result.name, *values
