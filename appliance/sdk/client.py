@@ -122,7 +122,12 @@ class NodeApi:
     def summary(self, study: StudyName) -> ResultSummary:
         """Return the summary of the result of a study's best model. Raises OperatorError for an analysis."""
         name = urllib.parse.quote(study, safe="")
-        return _summary_decoder.decode(self.get(f"/v1/studies/{name}/summary"))
+        with self._open("GET", f"/v1/studies/{name}/summary", timeout_s=TIMEOUT_S) as response:
+            if response.status == http.client.NOT_FOUND:
+                self.study(study, archived=True)  # rejects an unknown study
+                raise OperatorError("the node runs an older version than this command: restart the node")
+            _require_ok(response)
+            return _summary_decoder.decode(response.read())
 
     def result(self, study: StudyName) -> "ResultView":
         """Return the result of an analysis. Raises OperatorError if there is none."""

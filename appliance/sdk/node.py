@@ -34,7 +34,8 @@ from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
 from appliance.sdk.comparisons import compare_studies
-from appliance.sdk.model_versions import VersionAlias, describe_version, require_training
+from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
+from appliance.sdk.summary_tables import summary_tables
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.site.payloads import decode_weights
@@ -241,11 +242,19 @@ class Node:
         return rows
 
     def result(self, study: str) -> dict[str, dict[str, list[Any]]]:
-        """Return the tables of a finished analysis by name, each as columns that ``pandas.DataFrame`` accepts.
+        """Return the tables of a study's result by name, each as columns that ``pandas.DataFrame`` accepts.
 
-        A table that has failed has only the column ``error``, and is logged as a warning. If all tables have failed,
-        OperatorError is raised.
+        For a training or an evaluation, they summarize the best model so far: ``performance`` has its metrics with
+        their confidence intervals, and ``participation`` the sites that they describe.
+
+        For an analysis, they are its tables once it has finished. A table that has failed has only the column
+        ``error``, and is logged as a warning. If all tables have failed, OperatorError is raised.
         """
+        view = self._api.study(study, archived=True).view
+        if view.kind.has_model:
+            resolve_alias("best", view)  # explains why a study has no best model
+            return summary_tables(self._api.summary(study))
+
         result = self._api.result(study)
         errors = {name: escape_unprintable(table.error) for name, table in result.tables.items() if table.error}
         if errors and len(errors) == len(result.tables):
@@ -260,7 +269,7 @@ class Node:
         return tables
 
     def result_details(self, study: str) -> dict[str, Row]:
-        """Return one row for each table of ``result``, by name: its sites, rows, error and further values."""
+        """Return one row for each table of an analysis, by name: its sites, rows, error and further values."""
         return self._api.result(study).details
 
     def settings(self, study: str) -> dict[str, Any]:

@@ -135,7 +135,7 @@ def draft_from_images(
         report.append(("model", _describe_model(choices)))
 
     training = _choose_training(choices, images.max_site_images)
-    text = render(name, task + options, training, watch="loss", target=target)
+    text = render(name, task + options, training, watch="loss", target=target, is_binary=len(images.classes) == 2)
     copied = {} if choices.classes else {"classes": images.classes}
     return Draft(text=text, report=report, warnings=warnings, copied=copied)
 

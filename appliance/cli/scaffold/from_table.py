@@ -121,7 +121,7 @@ def draft_from_table(
     task = _render_task(label, columns, leaks, rows, target, has_trees=has_trees) + split.render()
     training = None if has_trees else _choose_training(rows)
     watch = _choose_metric(label, has_trees=has_trees)
-    text = render(name, task, training, watch, target)
+    text = render(name, task, training, watch, target, is_binary=len(label.classes) == 2)
 
     report = [
         *_report(tables, label, columns),

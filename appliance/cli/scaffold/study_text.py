@@ -90,7 +90,9 @@ def _wrap_items(items: Sequence[str]) -> str:
     return "".join(f"{indent}{line}\n" for line in lines)
 
 
-def render(name: str, task: str, training: Training | None, watch: str, target: Target) -> str:
+def render(
+    name: str, task: str, training: Training | None, watch: str, target: Target, *, is_binary: bool = False
+) -> str:
     """Render a study file. ``task`` is the rest of its ``[task]`` section. For trees, ``training`` is None."""
     has_trees = training is None
     text = render_head(name, target) + task
@@ -101,7 +103,7 @@ def render(name: str, task: str, training: Training | None, watch: str, target: 
     text += "\n[privacy]\n"
     if has_trees:
         text += comment("Members see noisy sums of histograms. This is not differential privacy.")
-    return text + render_privacy(target, has_norms=not has_trees)
+    return text + render_privacy(target, has_norms=not has_trees, is_binary=is_binary)
 
 
 def _render_rounds(watch: str, target: Target, *, has_trees: bool) -> str:
@@ -188,7 +190,7 @@ def _render_training(training: Training) -> str:
     )
 
 
-def render_privacy(target: Target, *, has_norms: bool) -> str:
+def render_privacy(target: Target, *, has_norms: bool, is_binary: bool = False) -> str:
     if target.members < MIN_UPDATES:
         return "".join(
             [
@@ -211,4 +213,6 @@ def render_privacy(target: Target, *, has_norms: bool) -> str:
                 "there are no results by site."
             )
         text += pair("site_metrics", "shared")
+    if target.has_protocol_4 and is_binary:
+        text += pair("site_calibration", "shared", "and each site's calibration")
     return text

@@ -5,11 +5,13 @@ from collections.abc import Iterable, Iterator
 
 import click
 
+from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.protocol.expectations import RANGE_RISK
 from appliance.protocol.guarantee import AS_REPORTED
+from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.client import NodeApi
@@ -61,6 +63,7 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
         yield f"each round: {statistics}; no weights, and no column statistics"
         if study.privacy.shares_site_metrics:
             yield "by name, to all members: this site's validation metrics"
+            yield from _shared_calibration(study)
         else:
             yield "if this site misses a round, the others can estimate its validation rows, also per class"
         return
@@ -83,10 +86,20 @@ def _shared_site_metrics(study: Study) -> Iterator[str]:
         if sends_weights:
             text += " and update norm"
         yield text
+        yield from _shared_calibration(study)
         if study.privacy.epsilon is not None:
             yield "the built-in trainer adds noise to these values; a custom program must add its own"
     elif study.privacy.exchange == "sum" and not study.is_evaluation_only:
         yield "if this site misses a round, the others can estimate its sample count, also per class"
+
+
+def _shared_calibration(study: Study) -> Iterator[str]:
+    if study.privacy.shares_site_calibration:
+        yield "by name, with two classes (site_calibration): sums of the predicted risks, and the AUROC's error"
+        yield (
+            f"the same for calibration: rows, events and mean risk in up to {MAX_CALIBRATION_BINS} bins, each with "
+            f"{MIN_SHARED_SAMPLES} or more rows of both classes"
+        )
 
 
 def _shared_column_statistics(study: Study, columns: int) -> Iterator[str]:

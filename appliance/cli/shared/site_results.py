@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
+from msgspec import UNSET
 from rich.text import Text
 
 from appliance.cli.shared.rendering import console, table
@@ -11,6 +12,7 @@ from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.sdk.views.models import SiteResultView
 
+_AUROC = MetricSpec(name="auroc", better="higher")
 _LIMITED_NOTE = "* limited: the site's update exceeded the norm limit, and was scaled down"
 
 
@@ -20,14 +22,18 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
     for by_site in results.values():
         all_results.extend(by_site.values())
     metrics = _select_metrics(all_results, watched)
+    has_sensitivity = any(_sensitivity(result) is not None for result in all_results)
 
     labels = [metric_label(metric.name) for metric in metrics]
+    if has_sensitivity:
+        labels.append("sens.")
     numeric_headings = ("rows", "share", *labels, "val. rows", "norm")
     listing = table("version", "site", *numeric_headings, right=("version", *numeric_headings))
     for version, by_site in results.items():
         for site, result in sorted(by_site.items()):
             name = f"{site} *" if result.limited else site
-            listing.add_row(str(version), Text(name), *_numeric_cells(result, metrics))
+            cells = _numeric_cells(result, metrics, has_sensitivity=has_sensitivity)
+            listing.add_row(str(version), Text(name), *cells)
 
     console().print(listing)
     if any(result.margins for result in all_results):
@@ -37,17 +43,34 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
 
 
 def _select_metrics(results: Sequence[SiteResultView], watched: MetricSpec) -> list[MetricSpec]:
-    """Return the metrics to show: the watched metric or else the accuracy, if a site reports it, and then the loss."""
+    """Return the metrics to show: the watched metric or else the accuracy, if a site reports it, and then the loss.
+
+    With two classes, the AUROC replaces the accuracy, which is highest at the site with the fewest events.
+    """
+    candidates = [watched, ACCURACY]
+    if any(_sensitivity(result) is not None for result in results):
+        candidates = [_AUROC] if watched == ACCURACY else [watched, _AUROC]
+
     reported = [result.metrics for result in results if result.metrics is not None]
-    for candidate in (watched, ACCURACY):
+    for candidate in candidates:
         is_reported = any(candidate.get_value(metrics) is not None for metrics in reported)
         if is_reported and candidate.name != LOSS.name:
             return [candidate, LOSS]
     return [LOSS]
 
 
-def _numeric_cells(result: SiteResultView, metrics: Sequence[MetricSpec]) -> list[str]:
+def _sensitivity(result: SiteResultView) -> float | None:
+    if result.metrics is None or result.metrics.sensitivity is UNSET:
+        return None
+    return result.metrics.sensitivity
+
+
+def _numeric_cells(result: SiteResultView, metrics: Sequence[MetricSpec], *, has_sensitivity: bool) -> list[str]:
     scores = [_format_metric(metric, result) for metric in metrics]
+    if has_sensitivity:
+        sensitivity = _sensitivity(result)
+        scores.append("-" if sensitivity is None else format_percent(sensitivity))
+
     validation_rows = "-" if result.metrics is None else str(result.metrics.samples)
     norm = f"{result.norm:.3g}" if result.norm else "-"
     return [str(result.samples), format_percent(result.share), *scores, validation_rows, norm]

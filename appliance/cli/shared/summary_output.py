@@ -5,8 +5,12 @@ from collections.abc import Iterable, Sequence
 
 import click
 
+from appliance.cli.shared.disclosure import format_warning
 from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views.studies import StudyView
 from appliance.sdk.views.summary import Performance, ResultSummary
 
 _WIDTH = 79
@@ -14,6 +18,18 @@ _GAP = "   "
 _HEADING_WIDTH = 11
 _MAX_SITES_WIDTH = 24
 _NO_VALUE = "-"
+
+
+def print_best_model(api: NodeApi, view: StudyView) -> None:
+    """Print the short summary of a study that has a best model. Without a summary, print a warning and the version."""
+    try:
+        summary = api.summary(view.name)
+    except OperatorError as error:  # the command's exit status is that of the study
+        click.echo(format_warning(f"the result's summary is not available: {error}"), err=True)
+        if view.best is not None:
+            click.echo(f"best model: version {view.best.version}")
+        return
+    print_summary(summary, is_complete=False)
 
 
 def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:

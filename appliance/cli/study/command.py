@@ -24,6 +24,7 @@ from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_argument, config_option, is_given, with_config
 from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.cli.shared.site_results import print_site_results
+from appliance.cli.shared.summary_output import print_best_model
 from appliance.cli.study.code import code, read_command, review_code
 from appliance.cli.study.metrics import metrics
 from appliance.cli.study.new import new
@@ -201,7 +202,11 @@ def list_(file: Path, *, as_json: bool) -> None:
         listing.add_row(view.name, best, Text(format_study_metric(view)), Text(state))
     console().print(listing)
 
-    for note in compare_studies(studies).values():
+    notes = list(compare_studies(studies).values())
+    if mixed := [view.name for view in views if view.best is not None and view.may_mix_external_rows]:
+        names = format_names(mixed)
+        notes.append(f"{names}: the metric may mix internal and external rows. study result shows them apart.")
+    for note in notes:
         click.echo(textwrap.fill(note, width=80, subsequent_indent="  ", break_on_hyphens=False))
 
     # Outside the table, whose cells wrap, so that the commands can be copied.
@@ -227,7 +232,7 @@ def _print_commands(views: list[StudyView]) -> None:
 @config_option
 @name_argument
 def show(file: Path, name: str) -> None:
-    """Show what a study reveals and requires, each site's results if they are shared, and all its settings."""
+    """Show what a study reveals and requires, its best model's result, and all its settings."""
     config = load(file)
     api = NodeApi(config.state)
     details = api.study(name, archived=True)
@@ -251,6 +256,9 @@ def show(file: Path, name: str) -> None:
         click.echo(f"to approve:\n  p2pfl-node study approve {name}{config_argument()} \\")
         click.echo(f"    --digest {short_digest(details.study.digest)}\n")
 
+    if view.best is not None:
+        print_best_model(api, view)
+        click.echo()
     if view.site_results and view.site_results_version is not None:
         metric = MetricSpec(name=view.watch, better=view.better)
         print_site_results({view.site_results_version: view.site_results}, metric)
@@ -293,10 +301,6 @@ def _summary_rows(details: StudyDetails) -> Iterator[tuple[str, str]]:
     yield "started", f"by {details.by}, {started_at:%Y-%m-%d %H:%M} UTC"
     if details.study.is_trial:
         yield "trial", "it is paused as soon as another study can train, until it is resumed"
-
-    best = details.view.best
-    if best is not None:
-        yield "best model", f"version {best.version}, {format_study_metric(details.view)}"
 
 
 def _review_rows(

@@ -12,6 +12,7 @@ import click
 
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import ProgressReporter, show_progress
+from appliance.cli.shared.summary_output import print_best_model
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
@@ -49,7 +50,7 @@ _TRAINER = "this site's trainer"
 @config_option
 @click.argument("name")
 def wait(file: Path, name: str) -> None:
-    """Show a study's progress until it finishes, then print its best model, or how to see its result.
+    """Show a study's progress until it finishes, then print its best model's result, or how to see an analysis's.
 
     Exits with 1 if the study pauses itself or is deleted, if it lacks a class of some site, or if an analysis fails or
     is stopped, or a ServerApp fails. Ctrl-C leaves the study running.
@@ -235,7 +236,7 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
 
     if not view.kind.has_model:
         _require_analysis_result(view)
-    _print_outcome(view)
+    _print_outcome(api, view)
     if view.server_app == "failed":
         raise OperatorError(f"the ServerApp of {name} did not follow it to its end")
 
@@ -252,14 +253,12 @@ def _require_analysis_result(view: StudyView) -> None:
     raise OperatorError(message)
 
 
-def _print_outcome(view: StudyView) -> None:
+def _print_outcome(api: NodeApi, view: StudyView) -> None:
     click.echo(escape_unprintable(f"{view.name} {view.text}"))
     if view.has_result:
         click.echo(with_config(describe_result(view)))
     elif view.best is not None:
-        samples = f"on {view.best.metrics.samples:,} validation rows"
-        summary = f"best model: version {view.best.version}, {format_study_metric(view)} {samples}"
-        click.echo(escape_unprintable(summary))
+        print_best_model(api, view)
     elif view.model is not None and view.data.validation_changes:
         click.echo(f"latest model: version {view.model.version}")  # a note says why none is the best
     elif view.model is not None:

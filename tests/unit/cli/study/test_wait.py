@@ -22,10 +22,12 @@ from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.config.study_file import render_study
 from appliance.local.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.node.summary.performance import build_performance
 from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.models import EvaluationView
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import NodeView
+from appliance.sdk.views.summary import ResultSummary
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, with_state
 from tests.unit.node.api.fake import STATUS, FakeNode, served
@@ -61,6 +63,13 @@ class ScriptedApi:
     def study(self, _):
         return details()
 
+    def summary(self, name):
+        group = build_performance("internal", BEST.metrics, "other", role="internal", sites=["node0"])
+        metrics = {"auroc": "AUROC"}
+        return ResultSummary(
+            study=name, version=9, is_final=True, metrics=metrics, main_metrics=["auroc"], groups=[group]
+        )
+
 
 @pytest.fixture(autouse=True)
 def fast_polling(monkeypatch):
@@ -78,7 +87,7 @@ def test_follow_survives_queue_pause_and_restart_and_names_each_wait_once(capsys
     waits = _with(QUEUED), _with(QUEUED), _with(PAUSED), _with(TRAINING), GONE, GONE, *replaying
     study_wait.follow_study(ScriptedApi(*waits, _with(FINISHED)), "loans")
     out, err = capsys.readouterr()
-    assert re.fullmatch(r"loans finished.*\nbest model: version 9, AUROC: 96.0 %.*\n", out)
+    assert re.match(r"loans finished.*\nbest model: version 9\n(.*\n)+AUROC +0.960\n", out)
     assert err.count(QUEUED.command) == err.count("does not respond") == 1
     assert PAUSED.command in err
     assert "round 7 of 30, about 5 min left" in err

@@ -1,0 +1,107 @@
+"""A result says whom it describes, and is the same on every node."""
+
+import numpy as np
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from bench.intervals import count, delong, draw
+from tests.simulated.virtual import site_faults
+from tests.simulated.virtual.cluster import TOY, running
+from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import require_approval, start
+from tests.simulated.virtual.test_studies import lineage, wait_until_finished
+from tests.simulated.virtual.test_study_rounds import ONE_ROUND
+from tests.simulated.virtual.test_validation_sites import make_study
+
+ROWS = {
+    name: draw(np.random.default_rng(index), rows, 0.3)
+    for index, (name, rows) in enumerate({"node0": 400, "node1": 200, "node2": 8, "node3": 800}.items())
+}
+
+
+def binary_study(name, *validation_only, **privacy):
+    return replace(make_study(name, *validation_only, last=2, **privacy), task=replace(TOY, options={"classes": 2}))
+
+
+def claim_rows(cluster):
+    for name, rows in ROWS.items():
+        site_faults.claim_metrics(cluster, name, lambda _, rows=rows: count(*rows))
+
+
+@on_virtual_time
+async def test_summary_keeps_the_external_site_apart_and_names_the_missing_ones(tmp_path):
+    async with running(tmp_path, nodes=5, rounds=ONE_ROUND, start=False) as cluster:
+        require_approval(cluster, "node4")
+        cluster.start()
+        await wait_until_finished(cluster, "toy")
+        claim_rows(cluster)
+        await start(cluster, "node0", binary_study("new", "node3", site_calibration="shared"))
+        await start(cluster, "node0", binary_study("old", "node3"))
+        await start(cluster, "node0", binary_study("hidden", "node3", site_metrics=UNSET))
+        await wait_until_finished(cluster, "new", "old", "hidden")
+        new, old, hidden = (cluster["node0"].summary(name) for name in ("new", "old", "hidden"))
+        assert cluster["node4"].summary("new") == new
+        released = cluster["node0"].lineage(study="new")[new.version].metrics
+        assert not cluster.faults()
+
+    parts = {part.site: (part.role, part.trained, part.evaluated) for part in new.sites}
+    assert parts == {
+        "node0": ("internal", True, True),
+        "node1": ("internal", True, True),
+        "node2": ("internal", True, False),
+        "node3": ("external", False, True),
+        "node4": ("internal", False, False),
+    }
+    assert "node2" in new.participation["missing"]
+    assert "node4" in new.participation["missing"]
+
+    internal, external, everyone = new.groups
+    assert (internal.sites, internal.rows, external.sites, external.rows) == (["node0", "node1"], 600, ["node3"], 800)
+    assert (everyone.role, everyone.rows, everyone.estimates["auroc"].value) == ("mixed", 1400, released.auroc)
+    assert external.events == ROWS["node3"][1].sum()
+    auroc = external.estimates["auroc"]
+    assert (auroc.value, auroc.lower, auroc.upper) == pytest.approx(delong(*ROWS["node3"]), abs=1e-3)
+    assert all(group.calibration and "observed_expected" in group.estimates for group in new.groups)
+
+    # Without the key, a site's results have only what release 0.4 shares.
+    assert [site.events for site in old.by_site] == [site.events for site in new.by_site]
+    assert not any(site.calibration or "observed_expected" in site.estimates for site in old.by_site)
+    assert old.groups[-1].calibration == everyone.calibration
+
+    # Without site metrics, all rows select the model.
+    assert [(group.role, "node3" in group.sites) for group in hidden.groups] == [("internal", True)]
+    assert hidden.by_site == []
+
+
+@on_virtual_time
+async def test_protocol_3_records_no_scores_and_rejects_the_key(tmp_path):
+    async with running(tmp_path, nodes=4, protocol=3, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        claim_rows(cluster)
+        with pytest.raises(OperatorError, match="site_calibration"):
+            await start(cluster, "node0", binary_study("new", site_calibration="shared"))
+        await start(cluster, "node0", binary_study("old"))
+        await wait_until_finished(cluster, "old")
+        assert all(model.judged is None or model.judged.scores is UNSET for model in lineage(cluster, "old"))
+        (group,) = cluster["node1"].summary("old").groups
+        assert not cluster.faults()
+
+    assert (group.estimates["auroc"].method, group.calibration) == ("Hanley-McNeil", [])
+
+
+@on_virtual_time
+async def test_study_that_can_not_advance_names_the_site(tmp_path):
+    async with running(tmp_path, nodes=3, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        study = replace(make_study("s"), task=replace(TOY, options={"odd": "raises", "at": [2]}))
+        await start(cluster, "node0", study)
+
+        def text():
+            return cluster["node1"].status().studies[-1].text
+
+        await cluster.until(lambda: "node2 (its task failed)" in text())
+        for _ in range(10):
+            await cluster.run(7)
+            assert "node2" in text()
