@@ -101,7 +101,15 @@ def _names(value: Nested, default: str) -> list[str]:
 
 
 def _convert(program: ExportedProgram, inputs: list[str], outputs: list[str], metadata: Mapping[str, str]) -> bytes:
-    converted = torch.onnx.export(program, (), dynamo=True, input_names=inputs, output_names=outputs, verbose=False)
+    converted = torch.onnx.export(
+        program,
+        (),
+        dynamo=True,
+        input_names=inputs,
+        output_names=outputs,
+        custom_translation_table={torch.ops.aten.log1p.default: _log1p},
+        verbose=False,
+    )
     assert converted is not None  # noqa: S101 - only the exporter without dynamo returns None
 
     # The exporter names the batch dimension after a symbol of its own, such as s97.
@@ -121,6 +129,22 @@ def _convert(program: ExportedProgram, inputs: list[str], outputs: list[str], me
     for key, value in metadata.items():
         model.metadata_props.add(key=key, value=value)
     return bytes(model.SerializeToString())
+
+
+def _log1p(x: Any) -> Any:
+    """Translate ``log1p``, which ONNX lacks. The exporter's own ``Log(1 + x)`` loses all digits of a small ``x``.
+
+    The factor ``x / ((1 + x) - 1)`` cancels the rounding error of the sum (Goldberg 1991, theorem 4).
+    """
+    from onnxscript import opset18 as op  # noqa: PLC0415 - optional
+
+    one = op.CastLike(1.0, x)
+    total = op.Add(one, x)
+    rounded_x = op.Sub(total, one)
+    # A ratio of infinities would be NaN.
+    factor = op.Where(op.Equal(rounded_x, x), one, op.Div(x, rounded_x))
+    corrected = op.Mul(op.Log(total), factor)
+    return op.Where(op.Equal(total, one), x, corrected)
 
 
 def _remove_annotations(message: Any) -> None:

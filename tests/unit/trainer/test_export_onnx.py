@@ -52,6 +52,20 @@ def test_tabular_model_predicts_rows_with_missing_values_and_contains_no_data_or
     np.testing.assert_allclose(run(content, features=rows), task.answers(network(rows)).detach(), rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.parametrize("scale", [1e-7, 1e-18])
+def test_column_of_tiny_values_keeps_its_logarithm(scale):
+    rows = Samples(CODED * torch.tensor([scale, 1, 1, 1, 1]) / CODED.abs().max(), ROWS.targets)
+    task = TabularTask(parse_options({**CODED_COLUMNS, "classes": ["no", "yes"]}), rows, rows, 0)
+    network = Network(task, 0).module
+    columns = task.table.astype(np.float64)
+    network[0].pooled[2:] = torch.tensor(np.stack([columns.mean(0), columns.std(0)]))
+
+    new_rows = rows.features.clone()
+    new_rows[:6, 0] = torch.tensor([0, -scale, 1, 3e38, torch.inf, torch.nan])
+    found = run(export_onnx(task, network, {}), features=new_rows)
+    np.testing.assert_allclose(found, task.answers(network(new_rows)).detach(), atol=1e-5)
+
+
 def test_personalized_model_with_local_trees_predicts_like_ensemble(monkeypatch):
     monkeypatch.setattr(boosting, "_MAX_ROUNDS", 5)
     task = classification_task()
