@@ -128,7 +128,7 @@ def loss(labels, predictions):
     return -np.log(predictions[np.arange(len(labels)), labels].clip(1e-7)).mean()
 
 
-def fit_lightgbm(tasks):
+def fit_lightgbm(tasks, **extra_settings):
     """Return a predictor with early stopping and the better of 7 and 31 leaves, both by the validation rows."""
 
     def rows(part):
@@ -141,6 +141,7 @@ def fit_lightgbm(tasks):
     settings |= {
         "objective": {0: "l2", 2: "binary"}.get(classes, "multiclass"),
         "num_class": classes if classes > 2 else 1,
+        **extra_settings,
     }
     training = lightgbm.Dataset(*rows("training"), categorical_feature=categories, params=settings)
     validation = lightgbm.Dataset(*rows("held_out"), reference=training)
