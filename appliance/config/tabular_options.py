@@ -20,9 +20,10 @@ from appliance.config.cohort_options import (
     parse_cohort,
     source_columns,
 )
+from appliance.config.monotone_constraints import monotone_errors
 from appliance.protocol.expectations import Expectation, expectation_errors
 from appliance.protocol.settings import Section
-from appliance.protocol.tree_settings import TreeSettings
+from appliance.protocol.tree_settings import Direction, TreeSettings
 from appliance.tables.value_matching import listed_keys, normalize_value
 
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]
@@ -180,6 +181,12 @@ class Options(Section, frozen=True):
         return self.range or (None, None)
 
     @property
+    def monotone(self) -> dict[str, Direction]:
+        """The trees' monotone constraints, by feature name; empty if there are none."""
+        settings = self.trees or TreeSettings()
+        return settings.monotone or {}
+
+    @property
     def cohort(self) -> CohortOptions:
         """``where`` and the derived columns in use, with the columns that they read."""
         return parse_cohort(self.where or {}, self.derived or {}, self.columns, self.expect or ())
@@ -304,6 +311,8 @@ def parse_options(options: Mapping[str, object]) -> Options:
         raise OperatorError(f"task.options.class_weights: must be {len(parsed.classes)} numbers, one for each class")
 
     _validate_cohort(parsed)
+    if problem := next(monotone_errors(parsed.monotone, parsed.columns, parsed.cohort), ""):
+        raise OperatorError(f"task.options.{escape_unprintable(problem)}")
 
     features = {*parsed.numbers, *parsed.categories}
     optional = set(parsed.optional or ())

@@ -11,7 +11,7 @@ from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.protocol.model_metadata import ClassCount, MetricNames
 from appliance.protocol.settings import Aggregation, Delivery, Privacy, Rounds, Section, TaskSettings, Training
 from appliance.protocol.study_kind import ANALYSIS, BOOSTING, TRAINING, StudyKind
-from appliance.protocol.tree_settings import TreeSettings
+from appliance.protocol.tree_settings import Directions, TreeSettings, feature_directions
 
 STUDY_REF_PREFIX = "study:"
 """Prefix of ``Study.initial`` when it refers to another study instead of a file."""
@@ -55,6 +55,14 @@ class Study(Section, frozen=True):
     def tree_settings(self) -> TreeSettings:
         """The table ``task.options.trees``. Raises ``msgspec.ValidationError`` only if the study can't be started."""
         return msgspec.convert(self.task.options.get("trees", {}), TreeSettings)
+
+    @property
+    def monotone_directions(self) -> Directions:
+        """The constraints of ``tree_settings``, by feature index."""
+        numbers = self.task.options.get("numbers")
+        if not isinstance(numbers, list | tuple):  # another member's study can have any options
+            return {}
+        return feature_directions(self.tree_settings.monotone or {}, numbers)
 
     @property
     def is_evaluation_only(self) -> bool:

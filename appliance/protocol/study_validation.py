@@ -238,7 +238,10 @@ def _tree_errors(study: Study) -> Iterator[str]:
     try:
         _ = study.tree_settings  # reading the property validates the table
     except msgspec.ValidationError:
-        yield "task.options.trees: may have learning_rate (up to 0.25), max_depth (1 to 6) and l2 (1 or more)"
+        yield (
+            "task.options.trees: may have learning_rate (up to 0.25), max_depth (1 to 6), l2 (1 or more) and monotone "
+            '(such as { age = "increasing", income = "decreasing" })'
+        )
 
 
 def _bundle_errors(study: Study) -> Iterator[str]:

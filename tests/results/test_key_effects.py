@@ -119,6 +119,7 @@ TABULAR_CHANGES = [
     Change("task.options.trees.learning_rate", 0.2),
     Change("task.options.trees.max_depth", 1),
     Change("task.options.trees.l2", 100),
+    Change("task.options.trees.monotone", {"a": "decreasing"}),
     Change("task.options.unlisted_buckets", 8, given=LISTED),
     Change("task.options.unlisted_buckets", 8, given={"task.options.categories": {"ward": 4}}),
     Change("task.options.calibrate", value=True),

@@ -151,6 +151,11 @@ class Forest:
         bits = np.unpackbits(self.right_bins.view(np.uint8), bitorder="little")
         return bits.reshape(-1, LEAVES, MAX_BINS)
 
+    def tree_goes_right(self, tree: int) -> NDArray[np.bool_]:
+        """Return one tree's ``right_bins`` as [nodes, MAX_BINS]."""
+        bits = np.unpackbits(self.right_bins[tree].view(np.uint8), bitorder="little")
+        return bits.reshape(LEAVES, MAX_BINS).astype(np.bool_)
+
     def importance(self) -> list[float]:
         """Return each feature's share of the total gain of the finished trees."""
         columns = self.columns[: self.finished_trees]

@@ -17,9 +17,10 @@ from appliance.aggregation.trees.forest import (
     Forest,
     Integers,
 )
+from appliance.aggregation.trees.monotone import fit_isotonic, leaf_order
 from appliance.aggregation.trees.queries import HistogramQuery, round_query
 from appliance.aggregation.trees.splits import find_splits
-from appliance.protocol.tree_settings import MAX_DEPTH, TreeSettings
+from appliance.protocol.tree_settings import MAX_DEPTH, Directions, TreeSettings
 
 MISS_RATE = 0.2
 """The share of rows outside a prediction interval."""
@@ -44,7 +45,7 @@ _MAX_GAIN = 1e30
 _Scalar = TypeVar("_Scalar", bound=np.generic)
 
 
-def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> Forest:
+def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings, directions: Directions) -> Forest:
     """Return the model after a round. ``totals`` answer ``round_query(forest)``, and may be any finite numbers."""
     query = round_query(forest)
     weight = float(np.float32(rows))
@@ -60,9 +61,9 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings) -> F
     new_trees = TREES_PER_ROUND if forest.has_bins else GROWING_TREES
     grown = _start_trees(grown, new_trees)
     for histogram_query, histograms in zip(query.histograms, sums.histograms, strict=True):
-        _add_level(grown, histogram_query, histograms, settings)
+        _add_level(grown, histogram_query, histograms, settings, directions)
     if query.trees_to_finish:
-        grown = _finish_trees(grown, sums.leaves, settings)
+        grown = _finish_trees(grown, sums.leaves, settings, directions)
 
     if len(sums.counts):
         bin_counts, bins = binning.choose_bins(forest, sums.counts.clip(-weight, weight))
@@ -122,9 +123,11 @@ def _append_zeros(array: NDArray[_Scalar], count: int) -> NDArray[_Scalar]:
     return np.concatenate([array, zeros])
 
 
-def _add_level(forest: Forest, query: HistogramQuery, histograms: Floats, settings: TreeSettings) -> None:
+def _add_level(
+    forest: Forest, query: HistogramQuery, histograms: Floats, settings: TreeSettings, directions: Directions
+) -> None:
     """Split the query's nodes in place, and mark the children that the next round may split."""
-    splits = find_splits(forest, query, histograms)
+    splits = find_splits(forest, query, histograms, directions)
     min_gain = _MIN_BINARY_GAIN if forest.classes == 2 else 0
     is_split = splits.gains > min_gain
 
@@ -142,7 +145,7 @@ def _add_level(forest: Forest, query: HistogramQuery, histograms: Floats, settin
     forest.columns[tree, children[is_large & is_shallow]] = UNDECIDED
 
 
-def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings) -> Forest:
+def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings, directions: Directions) -> Forest:
     """Give the oldest growing trees their leaf values.
 
     Args:
@@ -166,6 +169,12 @@ def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings) -> Fores
 
     rate = settings.learning_rate * min(1, finished / _WARM_UP_TREES)
     newton_steps = (gradients / hessians).clip(-_MAX_STEP, _MAX_STEP)
+    # The splits were chosen from earlier gradients with other noise, so only the leaves can guarantee a constraint.
+    for index, tree in enumerate(range(forest.finished_trees, finished)):
+        order = leaf_order(forest, tree, directions)
+        # A leaf's value has the opposite sign of its Newton step.
+        newton_steps[index, 0] = fit_isotonic(newton_steps[index, 0], hessians[index, 0], order.T)
+
     values_by_output = np.where(is_reachable[:, None], -rate * newton_steps, 0)
     values = values_by_output.swapaxes(1, 2).astype(np.float32)
     leaf_rows = np.where(is_reachable, np.rint(rows), 0).astype(np.float32)

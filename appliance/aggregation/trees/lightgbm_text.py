@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.trees.binning import bin_codes
 from appliance.aggregation.trees.forest import LEAVES, Floats, Forest
+from appliance.protocol.tree_settings import Directions
 
 # The bits of LightGBM's ``decision_type``.
 _CATEGORICAL = 1
@@ -16,10 +17,16 @@ _MISSING_GOES_LEFT = 2
 _NAN_IS_MISSING = 8
 
 _INFINITY = 1e300
+_NO_PANDAS_CATEGORIES = "pandas_categorical:[]"
+"""Makes LightGBM reject a data frame with category columns, whose own codes it would otherwise take for the model's.
+
+Listing the values here would not do. LightGBM turns every other value into NaN, so it can't tell a missing value from
+an unlisted one or from another spelling, and it can't hash.
+"""
 _UNSAFE_CHARACTER = re.compile(r"[^\w.%/()+-]")
 
 
-def to_lightgbm(forest: Forest, names: Sequence[str]) -> bytes:
+def to_lightgbm(forest: Forest, names: Sequence[str], directions: Directions) -> bytes:
     """Return a model file, with one LightGBM tree for each tree and logit. A regression predicts only its mean."""
     if forest.classes:
         outputs = forest.outputs
@@ -44,8 +51,14 @@ def to_lightgbm(forest: Forest, names: Sequence[str]) -> bytes:
         f"objective={objective}",
         _line("feature_names", _plain_names(names)),
         _line("feature_infos", _feature_ranges(forest)),
-        "",
     ]
+    objective_name = objective.split()[0]
+    parameters = [f"[objective: {objective_name}]"]
+    if directions:
+        signs = [str(directions.get(feature, 0)) for feature in range(forest.features)]
+        lines.append(_line("monotone_constraints", signs))
+        parameters.append(f"[monotone_constraints: {','.join(signs)}]")
+    lines.append("")
 
     goes_right = forest.goes_right()
     for index in range(forest.finished_trees):
@@ -55,8 +68,8 @@ def to_lightgbm(forest: Forest, names: Sequence[str]) -> bytes:
             tree_lines = tree.lines(values[index, :, output])
             lines += [f"Tree={number}", *tree_lines, "", ""]
 
-    objective_name = objective.split()[0]
-    lines += ["end of trees", "", "parameters:", f"[objective: {objective_name}]", "end of parameters", ""]
+    lines += ["end of trees", "", "parameters:", *parameters, "end of parameters", ""]
+    lines += [_NO_PANDAS_CATEGORIES, ""]
     return "\n".join(lines).encode()
 
 
@@ -142,7 +155,17 @@ class _Tree:
         index = len(self._subtrees)
         self._subtrees.append(slice(first_leaf, first_leaf + leaves))
         gain = float(self._forest.gains[self._tree, node])
-        threshold, decision_type = self._decision(feature, self._goes_right[node])
+        left, right = 2 * node, 2 * node + 1
+        if feature < self._forest.numeric_features:
+            threshold, decision_type = self._numeric_decision(feature, self._goes_right[node])
+        else:
+            # LightGBM lists the codes that go left. Converters nest a condition for each, so list the shorter side.
+            is_listed = self._goes_right[node][bin_codes(self._forest, feature)] == 0
+            if is_listed.mean() > 0.5:
+                is_listed = ~is_listed
+                left, right = right, left
+            threshold = self._add_bitset(is_listed)
+            decision_type = _CATEGORICAL
 
         fields = self._fields
         fields["split_feature"].append(feature)
@@ -153,23 +176,20 @@ class _Tree:
         # Reserve this split's entries before its children append their own.
         fields["left_child"].append(0)
         fields["right_child"].append(0)
-        fields["left_child"][index] = self._add_subtree(2 * node, leaves // 2)
-        fields["right_child"][index] = self._add_subtree(2 * node + 1, leaves // 2)
+        fields["left_child"][index] = self._add_subtree(left, leaves // 2)
+        fields["right_child"][index] = self._add_subtree(right, leaves // 2)
         return index
 
-    def _decision(self, feature: int, goes_right: NDArray[np.uint8]) -> tuple[float, int]:
-        """Return a split's ``threshold`` and ``decision_type``. A categorical threshold is the index of a bitset."""
+    def _numeric_decision(self, feature: int, goes_right: NDArray[np.uint8]) -> tuple[float, int]:
+        """Return a split's ``threshold`` and ``decision_type``."""
         forest = self._forest
-        if feature >= forest.numeric_features:
-            code_goes_left = goes_right[bin_codes(forest, feature)] == 0
-            bitset_index = self._add_bitset(code_goes_left)
-            return bitset_index, _CATEGORICAL
-
         edges = forest.bins[feature, : forest.bin_counts[feature] - 2]
         # Halfway to the next float32, so that a float64 input goes the way of its rounded value.
         above = np.nextafter(edges, np.finfo(np.float32).max)
         midpoints = (edges.astype(np.float64) + above) / 2
-        thresholds = [-_INFINITY, *midpoints.tolist(), _INFINITY]
+        # Converters round a threshold to float32. Just below the midpoint, that gives the edge and not the next value.
+        below_midpoints = np.nextafter(midpoints, -np.inf)
+        thresholds = [-_INFINITY, *below_midpoints.tolist(), _INFINITY]
         bin_goes_left = goes_right[1 : len(thresholds)] == 0
         left_bins = int(bin_goes_left.sum())
 
@@ -179,7 +199,10 @@ class _Tree:
         return thresholds[left_bins], decision_type
 
     def _add_bitset(self, bits: NDArray[np.bool_]) -> int:
-        """Append a bitset to ``cat_threshold`` as 32-bit words, and return its index."""
+        """Append a bitset to ``cat_threshold`` as 32-bit words, and return its index, which is the ``threshold``."""
+        if not bits.any():  # converters can't read an empty list, so list a code that no row has
+            bits = np.append(bits, True)
+
         packed = np.packbits(bits, bitorder="little")
         padding = -len(packed) % 4
         words = np.pad(packed, (0, padding)).view("<u4")

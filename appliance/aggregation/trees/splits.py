@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.trees.forest import Floats, Forest, Integers
 from appliance.aggregation.trees.queries import HistogramQuery
+from appliance.protocol.tree_settings import Directions
 
 _L2 = 15.0
 _MIN_HESSIAN = 0.5
@@ -54,7 +55,7 @@ class _CellLayout:
         self.is_category = query.features[self.owners] >= forest.numeric_features
 
 
-def find_splits(forest: Forest, query: HistogramQuery, histograms: Floats) -> Splits:
+def find_splits(forest: Forest, query: HistogramQuery, histograms: Floats, directions: Directions) -> Splits:
     """Return the best split of each node of a query, given histograms of the shape ``query.shape``."""
     cells = _CellLayout(forest, query)
     histograms, node_totals = _reconcile_totals(histograms, cells)
@@ -74,6 +75,10 @@ def find_splits(forest: Forest, query: HistogramQuery, histograms: Floats) -> Sp
     _discount_gains(gains, cells, left_cells=last - first + 1, hessian=smaller_hessian / len(query.outputs))
     min_hessian = _MIN_HESSIAN if forest.classes else _MIN_ROWS
     gains[smaller_hessian < min_hessian] = 0
+    if directions:
+        # A child's value has the opposite sign of its gradient ratio.
+        rise = _gradient_ratio(*left[:, 0]) - _gradient_ratio(*right[:, 0])
+        gains[rise * _candidate_directions(query, cells, directions) < 0] = 0
 
     nodes = np.arange(len(query.nodes))
     best = gains.argmax(axis=1)
@@ -145,6 +150,17 @@ def _candidate_ranges(cells: _CellLayout) -> tuple[Integers, Integers]:
     first = np.concatenate([feature_starts, other_starts])
     last = np.tile(cells.indices, 2)
     return first, last
+
+
+def _candidate_directions(query: HistogramQuery, cells: _CellLayout, directions: Directions) -> Integers:
+    """Return the sign that each candidate's right value minus its left value must have, or 0 for any: [2 * cells]."""
+    by_feature = np.array([directions.get(feature, 0) for feature in query.features.tolist()])
+    by_cell: Integers = by_feature[cells.owners]
+
+    # A candidate that ends at a feature's first or last cell separates only the missing values, which have no order.
+    by_cell[cells.starts] = 0
+    by_cell[cells.starts + cells.widths - 1] = 0
+    return np.tile(by_cell, 2)
 
 
 def _discount_gains(gains: Floats, cells: _CellLayout, left_cells: Integers, hessian: Floats) -> None:

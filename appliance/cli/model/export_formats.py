@@ -14,6 +14,7 @@ from appliance.aggregation.model_schema import Schema, find_schema_difference
 from appliance.aggregation.serialization import Arrays, network_arrays, read_layout, read_metadata, serialize_arrays
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
+from appliance.aggregation.trees.monotone_check import verify_constraints
 from appliance.cli.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
 from appliance.cli.shared.cohort_disclosure import export_notes
 from appliance.cli.shared.model_options import trainer_dir
@@ -22,10 +23,12 @@ from appliance.common.ids import compute_digest
 from appliance.config.config import Config
 from appliance.config.exported_model import converted_metadata
 from appliance.config.initial_schema import model_schema
+from appliance.config.monotone_constraints import describe_constraints
 from appliance.config.tabular_options import parse_options
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.expectations import describe_expectations
 from appliance.protocol.study import Study
+from appliance.protocol.tree_settings import Direction
 from appliance.sdk.views.models import LineageEntry
 
 if TYPE_CHECKING:
@@ -79,6 +82,8 @@ class Export:
         self.notes += export_notes(self.study.task)
         if self._expected_inputs:
             self.notes.append(self._expected_inputs)
+        if self._monotone and self.form != "committed":  # the signed bytes are evidence, also of a fault
+            self._verify_constraints()
 
         if self.own and self._is_regression:
             raise OperatorError("a regression has no personalized model; remove --own")
@@ -107,6 +112,17 @@ class Export:
         if self.form == "lightgbm" or isinstance(content, dict):
             return self._metadata(task=self.study.task)
         return self._metadata(file_digest=compute_digest(content))
+
+    def _verify_constraints(self) -> None:
+        """Check the study's monotone constraints against every tree, and note them."""
+        columns = parse_options(self.study.task.options).columns
+        forest = parse_forest(self.model)
+        if forest.numeric_features != len(columns.numbers):
+            raise OperatorError("this version's trees are for other columns than the study's; use an earlier version")
+
+        verify_constraints(forest, self._monotone, columns.numbers)
+        sentences = "; ".join(describe_constraints(self._monotone, columns))
+        self.notes.append(f"Verified in every tree: {sentences}.")
 
     def _can_add_local_layers(self) -> bool:
         """Return whether the task has local layers, and the format can hold them."""
@@ -174,7 +190,8 @@ class Export:
         forest = parse_forest(self.model)
         if not forest.finished_trees:
             raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
-        return to_lightgbm(forest, [*self._schema.numbers, *self._schema.categories])
+        names = [*self._schema.numbers, *self._schema.categories]
+        return to_lightgbm(forest, names, self.study.monotone_directions)
 
     def _is_program_adapter(self, config_file: Path | None) -> bool:
         """Return whether the sites' own programs have trained the adapter, rather than the built-in trainer."""
@@ -243,6 +260,12 @@ class Export:
         )
 
     @property
+    def _monotone(self) -> dict[str, Direction]:
+        if not self.study.kind.sums_histograms:
+            return {}
+        return self.study.tree_settings.monotone or {}
+
+    @property
     def _is_regression(self) -> bool:
         schema = self._schema
         if not schema:
@@ -292,6 +315,8 @@ class Export:
             metadata["schema"] = self._schema
         if self._expected_inputs:
             metadata["expect"] = self._expected_inputs
+        if self._monotone and self.form != "committed":
+            metadata["monotone"] = self._monotone
         metadata.update(extra)
         if self.own:
             metadata["warning"] = _LOCAL_MODEL_WARNING

@@ -345,6 +345,8 @@ def _render_task(
     vocabularies = [_vocabulary(column, has_trees=has_trees) for column in categories]
     has_lists = any(isinstance(vocabulary, list) for vocabulary in vocabularies)
     parts += _render_model(label, target, has_trees=has_trees, has_lists=has_lists)
+    if has_trees and target.has_protocol_4 and len(label.classes) <= _BINARY:
+        parts.append('# trees.monotone = { COLUMN = "increasing" }  # or "decreasing"\n')
 
     # A site needs ten validation rows to report metrics.
     validation_fraction = 0.3 if rows < _SMALL_TABLE_ROWS else 0.2

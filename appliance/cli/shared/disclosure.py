@@ -9,6 +9,8 @@ from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.config.monotone_constraints import describe_constraints
+from appliance.config.tabular_options import parse_options
 from appliance.protocol.expectations import RANGE_RISK
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
@@ -154,6 +156,17 @@ def remaining_risks(study: Study) -> Iterator[str]:
     else:
         yield "against a member that compares sums, only epsilon protects this site's update"
     yield "after a site's refusal, a second sum on the same model can reveal its last update"
+
+
+def monotone_constraints(study: Study) -> list[str]:
+    """Return a sentence for each monotone constraint of the study's trees."""
+    if not study.kind.sums_histograms:
+        return []
+    try:
+        options = parse_options(study.task.options)
+    except OperatorError:
+        return []  # the review's check of the columns reports the error
+    return describe_constraints(options.monotone, options.columns)
 
 
 def repetition_warning(study: Study, studies: Iterable[Study]) -> str:

@@ -426,6 +426,7 @@ def _training_rows(details: StudyDetails, site: NodeName, studies: list[StudyDet
     if settings.validation_sites:
         names = format_names(settings.validation_sites)
         yield "validation only", f"{names}: evaluating each model, never training"
+    yield from _section_rows("monotone", map(_fill, disclosure.monotone_constraints(settings)))
 
     yield "exchange", _EXCHANGE_TEXTS[settings.privacy.exchange]
     # Two members are assumed even in a larger cluster, because that cluster may lose members.

@@ -5,6 +5,15 @@ from appliance.config.study_keys import NEEDS_TRAINING, KeyRule, KeyRules
 from appliance.config.task_types.tabular import Tabular
 from appliance.protocol.study import Study
 
+
+def _has_only_unused_settings(study: Study) -> bool:
+    # An evaluation-only study verifies that its model keeps the constraints.
+    settings = study.task.options.get("trees")
+    has_constraints = isinstance(settings, dict) and "monotone" in settings
+    return study.is_evaluation_only and not has_constraints
+
+
+_NEEDS_USE = KeyRule(text=NEEDS_TRAINING.text, holds=_has_only_unused_settings)
 _NOT_SEEDED = KeyRule(text="has no effect on the global trees; it seeds at most each site's local model")
 _NO_NORM_LIMITS = KeyRule(text="does not protect trees, which have neither a robust strategy nor norm limits")
 
@@ -23,7 +32,7 @@ class Trees(Tabular):
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
-        rules["task.options.trees"] = (NEEDS_TRAINING,)
+        rules["task.options.trees"] = (_NEEDS_USE,)
         rules["training.seed"] = (_NOT_SEEDED,)
         rules["aggregation.attackers"] = (_NO_NORM_LIMITS,)
         return rules

@@ -271,6 +271,7 @@ class LocalModel:
             threads=torch.get_num_threads(),
             should_stop=stop.is_set,
             on_round=on_round,
+            directions=self.study.monotone_directions,
         )
         if trees is None:
             raise Interrupted

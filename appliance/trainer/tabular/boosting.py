@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.tree_settings import Directions
 from appliance.trainer.personalization.study_loss import StudyLoss
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import MAX_DEPTH, serialize_trees
@@ -40,6 +41,7 @@ def fit_trees(
     threads: int,
     should_stop: Callable[[], bool],
     on_round: Callable[[Tensor], None] = lambda _: None,
+    directions: Directions | None = None,
 ) -> bytes | None:
     """Fit trees with early stopping on the validation set, and return them serialized for ``tree_model.load_trees``.
 
@@ -53,6 +55,7 @@ def fit_trees(
         should_stop: polled every 0.05 s; if it returns True, this returns None immediately. LightGBM finishes its
             current iteration in the background, which takes a few seconds for a million samples.
         on_round: called in another thread after each boosting round, with the logits of the validation set.
+        directions: the study's monotone constraints. An ensemble keeps them only if both of its models do.
 
     Raises:
         OperatorError: LightGBM is not installed, or can't be loaded.
@@ -60,7 +63,7 @@ def fit_trees(
     stop = Event()
     pool = ThreadPoolExecutor(max_workers=1, thread_name_prefix="trees")
     try:
-        future = pool.submit(_fit, task, seed, threads, stop, on_round)
+        future = pool.submit(_fit, task, seed, threads, stop, on_round=on_round, directions=directions or {})
         while not wait([future], timeout=_POLL_INTERVAL_S).done:
             if should_stop():
                 return None
@@ -70,7 +73,15 @@ def fit_trees(
         pool.shutdown(wait=False)
 
 
-def _fit(task: TabularTask, seed: int, threads: int, stop: Event, on_round: Callable[[Tensor], None]) -> bytes:
+def _fit(
+    task: TabularTask,
+    seed: int,
+    threads: int,
+    stop: Event,
+    *,
+    on_round: Callable[[Tensor], None],
+    directions: Directions,
+) -> bytes:
     try:
         import lightgbm  # noqa: PLC0415 - optional, and takes a second
     except ImportError:
@@ -91,6 +102,9 @@ def _fit(task: TabularTask, seed: int, threads: int, stop: Event, on_round: Call
         return serialize_trees({"tree_info": []}, base_logits, width)
 
     params = _lightgbm_params(classes=task.classes, num_samples=len(targets), seed=seed, threads=threads)
+    if directions:
+        params["monotone_constraints"] = [directions.get(feature, 0) for feature in range(width)]
+
     is_binary = task.classes == 2
     init_score = base_logits
     if is_binary:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from appliance.aggregation.column_comparison import compare_columns, is_outlying
 from appliance.aggregation.column_statistics import ColumnSums, read_statistics
 from appliance.aggregation.serialization import parse_model, read_network_layout
+from appliance.aggregation.trees.monotone_check import verify_constraints
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options, parse_options
@@ -282,7 +283,9 @@ def _regression_columns(outputs: Tensor) -> tuple[list[NDArray[np.float32]], dic
 
 def _load_network(settings: Options, model: bytes) -> nn.Module:
     if settings.model == "trees":
-        return load_model(settings, model)
+        trees = load_model(settings, model)
+        verify_constraints(trees.forest, settings.monotone, settings.numbers)
+        return trees
 
     network = build_network(settings)
     arrays = parse_model(model, read_network_layout(model))

@@ -71,7 +71,7 @@ class LocalBoosting:
                 self._record_validation(model.outputs(scores))
 
             sums, _ = self._sums.compute(model, check_stop)
-            self._forest = grow(self._forest, sums, len(task.training), study.tree_settings)
+            self._forest = grow(self._forest, sums, len(task.training), study.tree_settings, study.monotone_directions)
             self._round += 1
         return True
 

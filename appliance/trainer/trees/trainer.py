@@ -15,6 +15,7 @@ from appliance.aggregation.model_schema import Schema, find_schema_difference, r
 from appliance.aggregation.serialization import serialize_arrays
 from appliance.aggregation.strategies.tree_boosting import SUMS_TENSOR
 from appliance.aggregation.trees.forest import GROWING_TREES, TREES_PER_ROUND, Forest
+from appliance.aggregation.trees.monotone_check import find_violation
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.config.tabular_options import Options, parse_options
 from appliance.config.value_counts import count_own_values
@@ -127,6 +128,12 @@ class TreeTrainer(Trainer):
                 raise OperatorError(f"initial: {difference}")
 
             forest = load_model(self.options, given).forest
+            if violation := find_violation(forest, self.options.monotone, self.options.numbers):
+                raise OperatorError(
+                    f"initial: its trees are not {violation}, and later trees can't change them; name a model that "
+                    "was trained with this constraint, or remove initial or task.options.trees.monotone"
+                )
+
             # This study's sites may have other category values, so the next round must count them again.
             return dataclasses.replace(forest, binned_rows=0.0)
         except RemoteError as error:

@@ -1,4 +1,4 @@
-"""Five real nodes train the generated study with trees, lose their leader, and export the model as the guide says."""
+"""Five real nodes train trees with monotone constraints, lose their leader, and export the model as the guide says."""
 
 import json
 import re
@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import lightgbm
 import numpy as np
 import pandas as pd
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from appliance.local.cluster import LocalCluster, cli_command
 from appliance.local.cluster_checks import agreed_leader, wait_until
 from appliance.sdk.client import NodeApi
+from p2pfl_node import read_features
 from tests.ports import free_ports
 
 ROOT = Path(__file__).parents[3]
@@ -33,9 +35,11 @@ def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
     files = sorted(tmp_path.glob("banks/node*/node.toml"))
     monkeypatch.setenv("P2PFL_CONFIG", str(files[0]))
     run("study new loans --label repaid --model trees --yes")
-    Path("loans.toml").write_text(Path("loans.toml").read_text().replace("last = 100", "last = 20"))
     guide = (ROOT / "docs/guides/boosted-trees.md").read_text()
-    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", guide, re.MULTILINE | re.DOTALL))
+    all_blocks = re.findall(r"^```(\w+)\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)
+    blocks = dict(reversed(all_blocks))  # the first block of each language
+    study = Path("loans.toml").read_text().replace("last = 100", "last = 20")
+    Path("loans.toml").write_text(f"{study}\n{blocks['toml']}")
     with LocalCluster.running(files) as cluster:
         wait_until(lambda: agreed_leader(cluster), "a leader")
         run("study start loans.toml")
@@ -61,3 +65,9 @@ def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
     scored = pd.read_csv("scored.csv")
     assert (scored.repaid == scored.repaid_predicted).mean() > 0.85
     np.testing.assert_allclose(np.fromfile("served"), scored.repaid_yes, atol=1e-5)
+
+    model = lightgbm.Booster(model_file="loans.txt")
+    for feature, sign in ((0, 1), (1, -1)):  # income and debt
+        sweeps = np.repeat(read_features("loans.txt", "bank1.csv")[:100], 300, axis=0)
+        sweeps[:, feature] = np.tile(np.linspace(-20, 130, 300), 100)
+        assert (sign * np.diff(model.predict(sweeps).reshape(100, 300))).min() == 0

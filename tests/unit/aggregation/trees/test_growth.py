@@ -19,7 +19,7 @@ def step(forest, scale=1.0, rows=5000):
     """Run a round with arbitrary sums, and read the stored result."""
     random = hashlib.shake_128(b"%d" % len(forest.columns)).digest(2 * round_query(forest).size)
     totals = (np.frombuffer(random, "<u2") / 999 - 20) * scale
-    return parse_forest(serialize_arrays(grow(forest, totals, rows, TreeSettings()).to_arrays()))
+    return parse_forest(serialize_arrays(grow(forest, totals, rows, TreeSettings(), {}).to_arrays()))
 
 
 def grown(classes, rounds=9, numbers=3):
@@ -63,7 +63,7 @@ def test_placeholder_leaves_bins_for_the_real_values(rows, mean, std, placeholde
     while not forest.has_bins:
         totals = rng.normal(size=round_query(forest).size)
         round_query(forest).split(totals).counts[:] += count_rows(forest, np.float32(x))
-        forest = grow(forest, totals, rows, TreeSettings())
+        forest = grow(forest, totals, rows, TreeSettings(), {})
     assert np.bincount(np.searchsorted(forest.bins[0, : forest.bin_counts[0] - 2], x[:, 0])).max() < 0.08 * rows
 
 

@@ -37,6 +37,7 @@ from appliance.trainer.training.shared_tensors import Network
 from appliance.trainer.vision import declare_operators
 from tests.canary_search import found_in
 from tests.ports import free_ports
+from tests.unit.aggregation.trees.test_monotone import DIRECTIONS, MONOTONE, NUMBERS, grown
 from tests.unit.cli.model.test_command import _error_message, _invoke
 from tests.unit.node.api.entries import details, entry
 from tests.unit.node.api.fake import FakeNode
@@ -262,6 +263,29 @@ async def test_onnx_for_boosted_trees_names_other_formats(site):
     options = {"label": "y", "numbers": ["a"], "model": "trees"}
     site.commit(TaskSettings("tabular", options=options), serialize_arrays({"splits": np.float32([0])}), "fedavg")
     assert "--format lightgbm" in _error_message(await site.invoke("--format", "onnx"))
+
+
+def commit_trees(site, directions):
+    options = {"label": "y", "classes": [0, 1], "numbers": NUMBERS, "categories": {"a": 4, "b": 39}, "model": "trees"}
+    model = serialize_arrays(grown(2, directions).to_arrays())
+    site.commit(TaskSettings("tabular", options=options | {"trees": {"monotone": MONOTONE}}), model, "fedavg")
+
+
+async def test_monotone_constraints_are_in_the_file_its_metadata_and_the_notes(site):
+    commit_trees(site, DIRECTIONS)
+    assert "as down rises" in await site.export("--format", "lightgbm")
+    assert "monotone_constraints=1 0 -1 0 0" in site.out.read_text().splitlines()
+    assert json.loads(site.out.with_suffix(".json").read_text())["monotone"] == MONOTONE
+
+
+async def test_trees_that_violate_a_constraint_are_exported_only_as_evidence(site):
+    commit_trees(site, {0: 1})
+    for form in ("lightgbm", "safetensors"):
+        assert "decreasing in down" in _error_message(await site.invoke("--format", form))
+    assert not site.out.exists()
+
+    await site.export("--format", "committed")
+    assert "monotone" not in json.loads(site.out.with_suffix(".json").read_text())
 
 
 # --- PEFT -------------------------------------------------------------------------------------------------------------

@@ -119,6 +119,14 @@ async def test_show_names_validation_only_sites_and_what_they_share(folder: Path
     assert ("the trained weights" in output) is (site != "node0")
 
 
+async def test_show_lists_monotone_constraints_with_their_class(folder: Path, fake: FakeNode) -> None:
+    trees = {"monotone": {"debt": "decreasing"}}
+    options = {"label": "repaid", "classes": ["no", "yes"], "numbers": ["debt"], "model": "trees", "trees": trees}
+    fake.details = [details(msgspec.structs.replace(LOANS, task=TaskSettings("tabular", options=options)))]
+    output = (await _invoke(folder, fake, "study", "show", "loans")).stdout
+    assert "monotone as debt rises, the probability of repaid = yes never rises" in " ".join(output.split())
+
+
 async def test_terminal_control_characters_from_other_sites_are_escaped(folder: Path, fake: FakeNode) -> None:
     """Operators approve what they see, so a remote site must not be able to hide text."""
     hidden = "\x1b[2J\x9b1A\u202e harmless"

@@ -99,7 +99,7 @@ def test_trees_learn_other_sites_values_and_exports_agree(label, sites):
         expected = answers[:, 0]
     assert model.forest.importance()[2] > 2 * model.forest.importance()[1]
 
-    booster = lightgbm.Booster(model_str=to_lightgbm(model.forest, ["a b", "a:b", "größe\n"]).decode())
+    booster = lightgbm.Booster(model_str=to_lightgbm(model.forest, ["a b", "a:b", "größe\n"], {}).decode())
     np.testing.assert_allclose(booster.predict(rows.numpy()), expected, rtol=1e-5, atol=1e-6)
     contributions = booster.predict(rows[:9].numpy(), pred_contrib=True).reshape(9, -1, 4).sum(2).squeeze()
     np.testing.assert_allclose(contributions, booster.predict(rows[:9].numpy(), raw_score=True))
@@ -159,7 +159,7 @@ def test_late_site_gets_bins_and_cached_scores_follow_rollbacks(sites):
     trainers, tester = [make_trainer(study, site) for site in sites[:2]], make_trainer(study, sites[3])
     models, rows = [tester.initial_model()], tester.task.held_out.features
     for round_ in range(24):
-        strategy = TreeBoosting(parse_forest(models[-1]), study.tree_settings)
+        strategy = TreeBoosting(parse_forest(models[-1]), study.tree_settings, {})
         for trainer in trainers[: 1 if round_ < 5 else 2]:
             strategy.add(send(trainer, models[-1]), trainer.samples)
         models.append(serialize_arrays(strategy.result()))
