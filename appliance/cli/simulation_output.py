@@ -37,7 +37,8 @@ def print_result(study: Study, result: SimulationResult, names: Sequence[str], p
 
     sites = len(result.names)
     noun = "site" if sites == 1 else "sites"
-    click.echo(f"{study.name} on {sites} {noun}: {_metric_name(metric)} on all validation samples")
+    rows = "the evaluated rows" if study.rounds.uses_unseen_rows else "all validation samples"
+    click.echo(f"{study.name} on {sites} {noun}: {_metric_name(metric)} on {rows}")
     _print_curves(result.curves, metric)
 
     site_names = dict(zip(result.names, names, strict=True))
@@ -88,6 +89,8 @@ def _print_site_findings(study: Study, runs: Sequence[Events], site_names: Mappi
     for site, name in site_names.items():
         if samples := runs[0].removed_samples.get(site):
             _print_note(f"{name}: {describe_removed(samples)}")
+        for text in runs[0].row_notes.get(site, ()):
+            _print_note(f"{name}: {text}")
         for finding in runs[0].shares.get(site, ()):
             click.echo(format_warning(f"{name}: {finding}; {ADVICE}"), err=True)
     if runs[0].may_overlap:

@@ -7,17 +7,17 @@ from typing import Protocol
 from msgspec import Struct
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, NodeName
 from appliance.common.zero_copy import Buffer
 from appliance.config.exported_model import source_digest
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 
 
 class Producer(Struct, frozen=True, kw_only=True):
-    """The study that produced a model, and the time at which that study was started."""
+    """The study that produced a model, and its ``DataView.origins``."""
 
     study: Study
-    started_at: float
+    origins: dict[str, list[NodeName]]
 
 
 class BaseModel(Struct, frozen=True, kw_only=True):

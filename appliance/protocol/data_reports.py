@@ -1,12 +1,14 @@
 """What a site reports about the state of its dataset. No report holds a hash of the data."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from appliance.protocol.model_metadata import SampleCount
+from appliance.protocol.study import Study
 
 ChangeCount = Annotated[int, Meta(ge=0, lt=2**31)]
+EvaluatedRows = Literal["", "unseen", "split"]
 ValueCounts = dict[str, list[float]]
 """The rows with each value, by column; see ``config.value_counts``."""
 
@@ -22,6 +24,9 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
         validation_changes: how many of those changes have altered the validation set.
         lacks_validation: whether too few validation rows are left, so that the site trains without metrics.
         uses_fallback: whether the site lacks the study's group column, and splits by ``split.columns``.
+        rows: with ``rounds.rows``, whether the site evaluates its unseen rows, or can't tell them and evaluates its
+            validation split. Empty in other studies.
+        total_rows: with ``Study.shares_total_rows``, the site's labelled rows in the cohort; 0 if it shares no metrics.
     """
 
     revision: ChangeCount = 0
@@ -29,6 +34,16 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     validation_changes: ChangeCount = 0
     lacks_validation: bool = False
     uses_fallback: bool = False
+    rows: EvaluatedRows = ""
+    total_rows: SampleCount = 0
+
+    def find_error(self, study: Study) -> str:
+        """Return why a site must not report this state in a study; otherwise an empty string."""
+        if self.rows and not study.rounds.uses_unseen_rows:
+            return "rows is reported only in a study with rounds.rows"
+        if self.total_rows and not study.shares_total_rows:
+            return "total_rows is reported only in a study with rounds.rows and privacy.site_metrics"
+        return ""
 
     def has_validation_set_of(self, other: "DataState") -> bool:
         """Return whether the site validates on the same rows in both states."""

@@ -168,6 +168,8 @@ class Rounds(Section, frozen=True):
         better: the direction in which a custom metric improves. Not needed for ``REGRESSION_METRICS``.
         validation_only: the sites that evaluate each model, but never train.
         grace_s: the time for which a round waits for a site whose node or trainer is down; see ``grace_period_s``.
+        rows: with ``last = 0``, ``unseen`` evaluates every row that is known not to have trained the initial model,
+            instead of the validation split.
     """
 
     last: AtLeastZero | None = None
@@ -179,6 +181,11 @@ class Rounds(Section, frozen=True):
     better: MetricDirection | UnsetType = UNSET
     validation_only: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
     grace_s: NonNegative | UnsetType = UNSET
+    rows: Literal["unseen"] | UnsetType = UNSET
+
+    @property
+    def uses_unseen_rows(self) -> bool:
+        return self.rows == "unseen"
 
     @property
     def grace_period_s(self) -> float:

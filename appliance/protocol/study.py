@@ -70,6 +70,11 @@ class Study(Section, frozen=True):
         return self.rounds.last == 0
 
     @property
+    def shares_total_rows(self) -> bool:
+        """Whether each site tells the members how many rows it has, including the rows that it does not evaluate."""
+        return self.rounds.uses_unseen_rows and self.privacy.shares_site_metrics and self.privacy.epsilon is None
+
+    @property
     def interval_s(self) -> float:
         """The minimum time between the starts of two rounds. In an analysis, the default interval counts as 0."""
         if not self.kind.has_model and self.rounds.interval_s == Rounds().interval_s:

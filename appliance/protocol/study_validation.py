@@ -81,6 +81,8 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
             "initial: is missing; with rounds.last = 0 the sites only judge a finished model: name its safetensors "
             'file, or another study, such as "study:NAME"'
         )
+    if rounds.uses_unseen_rows:
+        yield from _unseen_rows_errors(study)
 
     if privacy.exchange == "sum":
         yield from _secagg_errors(study, members, protocol)
@@ -92,6 +94,16 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
     yield from _metric_errors(rounds)
     yield from _aggregation_errors(study)
     yield from _encoding_errors(study)
+
+
+def _unseen_rows_errors(study: Study) -> Iterator[str]:
+    if not study.is_evaluation_only:
+        yield "rounds.rows: needs rounds.last = 0, because a study that trains validates on its split; remove this key"
+    if study.privacy.epsilon is not None:
+        yield (
+            "rounds.rows: is not available with privacy.epsilon, because one row can decide whether many others are "
+            "used; remove this key to evaluate on the validation split"
+        )
 
 
 def _aggregation_errors(study: Study) -> Iterator[str]:

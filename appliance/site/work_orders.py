@@ -1,5 +1,6 @@
 """Work orders from a node to its trainer, and their results."""
 
+from collections.abc import Collection, Mapping
 from concurrent.futures import Future
 from typing import Annotated, Literal
 
@@ -7,7 +8,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
-from appliance.common.ids import DataName, Digest, Round, StudyName
+from appliance.common.ids import DataName, Digest, NodeName, Round, StudyName
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import CodeFailure
@@ -27,6 +28,11 @@ UNKNOWN_ORIGIN = "unknown"
 def start_id(study: Digest, started_at: float) -> str:
     """Return the ID of one start of a study file."""
     return f"{study.removeprefix('sha256:')}-{started_at:.6f}"
+
+
+def origins_at(site: NodeName, training_sites: Mapping[str, Collection[NodeName]]) -> dict[str, bool]:
+    """Return a site's ``WorkOrder.origins``, given the sites that may have trained in each origin."""
+    return {start: start == UNKNOWN_ORIGIN or site in sites for start, sites in training_sites.items()}
 
 
 def is_charged_to_ledger(study: Study) -> bool:

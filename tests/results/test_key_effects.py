@@ -42,7 +42,7 @@ EXEMPT = {
     "matters when a model gets worse": ("rounds.watch", "rounds.patience", "aggregation.most_drop"),
     "matters for incomplete or irregular tables": ("task.options.optional", "task.options.reader"),
     "matters when a site lacks the group column": ("task.options.split.fallback",),
-    "changes only figures": ("task.options.labels", "privacy.site_calibration"),
+    "changes only figures": ("task.options.labels", "privacy.site_calibration", "rounds.rows"),
 }
 EXEMPT_KEYS = {key for keys in EXEMPT.values() for key in keys}
 

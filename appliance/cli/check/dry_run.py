@@ -4,6 +4,7 @@ That may be a site's own Python (``P2PFL_PYTHON``), so this module imports only 
 """
 
 import tempfile
+import textwrap
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -137,7 +138,10 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
             validation_rows = len(trainer.task.held_out)
             lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
             lines.append(no_metrics_warning(study.privacy, validation_rows, MIN_VALIDATION_SAMPLES))
-            if site.history.removed_samples:
+            if site.history.rows:
+                descriptions = site.history.describe_rows(trainer.task)
+                lines += report_rows("evaluation", [line for text in descriptions for line in textwrap.wrap(text, 66)])
+            elif site.history.removed_samples:
                 lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
             lines.append(budget_warning(study, config.node, trainer.account))
 

@@ -100,7 +100,7 @@ class StartCheck:
         validate_initial_schema(study, model, origin)
         if origin is None:
             return BaseModel(content=model)
-        producer = Producer(study=origin, started_at=api.study(origin.name).at)
+        producer = Producer(study=origin, origins=api.study(origin.name).view.data.origins)
         return BaseModel(content=model, producer=producer)
 
     def validate_model(self, study: Study, model: InitialModel) -> None:

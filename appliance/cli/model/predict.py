@@ -31,6 +31,7 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
+from appliance.site.work_orders import origins_at
 from appliance.tables.report_lines import warning_line
 
 _MIN_COVERAGE = 0.75
@@ -113,6 +114,7 @@ def predict(
         config=config,
         study=details.study,
         started_at=details.at,
+        origins=origins_at(config.node, details.view.data.origins),
         entry=entry,
         model=model,
         source=table,

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from appliance.cli.jobs.job import Caller, Inputs, Job
 from appliance.cli.shared.model_options import can_read_trainer_dir, trainer_dir
@@ -77,6 +77,8 @@ class PredictJob(Job[Predictions], frozen=True):
     is_personalized: bool
     labelled: Data | None = None
     """``source`` with the table of --labels; None without that option."""
+    origins: dict[str, bool] = field(default_factory=dict)
+    """See ``SampleHistory.find_trained``."""
 
     @property
     def code(self) -> None:
@@ -115,7 +117,7 @@ class PredictJob(Job[Predictions], frozen=True):
                 personalized=personalized,
                 threshold=self.threshold,
                 report=lines.append,
-                find_trained=partial(history.find_trained, self.started_at, self.source),
+                find_trained=partial(history.find_trained, self.started_at, self.source, origins=self.origins),
             )
 
         report = [ReportLine(text=wrap_warning(line), is_warning=isinstance(line, WarningLine)) for line in lines]

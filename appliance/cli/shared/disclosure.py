@@ -70,7 +70,9 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
             yield "if this site misses a round, the others can estimate its validation rows, also per class"
         return
 
-    if study.is_evaluation_only:
+    if study.rounds.uses_unseen_rows:
+        yield from _shared_unseen_rows(study)
+    elif study.is_evaluation_only:
         yield f"once: {statistics}"
     elif study.kind.sums_histograms:
         yield f"each round: noisy histograms of gradients and row counts, and {statistics}"
@@ -78,6 +80,14 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
         yield f"each round: the trained weights, and {statistics}"
     yield from _shared_site_metrics(study)
     yield from _shared_column_statistics(study, details.columns)
+
+
+def _shared_unseen_rows(study: Study) -> Iterator[str]:
+    yield "once: evaluation statistics from all rows that are known not to have trained the model"
+    yield "these include rows outside the validation split, and rows beside a separate validation file"
+    yield "by name, to all members: whether this site can tell those rows, and whether it has too few"
+    if study.shares_total_rows:
+        yield "by name, to all members: how many rows this site evaluates, and how many it has in all"
 
 
 def _shared_site_metrics(study: Study) -> Iterator[str]:
@@ -137,6 +147,9 @@ def remaining_risks(study: Study) -> Iterator[str]:
         yield "if this site's data changes, all members are told, and comparing rounds can reveal the changed rows"
         yield "a false report of changed data can prevent automatic rollbacks"
         yield "if no other site validates, the pooled metrics are this site's"
+
+    if study.rounds.uses_unseen_rows:
+        yield "comparing two evaluations of one model can reveal the rows that only one of them uses"
 
     if study.privacy.exchange != "sum" or study.is_evaluation_only:
         return

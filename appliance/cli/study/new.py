@@ -21,6 +21,7 @@ from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.earlier_splits import split_warnings
 from appliance.cli.scaffold.from_bundle import write_copy
 from appliance.cli.scaffold.from_code import TEMPLATES, draft_from_study
+from appliance.cli.scaffold.from_result import draft_evaluation
 from appliance.cli.scaffold.site_choice import choose_sites
 from appliance.cli.scaffold.study_text import Target
 from appliance.cli.shared.disclosure import format_warning
@@ -49,6 +50,7 @@ _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
 _STATISTICS_OPTIONS = ("time", "terms", "event", "references", "as_categories", "as_numbers")
 _FEATURE_OPTIONS = ("features", "excluded", "as_categories", "as_numbers")
 _SPLIT_OPTIONS = ("group", "time", "no_group")
+_EVALUATION_OPTIONS = ("file", "name", "evaluated", "datasets", "sites", "yes", "force")
 _MAX_SHOWN_VALUES = 20
 
 
@@ -58,6 +60,7 @@ class _Options:
 
     Attributes:
         source: the study file that --from names.
+        evaluated: the finished study that --evaluate names.
         datasets: the values of --data: first this site's data, and then other sites' data.
         for_statistics, for_images: the values of ``_STATISTICS_OPTIONS`` and ``_IMAGE_OPTIONS``, by name.
         for_features, for_split: the values of ``_FEATURE_OPTIONS`` and ``_SPLIT_OPTIONS``, by name.
@@ -69,6 +72,7 @@ class _Options:
     template: str | None
     task: str | None
     source: Path | None
+    evaluated: str | None
     datasets: tuple[str, ...]
     sheet: str | None
     sites: tuple[str, ...]
@@ -97,6 +101,7 @@ class _Options:
             template=values["template"],
             task=values["task"],
             source=values["source"],
+            evaluated=values["evaluated"],
             datasets=values["datasets"],
             sheet=values["sheet"],
             sites=distinct_sites,
@@ -125,7 +130,7 @@ class _Options:
     @property
     def allows_images(self) -> bool:
         """Whether these options give an image classifier if the dataset consists of images."""
-        if self.source or self.code.flower:
+        if self.source or self.code.flower or self.evaluated is not None:
             return False
         return (self.template, self.task) in _FOR_IMAGES
 
@@ -162,6 +167,7 @@ class _Options:
 @click.option("--number", "as_numbers", metavar="COLUMN", multiple=True, help="A feature or term that is a number.")
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
 @click.option("--from", "source", metavar="FILE", type=FILE, help="Copy a study file, and pin the code as it is now.")
+@click.option("--evaluate", "evaluated", metavar="STUDY", help="Evaluate a finished study's best model on unseen rows.")
 @code_options
 @click.option(
     "--data",
@@ -188,7 +194,8 @@ class _Options:
 @click.option("--yes", "-y", is_flag=True, help="Copy values from the data, or code, without asking.")
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
 def new(*, file: Path, name: str, **values: Any) -> None:
-    """Write the study file NAME.toml. Give one of --label, --template, --task, --from and --flower; for images, none.
+    """Write the study file NAME.toml. Give one of --label, --template, --task, --from, --evaluate and --flower; for
+    images, none.
 
     With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
     that init got for nodes on this machine. The study suits the cluster of the node's
@@ -201,6 +208,9 @@ def new(*, file: Path, name: str, **values: Any) -> None:
 
     With --site, only those members take part, and the quorum and the approvals follow from them. All members still
     store every model. Other sites get another training.seed.
+
+    With --evaluate, the sites evaluate that study's best model on every row that is known not to have trained it. The
+    running node provides the settings, and no rows are read. --data may name another dataset.
 
     With --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, of which NAME.bundle gets a
     copy. --flower runs the app at this site, to record what its ServerApp sends.
@@ -250,6 +260,12 @@ class _Drafter:
         """Return the draft with its bundle and its sites, and the other sites' data that was considered for it."""
         options = self.options
         other_data: list[Data] = []
+        if options.evaluated is not None:
+            draft = draft_evaluation(
+                self.name, options.evaluated, self.cluster, dataset=options.own_data, sites=options.sites
+            )
+            return draft, other_data
+
         if options.source is not None:
             draft = self._from_study_file(options.source)
         elif self.images is not None:
@@ -436,6 +452,10 @@ def _is_any_given(options: Sequence[str]) -> bool:
 
 def _validate_options(options: _Options, *, has_images: bool) -> None:
     """Raise UsageError if an option lacks another option that it needs, or two options exclude each other."""
+    if options.evaluated is not None:
+        _validate_evaluation_options(options)
+        return
+
     if not has_images:
         _validate_options_without_images(options)
     elif _is_any_given((*_TABLE_OPTIONS, *_FEATURE_OPTIONS, "model", "time", "no_group")):
@@ -445,6 +465,14 @@ def _validate_options(options: _Options, *, has_images: bool) -> None:
     if not has_images:
         _require_one_source(options)
     _validate_task_options(options)
+
+
+def _validate_evaluation_options(options: _Options) -> None:
+    for parameter in click.get_current_context().command.params:
+        if parameter.name and parameter.name not in _EVALUATION_OPTIONS and is_given(parameter.name):
+            raise click.UsageError(f"--evaluate keeps the finished study's task; remove {parameter.opts[0]}")
+    if len(options.datasets) > 1:
+        raise click.UsageError("--evaluate takes one --data, the name that the dataset has at every site")
 
 
 def _validate_column_options(options: _Options, *, has_images: bool) -> None:
@@ -503,7 +531,9 @@ def _require_one_source(options: _Options) -> None:
 
     given = [value for value in alternatives if value is not None]
     if len(given) != 1:
-        raise click.UsageError("give one of --label COLUMN (for a table), --template, --task, --from and --flower")
+        raise click.UsageError(
+            "give one of --label COLUMN (for a table), --template, --task, --from, --evaluate and --flower"
+        )
 
 
 def _validate_task_options(options: _Options) -> None:

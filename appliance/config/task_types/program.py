@@ -12,6 +12,13 @@ class Program(TaskType):
     has_complete_model = True
     local_model = None
 
+    def validate(self, study: Study) -> None:
+        if study.rounds.uses_unseen_rows:
+            raise OperatorError(
+                "rounds.rows: a program chooses its own rows, so no site has a record of those that trained the model; "
+                "remove this key"
+            )
+
     def validate_export(self, study: Study, form: str) -> None:
         super().validate_export(study, form)
         if form in ("torch", "onnx"):

@@ -149,7 +149,9 @@ class SimulatedLeader:
         epsilon = submission.result.epsilon
         if budget is not None and is_unaccounted(epsilon, budget, has_trained=order.kind == TRAINING_ROUND):
             self.events.unaccounted[site] = epsilon
-        if submission.removed_samples:
+        if submission.row_notes:
+            self.events.row_notes[site] = submission.row_notes
+        elif submission.removed_samples:
             self.events.removed_samples[site] = submission.removed_samples
         if submission.value_counts and order.study.trains_at(site):
             self._value_counts[site] = submission.value_counts, update_weight(order.study, submission.result.samples)

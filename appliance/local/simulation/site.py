@@ -45,12 +45,14 @@ class Submission:
     Attributes:
         may_overlap: whether the validation set may have samples that trained the initial model.
         removed_samples: the number of validation samples that are left out, because they trained the initial model.
+        row_notes: see ``SampleHistory.describe_rows``.
     """
 
     result: WorkResult
     weights: bytes
     may_overlap: bool = False
     removed_samples: int = 0
+    row_notes: list[str] = field(default_factory=list)
     value_counts: ValueCounts = field(default_factory=dict)
 
 

@@ -16,7 +16,7 @@ from appliance.federation.runtime.work_results import empty_statistics, local_co
 from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Gain
 from appliance.protocol.study import Study
-from appliance.site.work_orders import WorkOrder, WorkResult
+from appliance.site.work_orders import WorkOrder, WorkResult, origins_at
 from appliance.trainer.evaluation import sample_history
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.process.study_session import Session, create_trainer
@@ -30,8 +30,8 @@ class TaskSite:
         self._study = study
         self._directory = directory
         self.history = sample_history.SampleHistory(directory, study)
-        if producer is not None and setup.trainer_dir is not None:
-            self.history.copy_records(setup.trainer_dir, producer.study, producer.started_at)
+        if producer is not None and producer.origins and setup.trainer_dir is not None:
+            self.history.copy_records(setup.trainer_dir, origins_at(setup.name, producer.origins))
 
         with _errors_only(sample_history.log):  # the command reports on the validation set, once for all sites
             self.trainer = create_trainer(
@@ -82,6 +82,7 @@ class TaskSite:
             weights=done.weights,
             may_overlap=self.history.overlap == "unknown",
             removed_samples=self.history.removed_samples,
+            row_notes=self.history.describe_rows(trainer.task),
             value_counts=trainer.value_counts(),
         )
 

@@ -1,12 +1,13 @@
 """Finds the studies from which a study's initial model descends, for ``WorkOrder.origins``."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 
 from appliance.aggregation.lazy_arrays import LazyArray, chunk_slices, read_weights
 from appliance.aggregation.serialization import STATE_PREFIX, read_layout
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.federation.storage.models import ModelStore
+from appliance.federation.studies.ancestry import Ancestry, find_ancestry, find_model_ancestry, may_have_trained
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
@@ -19,23 +20,7 @@ def find_site_origins(studies: Mapping[StudyName, StudyState], state: StudyState
 
     ``studies`` is in the order of their starts. ``UNKNOWN_ORIGIN`` stands for the studies that this node does not know.
     """
-    if state.study.initial is None:
-        return {}
-    if state.progress.origin is None:  # it began before protocol 3, and must keep its validation set
-        return _unknown_origins()
-
-    earlier = []
-    for other in studies.values():
-        if other is state:
-            break
-        earlier.append(other)
-
-    parent_digest = state.progress.origin.study_digest
-    if parent_digest is not None:
-        parents = [other for other in earlier if other.digest == parent_digest]
-    else:
-        parents = _studies_with_model(earlier, state.initial.source or None)
-    return _origins_from_parents(studies, parents, site)
+    return _site_origins(find_ancestry(studies, state), site)
 
 
 def find_new_origins(studies: Studies, study: Study, source: Digest | None, site: NodeName) -> dict[str, bool]:
@@ -49,54 +34,14 @@ def find_new_origins(studies: Studies, study: Study, source: Digest | None, site
     if study.initial.startswith(STUDY_REF_PREFIX):
         parent_name = study.initial.removeprefix(STUDY_REF_PREFIX)
         candidates = [state for state in candidates if state.study.name == parent_name]
-    parents = _studies_with_model(candidates, source)
-    return _origins_from_parents(studies.by_name, parents, site)
+    return _site_origins(find_model_ancestry(studies.by_name, candidates, source), site)
 
 
-def _unknown_origins() -> dict[str, bool]:
-    """Return the origins of a model whose history is unknown, and which the site therefore may have trained."""
-    return {UNKNOWN_ORIGIN: True}
-
-
-def _studies_with_model(states: Sequence[StudyState], model: Digest | None) -> list[StudyState]:
-    """Return the studies whose lineage has the model."""
-    matches = []
-    for state in states:
-        if any(entry.digest == model for entry in state.lineage.models):
-            matches.append(state)
-    return matches
-
-
-def _origins_from_parents(
-    studies: Mapping[StudyName, StudyState], parents: Sequence[StudyState], site: NodeName
-) -> dict[str, bool]:
-    """Return the origins that consist of the earliest of ``parents`` and that study's own origins."""
-    if not parents:
-        return _unknown_origins()
-
-    parent = parents[0]  # later studies have only started from the model
-    parent_id = start_id(parent.digest, parent.started_at)
-    origins = {parent_id: may_have_trained(parent, site)}
-    return origins | find_site_origins(studies, parent, site)
-
-
-def may_have_trained(state: StudyState, site: NodeName) -> bool:
-    """Return False if the replicated state shows that a site's data has not entered a study's models."""
-    study = state.study
-    models = state.lineage.models
-    if study.is_evaluation_only or not study.trains_at(site):
-        return False
-    if site not in state.approvals or not models:
-        return False
-
-    joined_round = state.progress.joined.get(site, 0)
-    oldest = models[0]
-    has_dropped_rounds = oldest.version > 0 and oldest.round > joined_round
-    if has_dropped_rounds:
-        return True
-
-    since_joining = (model for model in models if model.round >= joined_round)
-    return any(model.updates and site not in model.absent for model in since_joining)
+def _site_origins(ancestry: Ancestry, site: NodeName) -> dict[str, bool]:
+    origins = {start_id(state.digest, state.started_at): may_have_trained(state, site) for state in ancestry.studies}
+    if not ancestry.is_complete:
+        origins[UNKNOWN_ORIGIN] = True
+    return origins
 
 
 def has_same_weights(models: ModelStore, file: Digest, model: Digest) -> bool:

@@ -1,9 +1,10 @@
 """Builds a site's work order for a round from the replicated state, for a node, ``check`` and ``simulate`` alike."""
 
 from appliance.common.ids import Digest, NodeName, Round
+from appliance.federation.studies.ancestry import may_have_trained
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
-from appliance.node.handlers.origins import find_site_origins, may_have_trained
+from appliance.node.handlers.origins import find_site_origins
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, RoundKind
 from appliance.site.work_orders import WorkOrder
 

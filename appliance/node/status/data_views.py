@@ -7,12 +7,14 @@ import msgspec
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import NodeName, Version
+from appliance.common.ids import NodeName, StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.task_types.registry import task_type
+from appliance.federation.studies.ancestry import find_ancestry, may_have_selected, may_have_trained
 from appliance.federation.studies.best_model import MAX_VALIDATION_SET_DIFFERENCE, EvaluatedModel
-from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES
+from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES, SiteData
 from appliance.federation.studies.state import StudyState
+from appliance.node.status.data_rows import ancestor_sites, evaluated_rows, row_notes, training_sites_by_start
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.metrics import LOSS
 from appliance.protocol.model_metadata import Metrics
@@ -21,19 +23,25 @@ from appliance.sdk.views.data import DATA_FILES, DataView, SiteDataView, Validat
 from appliance.sdk.views.studies import StudyView
 
 
-def with_data(view: StudyView, state: StudyState, *, protocol: int, own: DataReport | None = None) -> StudyView:
-    """Return a study's view with ``data`` and its notes. ``own`` is the latest report of this site's trainer."""
-    history = state.progress.data
-    sites = {}
-    for site, record in sorted(history.sites.items()):
-        sites[site] = SiteDataView(
-            changes=record.state.changes,
-            rounds=record.rounds,
-            lacks_validation=record.state.lacks_validation,
-            uses_fallback=record.state.uses_fallback,
-        )
+def with_data(
+    view: StudyView,
+    state: StudyState,
+    *,
+    protocol: int,
+    own: DataReport | None = None,
+    studies: Mapping[StudyName, StudyState] | None = None,
+) -> StudyView:
+    """Return a study's view with ``data`` and its notes.
 
-    notes = list(_shared_notes(state, sites))
+    Args:
+        own: the latest report of this site's trainer.
+        studies: the cluster's studies in the order of their starts; None if the study is not among them.
+    """
+    history = state.progress.data
+    ancestry = find_ancestry(studies or {}, state)
+    sites = _site_views(state)
+
+    notes = [*row_notes(state), *_shared_notes(state, sites)]
     warning = _selection_warning(state)
     if warning:
         notes.append(warning)
@@ -48,9 +56,34 @@ def with_data(view: StudyView, state: StudyState, *, protocol: int, own: DataRep
         known_from=_known_from(state, protocol),
         changed_at=_changed_at(state, own, protocol),
         selection_warning=warning,
+        trained_sites=ancestor_sites(ancestry, may_have_trained),
+        selecting_sites=ancestor_sites(ancestry, may_have_selected),
+        origins=training_sites_by_start(state, ancestry),
     )
     data = replace(data, validation_set=_validation_set(state, data))
     return replace(view, data=data, notes=[*view.notes, *notes], shared_notes=shared_notes)
+
+
+def _site_views(state: StudyState) -> dict[NodeName, SiteDataView]:
+    records = state.progress.data.sites
+    evaluated = evaluated_rows(state)
+
+    views = {}
+    for site in sorted({*records, *evaluated}):
+        record = records.get(site, SiteData())
+        total_rows = None
+        if site in evaluated and record.state.total_rows >= evaluated[site]:  # a faulty site can report any total
+            total_rows = record.state.total_rows
+
+        views[site] = SiteDataView(
+            changes=record.state.changes,
+            rounds=record.rounds,
+            lacks_validation=record.state.lacks_validation,
+            uses_fallback=record.state.uses_fallback,
+            evaluated_rows=evaluated.get(site),
+            total_rows=total_rows,
+        )
+    return views
 
 
 def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Iterator[str]:
@@ -67,7 +100,10 @@ def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Ite
     if versions := state.progress.data.validation_changes:
         yield f"Versions from {versions[-1]} on have another validation set than earlier versions."
     yield from _best_model_notes(state)
-    if lacking := [site for site, data in sites.items() if data.lacks_validation]:
+    lacking = [site for site, data in sites.items() if data.lacks_validation]
+    if lacking and state.study.is_evaluation_only:
+        yield f"At {format_names(lacking)}, too few rows can be evaluated, so there are no metrics from there."
+    elif lacking:
         yield f"At {format_names(lacking)}, too few validation rows are left, so training there gives no metrics."
     if ungrouped := [site for site, data in sites.items() if data.uses_fallback]:
         yield (
@@ -171,13 +207,21 @@ def _validation_set(state: StudyState, data: DataView) -> ValidationSet:
     has_noisy_counts = state.study.privacy.epsilon is not None
     return {
         "dataset": task.data,
-        "split": _digest(task_type(task).split_settings()),
+        "split": _describe_split(state),
         "cohort": _digest(_cohort_settings(task.options)),
         "sites": _digest(_evaluating_sites(state, best)),
         "data": _describe_changes(state, data.last_validation_change(best.version)),
         DATA_FILES: _describe_revisions(state),
         "row count": None if has_noisy_counts else str(best.metrics.samples),
     }
+
+
+def _describe_split(state: StudyState) -> str | None:
+    """Return a value that is equal for studies that select their validation rows in the same way."""
+    settings = task_type(state.study.task).split_settings()
+    if settings is not None and state.study.rounds.uses_unseen_rows:  # the rows then depend on the model
+        return _digest([settings, state.initial.digest])
+    return _digest(settings)
 
 
 def _cohort_settings(options: Mapping[str, object]) -> object:

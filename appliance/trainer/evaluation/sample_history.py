@@ -16,24 +16,33 @@ from numpy.typing import NDArray
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.data_problems import DataError, Overlap
 from appliance.common.errors import StateError
+from appliance.protocol.data_reports import EvaluatedRows
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
 from appliance.tables.report_lines import warning_line
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
-from appliance.trainer.datasets.rearrangement import rearrange
+from appliance.trainer.datasets.rearrangement import can_join, rearrange
 from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
 from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, earlier_copies, encode_keys, id_keys
 from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore
 from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record, find_doubt, has_few_distinct
+from appliance.trainer.evaluation.unseen_samples import cannot_recognize_rows, find_unseen
 from appliance.trainer.task import Task
 
 _EDITED_ROWS_REASON = "training rows were edited or removed since, and an edited row is not recognized"
 _INCOMPLETE_REASON = "this site has no complete record of the training rows"
 _UNIDENTIFIED_REASON = "the task's samples can't be identified, because its sample_ids gives none"
+_SHARD_REASON = "this site has a shard of a dataset, and no record of the rows that the other shards have trained"
+_ONLY_VALIDATION_REASON = "the task offers only its validation set; see with_all_rows_held_out"
+_ALIKE_REASON = "most rows have many duplicates, so new rows can't be told from training rows in another file"
+_UNSEEN_REMEDY = (
+    "New rows count if all training rows are still in the dataset, or if the new rows are a dataset with another name "
+    "and path"
+)
 _LOST_RECORD = Record(sources=frozenset(), is_complete=False)
 FindTrained = Callable[[Keys], tuple[NDArray[np.bool_], str]]
 """``SampleHistory.find_trained`` for one study and one table or directory."""
@@ -63,10 +72,11 @@ class SampleHistory:
         has_changed: whether the two sets differ from the sets that were last recorded.
         lacks_validation: whether too few validation samples are left to share metrics.
         warnings: what the site's operator must know about the validation set.
+        rows: see ``DataState``.
+        total_samples: the number of this site's samples, on both sides of the split.
     """
 
     def __init__(self, trainer_dir: Path, study: Study) -> None:
-        self._trainer_dir = trainer_dir
         self._store = RecordStore(trainer_dir)
         self._study = study
         self._origins_file = study.digest.removeprefix("sha256:")
@@ -82,6 +92,8 @@ class SampleHistory:
         self.has_changed = False
         self.lacks_validation = False
         self.warnings: list[str] = []
+        self.rows: EvaluatedRows = ""
+        self.total_samples = 0
 
     @property
     def is_identified(self) -> bool:
@@ -153,18 +165,14 @@ class SampleHistory:
             self._store.write_round(start, last_round)
         return has_found_gap
 
-    def copy_records(self, trainer_dir: Path, parent: Study, started_at: float) -> None:
-        """Take the place of ``begin`` without a node: copy a real trainer's records of a study and of its origins.
+    def copy_records(self, trainer_dir: Path, origins: Mapping[str, bool]) -> None:
+        """Take the place of ``begin`` without a node: copy a real trainer's records of the initial model's origins.
 
         Only the copies are parsed, because that may move a damaged file. A file that can't be copied counts as missing.
         """
-        earlier = SampleHistory(self._trainer_dir, parent)
-        self._store.copy_from(trainer_dir, earlier._origins_file)
-
-        origins = earlier._origins_of_models(started_at)
         for name in origins:
             self._store.copy_from(trainer_dir, name)
-        self._store.write(self._origins_file, Origins(started_at=0.0, origins=origins))
+        self._store.write(self._origins_file, Origins(started_at=0.0, origins=dict(origins)))
 
     def assign_sides(self, task: Task, data: Data, *, may_train: bool, files: FileSnapshot | None = None) -> Task:
         """Return the task with a validation set of which no sample has trained the study's models.
@@ -177,6 +185,16 @@ class SampleHistory:
         origins, doubt = self._find_records(self._origins(started_at=None))
 
         samples = identify_samples(task, data)
+        self.total_samples = len(task.training) + len(task.held_out)
+        if self._study.rounds.uses_unseen_rows:
+            reason = doubt or self._find_obstacle(task, data, samples, origins)
+            if not reason:
+                return self._assign_unseen(task, samples, own, origins, files)
+            self.rows = "split"
+            self._warn(f"only the validation split is used: {reason}")
+            if reason == _ALIKE_REASON:
+                doubt = reason
+
         if not may_train:
             task = task.with_all_rows_held_out()
             if samples is not None:
@@ -193,9 +211,96 @@ class SampleHistory:
         if doubt:
             self.overlap = "unknown"
             self._warn(f"validation rows may have trained its models: {doubt}")
-        if self.has_begun:
+        if self.rows:
+            self._check_evaluation_size(task)
+        elif self.has_begun:
             self._check_size(task)
         return task
+
+    def _find_obstacle(self, task: Task, data: Data, samples: LoadedSamples | None, origins: list[Record]) -> str:
+        """Return why complete records do not show which samples are unseen, or ""."""
+        trained = [record for record in origins if record.training]
+        is_shard = data.shards > 1 and data.source in ("table", "images")
+        if is_shard and len(trained) < len(self._origins(started_at=None)):
+            return _SHARD_REASON
+
+        if not self._can_move_training_samples(task, samples):
+            offered = task.with_all_rows_held_out()
+            if offered is task and len(task.training):
+                return _ONLY_VALIDATION_REASON
+            if samples is not None:
+                samples = for_validation_only(samples, offered)
+
+        if samples is None:
+            return _UNIDENTIFIED_REASON if trained else ""
+        if cannot_recognize_rows(samples, trained, self._sources):
+            return _ALIKE_REASON
+
+        every_sample = np.ones_like(samples.is_held_out)
+        doubts = (find_doubt(samples, record, every_sample, self._sources) for record in trained)
+        return next(doubts, "")
+
+    def _can_move_training_samples(self, task: Task, samples: LoadedSamples | None) -> bool:
+        """Return whether training samples can be evaluated as they are. A plug-in may have resampled them."""
+        return samples is not None and self._study.task.is_built_in and can_join(task.training, task.held_out)
+
+    def _assign_unseen(
+        self,
+        task: Task,
+        samples: LoadedSamples | None,
+        own: Record | None,
+        origins: list[Record],
+        files: FileSnapshot | None,
+    ) -> Task:
+        """Return the task with all unseen samples as its validation set. ``_find_obstacle`` must have found nothing."""
+        self.rows = "unseen"
+        can_move = self._can_move_training_samples(task, samples)
+        if not can_move:
+            task = task.with_all_rows_held_out()
+            self.total_samples = max(self.total_samples, len(task.held_out))
+            if samples is not None:
+                samples = for_validation_only(samples, task)
+
+        if samples is None:  # no sample of this site has trained
+            self._compare_unidentified(task, own, origins, files)
+        else:
+            unseen = find_unseen(dataclasses.replace(samples, can_move=False), origins, self._sources)
+            if not can_move:
+                unseen &= samples.is_held_out
+            sides = Sides(training=np.zeros_like(unseen), validation=unseen, other_split=np.zeros_like(unseen))
+            self._assignment = _Assignment(samples=samples, sides=sides, untrained=unseen)
+
+            validation = samples.own(unseen)
+            _rearrange_task(task, samples.own(sides.training), validation)
+            self._compare(DataRevision.first(samples.values[:0], samples.values[validation]), own)
+
+        self._report_left_out(task, origins)
+        self._check_evaluation_size(task)
+        return task
+
+    def _report_left_out(self, task: Task, origins: list[Record]) -> None:
+        left_out = self.total_samples - len(task.held_out)
+        if not left_out:
+            return
+
+        text = f"{left_out} of {self.total_samples} rows are left out: they or their groups may have trained the model"
+        trained = max((len(decode_keys(record.training)) for record in origins), default=0)
+        if left_out > trained or not len(task.held_out):
+            text += f". {_UNSEEN_REMEDY}"
+        self._warn(text)
+
+    def _check_evaluation_size(self, task: Task) -> None:
+        """Let a site with too few rows take part in an evaluation without metrics, so that the others need not wait."""
+        task.needs_validation_set = False
+        self.lacks_validation = self._count_shared(task) < MIN_VALIDATION_SAMPLES
+        if self.lacks_validation:
+            self._warn(f"{len(task.held_out)} rows can be evaluated, too few for this site's metrics")
+
+    def _count_shared(self, task: Task) -> int:
+        """Return the number of validation samples whose statistics other sites receive."""
+        if self._study.privacy.hides_row_counts and not self._is_private:
+            return round_down_count(len(task.held_out))
+        return len(task.held_out)
 
     def _compare_unidentified(
         self, task: Task, own: Record | None, origins: list[Record], files: FileSnapshot | None
@@ -289,17 +394,19 @@ class SampleHistory:
     def _check_size(self, task: Task) -> None:
         """Let a task train although changed data leaves it too few validation samples."""
         task.needs_validation_set = False
-        counted = len(task.held_out)
-        if self._study.privacy.hides_row_counts and not self._is_private:
-            counted = round_down_count(counted)
-
         has_lost_samples = self.revision.validation > 0 or self.removed_samples > 0 or not len(task.held_out)
-        self.lacks_validation = has_lost_samples and counted < MIN_VALIDATION_SAMPLES
+        self.lacks_validation = has_lost_samples and self._count_shared(task) < MIN_VALIDATION_SAMPLES
         if self.lacks_validation:
             self._warn(
                 f"{len(task.held_out)} validation rows are left, too few for this site's metrics; "
                 "a new study without initial validates on the whole split again"
             )
+
+    def describe_rows(self, task: Task) -> list[str]:
+        """Return which rows of an assigned task are evaluated with ``rounds.rows``; empty without that key."""
+        if not self.rows:
+            return []
+        return [f"{len(task.held_out)} of {self.total_samples} rows are evaluated", *self.warnings]
 
     def _warn(self, text: str) -> None:
         self.warnings.append(text)
@@ -345,12 +452,18 @@ class SampleHistory:
         record = extend_record(record, details, samples, training=sides.training, untrained=self._assignment.untrained)
         return replace(record, sources=record.sources | self._sources, validation=encode_keys(validation))
 
-    def find_trained(self, started_at: float, table: Path, keys: Keys) -> tuple[NDArray[np.bool_], str]:
-        """Return a mask of a table's rows that trained the study's models, and why it may be incomplete, or ""."""
+    def find_trained(
+        self, started_at: float, table: Path, keys: Keys, *, origins: Mapping[str, bool] | None = None
+    ) -> tuple[NDArray[np.bool_], str]:
+        """Return a mask of a table's rows that trained the study's models, and why it may be incomplete, or "".
+
+        ``origins`` is what the node knows of this start of the study and its origins; None if the node does not say.
+        """
         try:
-            records, doubt = self._find_records(self._origins_of_models(started_at))
+            records, doubt = self._find_records(self._origins_of_models(started_at, origins or {}))
         except StateError as error:  # prediction needs no access to the trainer's directory
-            return np.zeros(len(keys), np.bool_), str(error)
+            may_have_trained = not origins or any(origins.values())
+            return np.zeros(len(keys), np.bool_), str(error) if may_have_trained else ""
 
         is_trained = _find_trained(records, keys, candidates=keys)
         for record in records:
@@ -362,10 +475,14 @@ class SampleHistory:
             doubt = _EDITED_ROWS_REASON
         return is_trained, doubt
 
-    def _origins_of_models(self, started_at: float) -> dict[str, bool]:
+    def _origins_of_models(self, started_at: float, known: Mapping[str, bool]) -> Mapping[str, bool]:
         """Return the origins of the study's own models: this start of the study, and its initial model's origins."""
+        if known and UNKNOWN_ORIGIN not in known:
+            return known
+
+        # The stored origins outlast a deleted study.
         own_start = start_id(self._study.digest, started_at)
-        may_have_trained = not self._study.is_evaluation_only
+        may_have_trained = known.get(own_start, not self._study.is_evaluation_only)
         return {own_start: may_have_trained} | self._origins(started_at)
 
     def _origins(self, started_at: float | None) -> dict[str, bool]:

@@ -34,7 +34,7 @@ class Sides:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Verdict:
+class Verdict:
     """The candidates for validation that one record shows to have trained, to be doubtful, and to be untrained."""
 
     trained: Mask
@@ -59,13 +59,13 @@ def decide_sides(
         candidates = candidates | _find_displaced(samples, origins[0]) | _find_added_copies(samples, origins[0])
 
     if own is not None:
-        verdict = _judge(samples, candidates, own, is_own=True)
+        verdict = find_verdict(samples, candidates, own, is_own=True)
         barred = verdict.trained | verdict.doubtful
         if own.details:
             cleared = verdict.untrained
 
     for record in origins:
-        verdict = _judge(samples, candidates, record, is_own=False)
+        verdict = find_verdict(samples, candidates, record, is_own=False)
         trained = verdict.trained & ~cleared
         if not _follows_change(record):
             other_split |= trained & ~_find_further_copies(samples, record) & ~_find_numbered(samples, record)
@@ -120,12 +120,12 @@ def _find_kept_in_validation(samples: LoadedSamples, record: Record) -> Mask:
         return samples.is_held_out
 
     if samples.groups is not None:
-        groups = _group_sides(samples, record)
+        groups = group_sides(samples, record)
         if groups is None:
             return samples.is_held_out
         return np.isin(samples.groups, decode_keys(groups.untrained_groups))
 
-    keys, _, sides = _row_sides(samples, record)
+    keys, _, sides = row_sides(samples, record)
     if not sides.trained:
         return samples.is_held_out
     held_out = np.intersect1d(keys[samples.is_held_out], decode_keys(sides.untrained))
@@ -137,7 +137,7 @@ def _find_added_copies(samples: LoadedSamples, record: Record) -> Mask:
     if samples.groups is not None:
         return np.zeros_like(samples.is_held_out)
 
-    keys, _, sides = _row_sides(samples, record)
+    keys, _, sides = row_sides(samples, record)
     has_more_copies = count_in(keys, keys) > count_in(keys, decode_keys(sides.untrained))
     return has_more_copies & _find_kept_in_validation(samples, record)
 
@@ -173,12 +173,13 @@ def _find_displaced(samples: LoadedSamples, record: Record) -> Mask:
     return may_return & ~_is_beyond_among(may_return, samples.contents, lacking)
 
 
-def _judge(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: bool) -> _Verdict:
+def find_verdict(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: bool) -> Verdict:
+    """Compare the candidates with a record. ``is_own`` is whether the record's study goes on to train the others."""
     if not record.training:
         nothing = np.zeros_like(candidates)
-        return _Verdict(trained=nothing, doubtful=nothing, untrained=nothing.copy())
+        return Verdict(trained=nothing, doubtful=nothing, untrained=nothing.copy())
 
-    sides = _group_sides(samples, record)
+    sides = group_sides(samples, record)
     if sides is not None and samples.groups is not None:
         return _judge_groups(samples, samples.groups, candidates, sides, is_own=is_own)
 
@@ -187,17 +188,23 @@ def _judge(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: 
     if not record.details or not is_ambiguous.any():
         return verdict
 
-    without_cells = replace(record, details=replace(record.details, rows=None))
-    by_content = _judge_rows(samples, candidates, without_cells, is_own=is_own)
-    return _Verdict(
+    by_content = _judge_rows(samples, candidates, without_cells(record), is_own=is_own)
+    return Verdict(
         trained=np.where(is_ambiguous, by_content.trained, verdict.trained),
         doubtful=np.where(is_ambiguous, by_content.doubtful, verdict.doubtful),
         untrained=np.where(is_ambiguous, by_content.untrained, verdict.untrained),
     )
 
 
-def _judge_rows(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: bool) -> _Verdict:
-    keys, present, sides = _row_sides(samples, record)
+def without_cells(record: Record) -> Record:
+    """Return a record that identifies rows only by their features and labels."""
+    if not record.details:
+        return record
+    return replace(record, details=replace(record.details, rows=None))
+
+
+def _judge_rows(samples: LoadedSamples, candidates: Mask, record: Record, *, is_own: bool) -> Verdict:
+    keys, present, sides = row_sides(samples, record)
     trained_keys = decode_keys(sides.trained)
     untrained_keys = decode_keys(sides.untrained)
     has_trained_copy = np.isin(keys, trained_keys)
@@ -225,12 +232,12 @@ def _judge_rows(samples: LoadedSamples, candidates: Mask, record: Record, *, is_
         if samples.can_move:  # the split may divide the copies of a new row
             has_new_training_copy &= ~is_new
         doubtful |= has_new_training_copy
-    return _Verdict(trained=trained, doubtful=doubtful, untrained=candidates & ~is_new & ~doubtful)
+    return Verdict(trained=trained, doubtful=doubtful, untrained=candidates & ~is_new & ~doubtful)
 
 
 def _judge_groups(
     samples: LoadedSamples, groups: Keys, candidates: Mask, sides: GroupSides, *, is_own: bool
-) -> _Verdict:
+) -> Verdict:
     trained_groups = decode_keys(sides.trained_groups)
     in_trained_group = np.isin(groups, trained_groups)
     untrained = np.isin(samples.members, decode_keys(sides.untrained))
@@ -243,7 +250,7 @@ def _judge_groups(
     if is_own:  # a group of a validation file may begin to occur in the training file
         doubtful |= ~in_trained_group & np.isin(groups, groups[~candidates])
 
-    return _Verdict(
+    return Verdict(
         trained=candidates & in_trained_group & ~untrained,
         doubtful=candidates & doubtful,
         untrained=candidates & untrained & ~doubtful,
@@ -289,7 +296,7 @@ def find_doubt(samples: LoadedSamples, record: Record, validation: Mask, sources
 
 def _may_be_renumbered(samples: LoadedSamples, record: Record) -> bool:
     """Return whether groups with serial numbers have come or gone, and too few unedited rows confirm the numbers."""
-    sides = _group_sides(samples, record)
+    sides = group_sides(samples, record)
     if sides is None or not samples.identity.has_serial_groups:
         return False
 
@@ -328,7 +335,7 @@ def _is_beyond_among(mask: Mask, keys: Keys, others: Keys) -> Mask:
     return result
 
 
-def _row_sides(samples: LoadedSamples, record: Record) -> tuple[Keys, Keys, RowSides]:
+def row_sides(samples: LoadedSamples, record: Record) -> tuple[Keys, Keys, RowSides]:
     """Return the samples' keys, the keys of the whole table, and the record's sides, by raw cells if both have them."""
     sides = _raw_sides(samples, record)
     if sides is None:
@@ -349,7 +356,8 @@ def _raw_sides(samples: LoadedSamples, record: Record) -> RowSides | None:
     return None
 
 
-def _group_sides(samples: LoadedSamples, record: Record) -> GroupSides | None:
+def group_sides(samples: LoadedSamples, record: Record) -> GroupSides | None:
+    """Return the record's sides by group; None unless its groups come from the same column as the samples'."""
     if not record.details or record.details.groups is None:
         return None
     if record.details.groups.source != samples.identity.group_source:
@@ -372,7 +380,7 @@ def extend_record(
 
     groups = None
     if samples.groups is not None:
-        groups = _group_sides(samples, record)
+        groups = group_sides(samples, record)
         if groups is None and can_begin:
             groups = GroupSides(source=samples.identity.group_source)
         if groups is not None:

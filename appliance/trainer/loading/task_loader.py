@@ -31,6 +31,8 @@ def load(  # noqa: PLR0917 - most callers pass three
     code_dir: Path | None = None,
     mode: ReadMode = ReadMode.INFERRED,
     needs_validation_set: bool = True,
+    *,
+    needs_training_set: bool = True,
 ) -> Task:
     """Import the task's module and create the task with this site's data.
 
@@ -40,7 +42,7 @@ def load(  # noqa: PLR0917 - most callers pass three
         cache: a directory for preprocessed data.
         code_dir: the directory of modules that are not installed.
         mode: how a built-in task reads its table or images.
-        needs_validation_set: whether a table without validation rows is an error.
+        needs_validation_set, needs_training_set: whether a table whose split has no such rows is an error.
 
     Raises:
         OperatorError: the local code differs from the study's, or the task can't be created.
@@ -60,7 +62,14 @@ def load(  # noqa: PLR0917 - most callers pass three
             if reads_images:
                 task = create(settings, code_dir, data, mode)
             elif is_tabular:
-                task = create(data, settings.options, cache, mode, needs_validation_set=needs_validation_set)
+                task = create(
+                    data,
+                    settings.options,
+                    cache,
+                    mode,
+                    needs_validation_set=needs_validation_set,
+                    needs_training_set=needs_training_set,
+                )
             else:
                 task = create(data, settings.options, cache)
     except OperatorError:

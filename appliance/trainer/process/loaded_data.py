@@ -28,6 +28,7 @@ class LoadedData:
         self, trainer_dir: Path, study: Study, trainer: Trainer, history: SampleHistory, watch: DatasetWatch
     ) -> None:
         self._directory = trainer_dir
+        self._study = study
         self._name = study.task.data
         self._trainer = trainer
         self._history = history
@@ -50,7 +51,7 @@ class LoadedData:
     def report(self) -> DataReport:
         """The state of the data. Raises StateError."""
         warnings = []
-        if self._history.revision.rows:
+        if self._history.revision.rows or self._history.rows:
             warnings += [f"At this site, {text}." for text in self._history.warnings]
         if self._task_files is not None:
             warnings += self._task_files.check()
@@ -69,6 +70,10 @@ class LoadedData:
             if revision.rows and column_count(trainer.layout):
                 statistics = trainer.column_sums().encode()
 
+        total_rows = 0
+        if self._study.shares_total_rows and not self._history.lacks_validation:
+            total_rows = self._history.total_samples
+
         identity = getattr(trainer.task, "identity", None)
         state = DataState(
             revision=dataset_revision,
@@ -76,6 +81,8 @@ class LoadedData:
             validation_changes=revision.validation,
             lacks_validation=self._history.lacks_validation,
             uses_fallback=isinstance(identity, SampleIdentity) and identity.uses_fallback,
+            rows=self._history.rows,
+            total_rows=total_rows,
         )
         return DataReport(
             state=state,

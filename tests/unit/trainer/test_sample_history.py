@@ -215,7 +215,7 @@ def test_lazy_samples_are_left_out_by_their_ids_or_else_unknown(site, monkeypatc
         task.training, task.held_out = (Stored(Subset(samples, part)) for part in parts)
         if has_ids:
             task.sample_ids = lambda dataset: [f"{index}.png" for index in parts[dataset is not task.training]]
-        monkeypatch.setattr(task_loader, "load", lambda *_: task)
+        monkeypatch.setattr(task_loader, "load", lambda *_, **__: task)
         return site.run(*parents)
 
     second = run(50, run(80))

@@ -23,7 +23,7 @@ LINEAR = partial(nn.Linear, 4, 3)
 @pytest.fixture
 def open_session(tmp_path, monkeypatch):
     def open_(task, node):
-        monkeypatch.setattr(task_loader, "load", lambda *_: task)
+        monkeypatch.setattr(task_loader, "load", lambda *_, **__: task)
         trainer = create_trainer(STUDY, {STUDY.task.data: Data()}, Machine(), tmp_path, None, node=node)
         return Session(trainer, 0.0, tmp_path / "checkpoint", system_clock)
 

@@ -52,7 +52,7 @@ def test_second_read_survives_a_replacement_but_no_overwriting(tmp_path, monkeyp
 
     def load_during(change):
         export(table, 300)
-        monkeypatch.setattr(task_loader, "load", lambda *arguments: change(table, 200) or load(*arguments))
+        monkeypatch.setattr(task_loader, "load", lambda *args, **kwargs: change(table, 200) or load(*args, **kwargs))
         watch = DatasetWatch("rows", lambda: datasets, is_reread=True)
         return create_trainer(STUDY, datasets, Machine(), tmp_path, None, watch=watch).task
 

@@ -1,0 +1,96 @@
+"""Derives from the replicated state which studies a model descends from, and which sites took part in them."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise, takewhile
+from typing import NamedTuple
+
+from msgspec import UNSET
+
+from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.federation.studies.state import StudyState
+from appliance.protocol.model_metadata import GlobalModel
+
+
+class Ancestry(NamedTuple):
+    """The studies from which a model descends, newest first. It is incomplete if the oldest has an unknown origin."""
+
+    studies: tuple[StudyState, ...] = ()
+    is_complete: bool = True
+
+
+UNKNOWN_ANCESTRY = Ancestry(is_complete=False)
+
+
+def find_ancestry(studies: Mapping[StudyName, StudyState], state: StudyState) -> Ancestry:
+    """Return the ancestry of a study's initial model. ``studies`` is in the order of their starts."""
+    if state.study.initial is None:
+        return Ancestry()
+    if state.progress.origin is None:  # it began before protocol 3, and must keep its validation set
+        return UNKNOWN_ANCESTRY
+
+    earlier = takewhile(lambda other: other is not state, studies.values())
+    parent_digest = state.progress.origin.study_digest
+    if parent_digest is None:
+        return find_model_ancestry(studies, earlier, state.initial.source or None)
+
+    parent = next((other for other in earlier if other.digest == parent_digest), None)
+    return _ancestry_from(studies, parent)
+
+
+def find_model_ancestry(
+    studies: Mapping[StudyName, StudyState], candidates: Iterable[StudyState], model: Digest | None
+) -> Ancestry:
+    """Return the ancestry of a model, which begins with the first candidate that has it. Later ones started from it."""
+    for state in candidates:
+        if any(entry.digest == model for entry in state.lineage.models):
+            return _ancestry_from(studies, state)
+    return UNKNOWN_ANCESTRY
+
+
+def _ancestry_from(studies: Mapping[StudyName, StudyState], parent: StudyState | None) -> Ancestry:
+    if parent is None:
+        return UNKNOWN_ANCESTRY
+
+    older = find_ancestry(studies, parent)
+    return Ancestry(studies=(parent, *older.studies), is_complete=older.is_complete)
+
+
+def may_have_trained(state: StudyState, site: NodeName) -> bool:
+    """Return False if the replicated state shows that a site's data has not entered a study's models."""
+    if state.study.is_evaluation_only or not state.study.trains_at(site):
+        return False
+    return _may_have_contributed(state, site, state.lineage.models)
+
+
+def may_have_selected(state: StudyState, site: NodeName) -> bool:
+    """Return False if the replicated state shows that a site's validation rows have not selected a study's model."""
+    study = state.study
+    if study.is_evaluation_only:
+        return False
+
+    lineage = state.lineage
+    if study.privacy.shares_site_metrics and not study.trains_at(site):
+        # The site has no vote. Its rows count only if the pooled metrics decided on a trained model.
+        evaluations = (entry for entry in lineage.entries if entry.judged and site not in entry.absent)
+        if not any(entry.is_better is UNSET and lineage.is_trained(entry.base or "") for entry in evaluations):
+            return False
+    return _may_have_contributed(state, site, lineage.entries)
+
+
+def _may_have_contributed(state: StudyState, site: NodeName, entries: Sequence[GlobalModel]) -> bool:
+    """Return False if a site was in no round of these entries, and can have been in no round that was dropped."""
+    progress = state.progress
+    if site not in state.approvals or not state.study.includes(site) or not entries:
+        return False
+    if progress.members and site not in progress.members and site not in progress.joined:
+        return False  # it was admitted later, and has never approved
+
+    joined_round = progress.joined.get(site, 0)
+    since_joining = (entry for entry in entries if entry.round >= joined_round)
+    if any(entry.updates and site not in entry.absent for entry in since_joining):
+        return True
+
+    after_gaps = [entry for previous, entry in pairwise(entries) if entry.version > previous.version + 1]
+    if entries[0].version > 0:
+        after_gaps.append(entries[0])
+    return any(entry.round > joined_round for entry in after_gaps)

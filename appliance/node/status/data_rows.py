@@ -1,0 +1,88 @@
+"""Says which rows the sites of an evaluation have used, and which sites are external to its model."""
+
+from collections.abc import Callable, Iterator
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName
+from appliance.federation.studies.ancestry import Ancestry, may_have_trained
+from appliance.federation.studies.state import StudyState
+from appliance.site.work_orders import UNKNOWN_ORIGIN, start_id
+
+_SPLIT_NOTE = "Only a part of the rows was used: each site's validation split."
+_SPLIT_REMEDY = ' With rounds.rows = "unseen", sites use all rows that did not train the model.'
+_ROUNDED_NOTE = (
+    "Only a part of the rows was used: sites left out the rows that may have trained the model, and rounded their "
+    "number down to hide it."
+)
+_ANONYMOUS_NOTE = (
+    "Only a part of the rows may have been used: sites left out the rows that may have trained the model, and do not "
+    "share how many."
+)
+
+
+def evaluated_rows(state: StudyState) -> dict[NodeName, int]:
+    """Return how many rows each site has evaluated; empty unless a study without training shares exact counts."""
+    study = state.study
+    if not study.is_evaluation_only or study.privacy.epsilon is not None:
+        return {}
+
+    reports = state.progress.sites.reports.get(0, {})
+    return {site: report.metrics.samples for site, report in reports.items() if report.metrics is not None}
+
+
+def row_notes(state: StudyState) -> Iterator[str]:
+    """Yield which rows the result of a study without training describes, as far as its counts don't show that."""
+    study = state.study
+    evaluation = state.lineage.last_entry
+    if not study.is_evaluation_only or evaluation is None or not evaluation.is_tally:
+        return
+
+    if not study.rounds.uses_unseen_rows:
+        has_remedy = study.privacy.epsilon is None and study.task.is_built_in
+        yield _SPLIT_NOTE + _SPLIT_REMEDY if has_remedy else _SPLIT_NOTE
+        return
+
+    if study.privacy.hides_row_counts:
+        yield _ROUNDED_NOTE
+    elif not study.privacy.shares_site_metrics:
+        yield _ANONYMOUS_NOTE
+
+    history = state.progress.data
+    present = [site for site in sorted(state.approvals) if _has_evaluated(state, site)]
+    if sites := [site for site in present if history.state_of(site).rows == "split"]:
+        yield (
+            f"At {format_names(sites)}, only the validation split was used, because other rows are not known to be "
+            "unseen. The site's own status says why."
+        )
+    if sites := [site for site in present if not history.state_of(site).rows]:
+        yield f"At {format_names(sites)}, it is unknown which rows were used: the trainer did not report that."
+
+
+def _has_evaluated(state: StudyState, site: NodeName) -> bool:
+    evaluation = state.lineage.last_entry
+    if evaluation is None or not evaluation.updates or site in evaluation.absent:
+        return False
+    return state.approvals[site] and state.study.includes(site)
+
+
+def ancestor_sites(ancestry: Ancestry, took_part: Callable[[StudyState, NodeName], bool]) -> list[NodeName] | None:
+    """Return the sites that took part in any of the studies; None if some studies are unknown, or there are none."""
+    if not ancestry.is_complete or not ancestry.studies:
+        return None
+
+    sites: set[NodeName] = set()
+    for state in ancestry.studies:
+        sites.update(site for site in state.approvals if took_part(state, site))
+    return sorted(sites)
+
+
+def training_sites_by_start(state: StudyState, ancestry: Ancestry) -> dict[str, list[NodeName]]:
+    """Return the value of ``DataView.origins``."""
+    origins = {}
+    for origin in (state, *ancestry.studies):
+        sites = [site for site in sorted(origin.approvals) if may_have_trained(origin, site)]
+        origins[start_id(origin.digest, origin.started_at)] = sites
+
+    if not ancestry.is_complete:
+        origins[UNKNOWN_ORIGIN] = []
+    return origins
