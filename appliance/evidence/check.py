@@ -1404,6 +1404,8 @@ class Audit:
                 yield f"{site} reports too few validation rows for metrics"
             if state.get("uses_fallback"):
                 yield f"{site} reports that it used the split's fallback"
+            if state.get("rows") == "split":
+                yield f"{site} reports that it evaluated only its validation split"
 
     def _on_version(self, model: Json, voters: list[str]) -> None:
         name = f"version {model['version']}"

@@ -119,6 +119,10 @@ def _privacy(trained: Privacy, sites: Sequence[NodeName], cluster: StartCheck) -
         sites = sorted(cluster.members)
 
     privacy = replace(trained, sites=tuple(sites) or UNSET, lying=0, trusted_sites=False)
+    has_exact_site_metrics = trained.shares_site_metrics and trained.epsilon is None
+    if has_exact_site_metrics and cluster.protocol >= FEATURE_VERSIONS["privacy.site_calibration"]:
+        privacy = replace(privacy, site_calibration="shared")
+
     site_count = len(sites or cluster.members)
     return replace(privacy, trusted_sites=site_count < privacy.min_updates)
 

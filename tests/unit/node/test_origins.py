@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.federation.studies.ancestry import may_have_trained
+from appliance.federation.studies.lineage import Lineage
 from appliance.node.handlers.origins import find_new_origins, find_site_origins
 from appliance.node.handlers.overlap_reports import OverlapStore, overlap_notes
 from appliance.protocol.settings import Rounds
@@ -71,3 +73,22 @@ def test_note_survives_a_restart_and_covers_a_silent_program_but_no_private_resu
     reports = {"node1": OverlapStore(tmp_path / "overlaps").latest}
     assert ["node1" in note for note in overlap_notes(state, reports)] == [True] * count
     assert not [*overlap_notes(log.studies.by_name["c"], reports)]
+
+
+def test_site_may_have_trained_in_the_rounds_that_a_long_lineage_has_dropped(log):
+    state = log.studies.by_name["a"]
+    state.approvals["node1"] = True
+    models = [replace(model, absent={"node1": "trainer"}) for model in state.lineage.models]
+    state.lineage = Lineage(models)
+    assert not may_have_trained(state, "node1")
+
+    state.lineage = Lineage([*models, replace(models[-1], version=500, round=500)])
+    assert may_have_trained(state, "node1")
+
+
+def test_member_that_was_admitted_after_the_last_round_has_not_trained(log):
+    state = log.studies.by_name["a"]
+    state.progress = replace(state.progress, members=("node0", "node1", "node2"))
+    for approves in (False, True):
+        state.record_decision("newcomer", log.studies.next_round, approves=approves)
+        assert not may_have_trained(state, "newcomer")

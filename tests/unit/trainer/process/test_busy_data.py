@@ -70,7 +70,7 @@ def test_plug_in_keeps_its_cache_and_is_warned_if_the_data_is_newer(tmp_path, mo
     weights.parent.mkdir()
     load = task_loader.load
 
-    def load_plug_in(_, data, cache, *arguments):
+    def load_plug_in(_, data, cache, *arguments, **__):
         assert (cache / weights.name).exists()
         return load(STUDY.task, data, cache, *arguments)
 
