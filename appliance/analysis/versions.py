@@ -11,6 +11,10 @@ VERSION = 3
 VERSIONS = (3, 2, 1)
 LOCAL_TIME_VERSION = 3
 """The first version that compares a date in its column's time zone instead of UTC."""
+DIAGNOSTICS_VERSION = 3
+"""The first version with the score test of proportional hazards, and with the dispersion of a Poisson regression."""
+WITHHOLDING_VERSION = 3
+"""The first version that withholds a small group, instead of failing the study."""
 
 
 def version_for_protocol(protocol: int) -> int:

@@ -38,8 +38,8 @@ class RecomputeJob(Job[bytes], frozen=True):
 
     def run(self, _: Caller) -> bytes:
         task = self.task
-        # The first sum of the built-in statistics shows whether the sites ran version 1. Its later versions, and all
-        # versions of a plug-in, differ only in how rows are read, and no row is read here.
+        # The first sum of the built-in statistics shows which version the sites ran. The versions of a plug-in differ
+        # only in how rows are read, and no row is read here.
         versions = VERSIONS if task_type(task).declares_totals else VERSIONS[:1]
 
         with code_folder(self.bundle, task, self.code_dir) as code_dir:

@@ -114,7 +114,7 @@ def _create_session(
         record_ledger_paths(folder / "privacy", config.data)
 
     try:
-        return _load_session(_config_for(file, config, study), folder, study, code_dir, watch)
+        return _load_session(_config_for(file, config, study), folder, study, code_dir, watch, file=file)
     except OperatorError as error:
         if folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ:  # systemd has started it
             error.args = (explain_hidden_paths(str(error), config.trainer_paths),)
@@ -122,7 +122,7 @@ def _create_session(
 
 
 def _load_session(
-    config: Config, folder: Path, study: Study, code_dir: Path | None, watch: "DatasetWatch"
+    config: Config, folder: Path, study: Study, code_dir: Path | None, watch: "DatasetWatch", *, file: Path
 ) -> "Session | AnalysisSession":
     from appliance.trainer.evaluation.sample_history import SampleHistory  # noqa: PLC0415 - slow import
     from appliance.trainer.personalization.local_model import LocalModel  # noqa: PLC0415 - imports PyTorch (slow)
@@ -132,7 +132,10 @@ def _load_session(
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
-        return AnalysisSession(study, config.data, folder, code_dir, config.node, watch=watch)
+        is_earlier = Approvals.of_node(file, config.studies).predates_shared_budgets
+        return AnalysisSession(
+            study, config.data, folder, code_dir, config.node, watch=watch, has_earlier_approval=is_earlier
+        )
 
     history = SampleHistory(folder, study)
     study_trainer = create_trainer(

@@ -14,6 +14,7 @@ from appliance.analysis.statistics.survival import tick_steps
 # With more curves or terms, there is no plot.
 MAX_CURVES = 32
 MAX_TERMS = 200
+NO_ESTIMATE = "no estimate"
 _MAX_LOG_RATIO = math.log(1000)
 _MAX_COORDINATE = 1e100
 _MAX_TIME_INTERVALS = 6
@@ -74,18 +75,29 @@ class Survival(Struct, frozen=True):
 
 
 class Term(Struct, frozen=True):
-    """A row of a forest plot: an estimate and its interval, on the scale of the axis and as text."""
+    """A row of a forest plot: an estimate and its interval, on the scale of the axis and as text.
+
+    Attributes:
+        estimate, lower, upper: None for a subgroup or site without an estimate.
+        rows: the number of rows behind a subgroup's, a site's or the overall estimate; otherwise "".
+        is_overall: whether this is the estimate from all rows, which follows those of the subgroups or sites.
+    """
 
     name: str
-    estimate: float
-    lower: float
-    upper: float
+    estimate: float | None
+    lower: float | None
+    upper: float | None
     text: str
     p: str
+    rows: str = ""
+    is_overall: bool = False
 
 
 class Forest(Struct, frozen=True):
-    """Estimates on an axis from ``low`` to ``high``. Ratios are given as logarithms, so 0 means no effect."""
+    """Estimates on an axis from ``low`` to ``high``. Ratios are given as logarithms, so 0 means no effect.
+
+    ``subject`` is the coefficient that all rows estimate; "" if they estimate different ones.
+    """
 
     measure: str
     is_log: bool
@@ -94,6 +106,7 @@ class Forest(Struct, frozen=True):
     ticks: list[Tick]
     terms: list[Term]
     note: str = ""
+    subject: str = ""
 
 
 def build_survival(rows: list[dict[str, Any]], time: str, step: Cell, chosen: Sequence[float] = ()) -> Survival:
@@ -187,18 +200,19 @@ def _at_risk(rows: list[dict[str, Any]], time: float) -> str:
 
 
 def build_forest(rows: list[dict[str, Any]], measure: str, *, is_ratio: bool) -> Forest | None:
-    """Return the plot of a regression's terms, without the intercept; None if there is no term, or too many.
+    """Return the plot of a regression's terms, without the intercept; None without an estimate, or with too many.
 
     Raises LookupError, TypeError or ValueError if the rows are not from a regression table.
     """
     if rows[0]["term"] == "intercept":
         rows = rows[1:]
     terms = [_build_term(row, is_ratio=is_ratio) for row in rows]
-    if not 0 < len(terms) <= MAX_TERMS:
+    bounds = [bound for term in terms for bound in (term.lower, term.upper) if bound is not None]
+    if not bounds or len(terms) > MAX_TERMS:
         return None
 
-    low = min(0, *(term.lower for term in terms))
-    high = max(0, *(term.upper for term in terms))
+    low = min(0, *bounds)
+    high = max(0, *bounds)
     if is_ratio:  # one very wide interval must not flatten the others
         low = max(low, -_MAX_LOG_RATIO)
         high = min(high, _MAX_LOG_RATIO)
@@ -214,6 +228,10 @@ def build_forest(rows: list[dict[str, Any]], measure: str, *, is_ratio: bool) ->
 
 
 def _build_term(row: dict[str, Any], *, is_ratio: bool) -> Term:
+    name = format_cell(row["term"])
+    if lacks_estimate(row):
+        return Term(name=name, estimate=None, lower=None, upper=None, text=NO_ESTIMATE, p="")
+
     estimate = _coordinate(row["estimate"])
     lower = _coordinate(row["lower"])
     upper = _coordinate(row["upper"])
@@ -222,13 +240,20 @@ def _build_term(row: dict[str, Any], *, is_ratio: bool) -> Term:
 
     estimate_text, interval_text = format_estimate(estimate, lower, upper, is_ratio=is_ratio)
     return Term(
-        name=format_cell(row["term"]),
+        name=name,
         estimate=estimate,
         lower=lower,
         upper=upper,
         text=f"{estimate_text} ({interval_text})",
         p=format_p(row["p"]),
+        rows=format_cell(row["rows"]) if "rows" in row else "",
+        is_overall=row.get("is_overall", False),
     )
+
+
+def lacks_estimate(row: dict[str, Any]) -> bool:
+    """Return whether a row is that of a subgroup or site without an estimate."""
+    return "group" in row and row["estimate"] is None
 
 
 def _ratio_ticks(low: float, high: float) -> list[Tick]:

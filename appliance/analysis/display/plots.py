@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from matplotlib import rc_context
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from appliance.analysis.display.charts import Forest, Survival
+from appliance.analysis.display.charts import Forest, Survival, Term
 from appliance.analysis.display.tables import DisplayTable
 from appliance.common.text_sanitizing import escape_unprintable
 
@@ -18,6 +19,7 @@ _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#
 _DASHES = ("-", "--", "-.", ":")
 _WIDTH = 5.5  # inches
 _LINE_HEIGHT = 0.17  # inches
+_DIGIT_WIDTH = 6.3  # points
 _POINTS_PER_INCH = 72
 _DPI = 300
 _LABEL_WIDTH = 36
@@ -128,6 +130,8 @@ def _draw_forest(figure: Figure, forest: Forest) -> None:
 
     axes = figure.add_axes((0, 0, 1, 1), xlim=(forest.low, forest.high), ylim=(len(labels) - 0.4, -0.6))
     axis_title = forest.measure.capitalize()
+    if forest.subject:
+        axis_title += f" of {_label(forest.subject, width=200)}"
     if forest.is_log:
         axis_title += " (log scale)"
     axes.set_xlabel(axis_title)
@@ -138,24 +142,48 @@ def _draw_forest(figure: Figure, forest: Forest) -> None:
     axes.axvline(0, color="#555555", linestyle="--", linewidth=0.8)
 
     heading = f"{forest.measure.capitalize()} (95 % interval)"
+    longest_count = max(len(term.rows) for term in forest.terms)
     longest_estimate = max(len(term.text) for term in forest.terms)
-    p_offset = 50 + 5.2 * max(len(heading), longest_estimate)  # points
 
-    def beside(row: float, text: str, p: str, rise: float = 0, **style: Any) -> None:
-        """Write an estimate and its p-value to the right of the axes, ``rise`` points above a row."""
+    # The columns' distances from the axes, in points.
+    rows_offset = 0.0
+    if longest_count:
+        rows_offset = 12 + _DIGIT_WIDTH * max(longest_count, len("Rows"))
+    text_offset = rows_offset + 10
+    p_offset = rows_offset + 50 + 5.2 * max(len(heading), longest_estimate)
+
+    def beside(row: float, count: str, text: str, p: str, rise: float = 0, **style: Any) -> None:
+        """Write a count, an estimate and its p-value to the right of the axes, ``rise`` points above a row."""
         style |= {"xycoords": ("axes fraction", "data"), "textcoords": "offset points", "annotation_clip": False}
-        axes.annotate(text, (1, row), (10, rise), va="center", **style)
+        axes.annotate(count, (1, row), (rows_offset, rise), va="center", ha="right", **style)
+        axes.annotate(text, (1, row), (text_offset, rise), va="center", **style)
         axes.annotate(p, (1, row), (p_offset, rise), va="center", ha="right", **style)
 
     note = "\n".join(_label(line, width=100) for line in forest.note.splitlines())
     axes.annotate(note, (0, 0), (0, -36), xycoords="axes fraction", textcoords="offset points", va="top", fontsize=7)
-    beside(row=-0.6, text=heading, p="p", rise=7, weight="bold")
+    count_heading = "Rows" if longest_count else ""
+    beside(row=-0.6, count=count_heading, text=heading, p="p", rise=7, weight="bold")
 
-    for row, term in enumerate(forest.terms):
+    for row, (term, tick_label) in enumerate(zip(forest.terms, axes.get_yticklabels(), strict=True)):
+        weight = "bold" if term.is_overall else "normal"
+        tick_label.set_fontweight(weight)
+        beside(row, term.rows, term.text, term.p, weight=weight)
+        _draw_estimate(axes, forest, term, row)
+
+
+def _draw_estimate(axes: Axes, forest: Forest, term: Term, row: int) -> None:
+    """Draw a square with its interval, or for the overall estimate, the customary diamond."""
+    if term.estimate is None or term.lower is None or term.upper is None:
+        return
+
+    if term.is_overall:
+        corners = [term.lower, term.estimate, term.upper, term.estimate]
+        axes.fill(corners, [row, row - 0.3, row, row + 0.3], color="black", linewidth=0.5)
+    else:
         axes.plot([term.lower, term.upper], [row, row], color=_COLOURS[0], linewidth=1.3)
         axes.plot(term.estimate, row, "s", color=_COLOURS[0], markersize=4)
-        if term.lower < forest.low:
-            axes.plot(forest.low, row, "<", color=_COLOURS[0], markersize=5, clip_on=False)
-        if term.upper > forest.high:
-            axes.plot(forest.high, row, ">", color=_COLOURS[0], markersize=5, clip_on=False)
-        beside(row, term.text, term.p)
+
+    if term.lower < forest.low:
+        axes.plot(forest.low, row, "<", color=_COLOURS[0], markersize=5, clip_on=False)
+    if term.upper > forest.high:
+        axes.plot(forest.high, row, ">", color=_COLOURS[0], markersize=5, clip_on=False)

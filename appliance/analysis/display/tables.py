@@ -4,7 +4,7 @@ A plug-in may name any method and return any columns. A table that does not suit
 """
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import date, timedelta
 from typing import Any
 
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from appliance.analysis.display.charts import (
     LOWER_BOUND,
+    NO_ESTIMATE,
     SURVIVAL,
     UPPER_BOUND,
     Curve,
@@ -21,6 +22,7 @@ from appliance.analysis.display.charts import (
     Survival,
     build_forest,
     build_survival,
+    lacks_estimate,
 )
 from appliance.analysis.display.numbers import format_cell, format_estimate, format_p, format_percent, format_spread
 from appliance.analysis.result import Cell, Layout, ResultTable, TermTest
@@ -32,6 +34,7 @@ MAX_ROWS = 200
 _ESTIMATE_NAMES = {"linear": "coefficient", "logistic": "odds ratio", "poisson": "rate ratio", "cox": "hazard ratio"}
 _REGRESSION_COLUMNS = {"term", "estimate", "std_error", "lower", "upper", "p", "ratio", "ratio_lower", "ratio_upper"}
 _GROUP_COLUMNS = {"group", "rows", "residual_df"}
+_GROUP_SUFFIXES = {"subgroups", "sites"}
 _SURVIVAL_COLUMNS = {"group", "time", "at_risk", "events", "censored", "survival", "std_error", "lower", "upper"}
 _SUMMARY_COLUMNS = {"variable", "level", "group", "count", "missing", "percent", "mean", "sd", "q1", "median", "q3"}
 _SETTINGS = {"outcome", "time", "event", "by", "by_site", "step", "exposure", "shown_terms"}
@@ -67,11 +70,23 @@ class DisplayTable(Struct, frozen=True):
 
 def encode_display(result: ResultView) -> bytes:
     """Return the tables as a JSON array of ``DisplayTable``."""
-    return msgspec.json.encode([display_table(name, table, result.sites) for name, table in result.tables.items()])
+    return msgspec.json.encode(display_tables(result.tables, result.sites))
 
 
-def display_table(name: str, table: ResultTable, sites: Sequence[str]) -> DisplayTable:
-    """Format a table that has its intervals and p-values."""
+def display_tables(tables: Mapping[str, ResultTable], sites: Sequence[str]) -> list[DisplayTable]:
+    """Format a result's tables. Estimates by subgroup or site end with the overall estimate of their regression."""
+    shown = []
+    for name, table in tables.items():
+        regression, _, suffix = name.rpartition("-")
+        overall = tables.get(regression) if suffix in _GROUP_SUFFIXES else None
+        shown.append(display_table(name, table, sites, overall))
+    return shown
+
+
+def display_table(
+    name: str, table: ResultTable, sites: Sequence[str], overall: ResultTable | None = None
+) -> DisplayTable:
+    """Format a table that has its intervals and p-values. ``overall`` is the fit of all groups' rows together."""
     shown = DisplayTable(
         name=name,
         title=_title(name, table),
@@ -83,19 +98,23 @@ def display_table(name: str, table: ResultTable, sites: Sequence[str]) -> Displa
     if table.error:
         return shown
 
-    cells_by_row = zip(*table.columns.values(), strict=True)
-    rows = [dict(zip(table.columns, cells, strict=True)) for cells in cells_by_row]
+    rows = _rows_of(table)
     columns = set(table.columns)
     if rows:
         with contextlib.suppress(ArithmeticError, LookupError, TypeError, ValueError):
             if table.method in _ESTIMATE_NAMES and columns.issubset(_REGRESSION_COLUMNS | _GROUP_COLUMNS):
-                return _regression(shown, table, rows)
+                return _regression(shown, table, rows, overall)
             if table.method == "survival" and columns.issubset(_SURVIVAL_COLUMNS):
                 return _survival(shown, table, rows)
             if table.method == "summary" and columns == _SUMMARY_COLUMNS:
                 return _summary(shown, table, rows)
 
     return _plain(shown, table, rows)
+
+
+def _rows_of(table: ResultTable) -> list[_Row]:
+    cells_by_row = zip(*table.columns.values(), strict=True)
+    return [dict(zip(table.columns, cells, strict=True)) for cells in cells_by_row]
 
 
 def _plain(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
@@ -190,7 +209,7 @@ def _describe_test(table: ResultTable, test: TermTest) -> str:
     return f"{capitalized_kind} test, {_label(table, test.term)}: {text}"
 
 
-def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> DisplayTable:
+def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row], overall: ResultTable | None) -> DisplayTable:
     """Return a regression's estimates, with their forest plot."""
     measure = _ESTIMATE_NAMES[table.method]
     if table.method == "poisson" and not table.details.get("exposure"):
@@ -201,17 +220,22 @@ def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Di
     tests = table.tests
     label_columns = ["term"]
     headings = ["term"]
+    subject = ""
+    has_other_terms = False
     if is_grouped:  # the first term is the term of interest, and the other terms adjust it
         all_terms = list(dict.fromkeys(table.columns["term"]))
         shown_count = int(format_cell(table.details["shown_terms"]))
         terms = all_terms[:shown_count]
-        rows = [row for row in rows if row["term"] in terms]
+        has_other_terms = len(terms) < len(all_terms)
+        rows = _group_rows(rows, terms, overall)
         tests = [test for test in tests if test.term in terms]
         if len(terms) > 1:
             label_columns = ["term", "group"]
         else:
             label_columns = ["group"]
-            headings = [_label(table, terms[0])]
+            subject = _label(table, terms[0])
+            headings = [subject]
+            shown = replace(shown, title=f"{shown.title}; {measure} of {subject}")
         headings.append("rows")
 
     headings.append(measure)
@@ -228,14 +252,31 @@ def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row]) -> Di
 
     notes = [_describe_test(table, test) for test in tests]
     if forest is not None and is_grouped:
-        forest = replace(forest, note="\n".join(notes))
-    if len(rows) < len(table.columns["term"]):
+        forest = replace(forest, note="\n".join(notes), subject=subject)
+    if has_other_terms:
         notes.append("The files of study result --out have the other terms too.")
     notes += _notes(table, omitted=_SETTINGS)
     return replace(shown, headings=headings, rows=cells, notes=notes, forest=forest)
 
 
+def _group_rows(rows: list[_Row], terms: list[Cell], overall: ResultTable | None) -> list[_Row]:
+    """Return for each of the terms the rows of its groups, and then its row of the overall fit, if there is one."""
+    overall_rows = []
+    if overall is not None and "lower" in overall.columns:
+        added = {"group": "overall", "rows": overall.rows, "is_overall": True}
+        overall_rows = [row | added for row in _rows_of(overall)]
+
+    ordered = []
+    for term in terms:
+        ordered += [row for row in rows + overall_rows if row["term"] == term]
+    return ordered
+
+
 def _regression_cells(row: _Row, *, is_grouped: bool, is_ratio: bool) -> list[str]:
+    if lacks_estimate(row):
+        empty_cells = 2 if is_ratio else 3
+        return [row["term"], "", NO_ESTIMATE] + [""] * empty_cells
+
     estimate, interval = format_estimate(row["estimate"], row["lower"], row["upper"], is_ratio=is_ratio)
     std_error = format_cell(row["std_error"])
 

@@ -7,6 +7,7 @@
 - ``columns``: a site's rows. ``cohorts`` and ``differencing`` choose each table's rows, before any value is summed.
 - ``summary`` with ``quartiles``, ``survival``, and ``regression`` with ``model_counts``, ``model_tests`` and
   ``subgroups``: the methods, which ``plans`` selects.
+- ``withholding``: chooses the subgroups and sites that a table leaves out.
 - ``site_differences``: the warnings about sites that differ.
 - ``likelihoods``, ``newton``: a site's share of a model's likelihood, and its maximization from the totals.
 - ``suppression``: hides small counts in a result.

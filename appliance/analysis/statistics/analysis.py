@@ -15,7 +15,17 @@ from appliance.analysis.statistics.cohorts import Cohorts, choose_cohorts
 from appliance.analysis.statistics.columns import Columns, read_columns
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import Plan
-from appliance.analysis.statistics.methods import Count, Cox, Logistic, Method, Survival, outcome_column, table_names
+from appliance.analysis.statistics.methods import (
+    Count,
+    Cox,
+    Logistic,
+    Method,
+    Poisson,
+    Survival,
+    outcome_column,
+    table_names,
+)
+from appliance.analysis.statistics.model_tests import overdispersion_warnings
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.plans import finish_table
@@ -78,6 +88,8 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
         "coverage": count_sites(rows, columns, options),
         "cohorts": choose_cohorts(columns, rows.site),
     }
+    if options.version > 2:
+        planning["version"] = _mark_version(options.version)
     planned = yield from together(planning)
     coverage: Coverage = planned["coverage"]
     cohorts: Cohorts = planned["cohorts"]
@@ -98,6 +110,9 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
             if row_set.is_withheld and row_set.scope == analysis.name:
                 warnings.append(f"{column} was not compared between the sites, to protect a few rows.")
 
+        if isinstance(analysis, Poisson):  # overdispersion affects the fits of subgroups and sites too
+            warnings += overdispersion_warnings(analysis, tables[analysis.name])
+
         for name in table_names(analysis):
             if tables[name].error:
                 continue
@@ -105,6 +120,11 @@ def _compute_tables(rows: SiteRows, columns: Columns, options: Options) -> Sums[
             table = replace(table, warnings=warnings + table.warnings)
             tables[name] = _with_sizes(table, analysis, computed["sizes"])
     return tables
+
+
+def _mark_version(version: int) -> Sums[None]:
+    """Record the version in the shape of an empty array, so that the first sum tells an auditor which to recompute."""
+    yield [np.zeros((0, version), np.int64)]
 
 
 def _share_findings(columns: Columns, cohorts: Cohorts, sizes: Mapping[str, _Sizes]) -> list[str]:
@@ -176,8 +196,8 @@ def _count_sizes(analysis: Method, columns: Columns, used_rows: Columns) -> Sums
 def _with_sizes(table: ResultTable, analysis: Method, sizes: Mapping[str, _Sizes]) -> ResultTable:
     """Add the numbers of sites and rows. Hide a number if its difference from another table's would reveal few rows."""
     own = sizes[analysis.name]
-    if isinstance(table.rows, int):  # a table of subgroups or sites counts only the rows behind its estimates
-        return replace(table, sites=table.sites or own.sites)
+    if isinstance(table.rows, int):  # a table that can withhold groups counts only the rows behind its estimates
+        return replace(table, sites=own.sites if table.sites is None else table.sites)
 
     details = dict(table.details)
     if "events" in details and _outcome_differs_by_few(analysis, sizes):

@@ -2,7 +2,7 @@
 
 A table has its own complete rows. If two sums would differ by a few rows, a summary withholds that mean. If two whole
 tables or two models would differ by a few rows, each leaves out the rows that the other lacks. If that does not help,
-the study is rejected.
+a table of subgroups or sites withholds the groups concerned, and otherwise the study is rejected.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,12 +13,13 @@ import numpy as np
 from appliance.analysis.interface import AnalysisError, Sums, together, with_error
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import describe_conditions
-from appliance.analysis.statistics.differencing import Plan, RowSet, find_conflicts
-from appliance.analysis.statistics.methods import Method, Regression, Summary
+from appliance.analysis.statistics.differencing import Plan, RowSet, count_overlaps
+from appliance.analysis.statistics.methods import Cox, Glm, Method, Regression, Summary
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.plans import plan_table
 from appliance.analysis.statistics.site_differences import comparison_sets
 from appliance.analysis.statistics.subgroups import list_sites, plan_sites, plan_subgroups
+from appliance.analysis.statistics.withholding import GroupedPlan, Groups
 
 _MAX_NAMED = 4
 
@@ -54,7 +55,7 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
         # Compare whole tables before planning them. Otherwise the detailed counts of a plan, taken before and after
         # a few rows are left out, would describe these rows.
         table_sets = {analysis.name: _table_sets(analysis, rows[analysis.name]) for analysis in options.analyses}
-        has_added_columns = yield from _align_required_columns(required, table_sets)
+        has_added_columns = yield from _resolve_conflicts(required, table_sets, groups=())
         if has_added_columns:
             continue
 
@@ -67,8 +68,8 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
             plans.update(analysis_plans)
 
         definition_sets = list(_definition_sets(columns, rows))
-        conflicts = yield from find_conflicts(definition_sets)
-        if conflicts:
+        overlaps = yield from count_overlaps(definition_sets)
+        if conflicts := overlaps.find_conflicts():
             raise _conflict_error(conflicts[0])
         if any(isinstance(plan, str) for plan in plans.values()):
             return Cohorts(rows=rows, required=required, plans=plans, compared={})
@@ -78,7 +79,8 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
         for row_set in compared.values():
             summed_sets[row_set.scope].append(row_set)
 
-        has_added_columns = yield from _align_required_columns(required, summed_sets)
+        groups = [plan.groups for plan in plans.values() if isinstance(plan, GroupedPlan)]
+        has_added_columns = yield from _resolve_conflicts(required, summed_sets, groups)
         if not has_added_columns:
             return Cohorts(rows=rows, required=required, plans=plans, compared=compared)
 
@@ -99,7 +101,7 @@ def _select(columns: Columns, analysis: Method, required: frozenset[str]) -> Col
 def _plan_tables(analysis: Method, rows: Columns, sites: list[str], own_site: str) -> Sums[dict[str, Plan | str]]:
     """Return the plan or the error of each of an analysis's tables."""
     parts = {analysis.name: plan_table(analysis, rows)}
-    if isinstance(analysis, Regression):
+    if isinstance(analysis, Glm | Cox):
         if analysis.by:
             parts[analysis.subgroup_table] = plan_subgroups(analysis, rows)
         if analysis.site_estimates:
@@ -153,17 +155,20 @@ def _definition_sets(columns: Columns, rows: Mapping[str, Columns]) -> Iterator[
                 yield RowSet(columns=matching_rows, families=(sources,), scope=describe_conditions(where))
 
 
-def _align_required_columns(required: dict[str, frozenset[str]], sets: Mapping[str, list[RowSet]]) -> Sums[bool]:
+def _resolve_conflicts(
+    required: dict[str, frozenset[str]], sets: Mapping[str, list[RowSet]], groups: Sequence[Groups]
+) -> Sums[bool]:
     """Give conflicting analyses the same columns in ``required``, and return whether ``required`` has changed.
 
-    Raises AnalysisError if there are conflicts, but no column to add.
+    If there is no column to add, withhold conflicting ``groups``. Raises AnalysisError if a conflict remains.
     """
     analysis_of = {}
     for name, row_sets in sets.items():
         for row_set in row_sets:
             analysis_of[row_set] = name
 
-    conflicts = yield from find_conflicts(list(analysis_of), ignores_small=True)
+    overlaps = yield from count_overlaps(list(analysis_of))
+    conflicts = overlaps.find_conflicts(ignores_small=True)
     if not conflicts:
         return False
 
@@ -176,9 +181,17 @@ def _align_required_columns(required: dict[str, frozenset[str]], sets: Mapping[s
         for row_set in conflict:
             required[analysis_of[row_set]] |= shared_columns
 
-    if required == before:
-        raise _conflict_error(conflicts[0])
-    return True
+    if required != before:
+        return True
+
+    while conflicts:
+        conflict = conflicts[0]
+        # A study's later tables give way first, and any() stops at the first table that withholds a group.
+        is_resolved = any(table_groups.resolve(conflict) for table_groups in reversed(groups))
+        if not is_resolved:
+            raise _conflict_error(conflict)
+        conflicts = overlaps.find_conflicts(ignores_small=True)
+    return False
 
 
 def _conflict_error(conflict: Sequence[RowSet]) -> AnalysisError:

@@ -39,7 +39,7 @@ class RowSet:
         levels: pairs of a column and the code that the rows have in that column.
         dispensability: above 0 if the table can do without this set's sums. In a conflict, the sets with the highest
             dispensability are withheld.
-        is_withheld: whether ``find_conflicts`` has decided that this set's values must not be summed.
+        is_withheld: whether this set's values must not be summed, because of a conflict or with its whole group.
     """
 
     columns: Columns
@@ -99,12 +99,29 @@ def column_families(columns: Columns, names: Iterable[str]) -> tuple[Hashable, .
     return tuple(families)
 
 
-def find_conflicts(sets: Sequence[RowSet], *, ignores_small: bool = False) -> Sums[list[list[RowSet]]]:
-    """Return at most one conflict for each family: sets whose sums would together disclose a few rows.
+@dataclass(frozen=True, slots=True)
+class Overlaps:
+    """The sets of each family, with their Gram matrix over all sites."""
 
-    If a conflict has dispensable sets, they are withheld instead. ``ignores_small`` leaves out the sets that have few
-    rows themselves. The search takes one sum.
-    """
+    grams: dict[tuple[RowSet, ...], Integers]
+
+    def find_conflicts(self, *, ignores_small: bool = False) -> list[list[RowSet]]:
+        """Return at most one conflict for each family: sets whose sums would together disclose a few rows.
+
+        If a conflict has dispensable sets, they are withheld instead. ``ignores_small`` leaves out the sets that have
+        few rows themselves.
+        """
+        min_rows = MIN_ROWS if ignores_small else 1
+        conflicts = []
+        for family, gram in self.grams.items():
+            conflict = _withhold_dispensable(family, gram, is_counted=gram.diagonal() >= min_rows)
+            if conflict:
+                conflicts.append(conflict)
+        return conflicts
+
+
+def count_overlaps(sets: Sequence[RowSet]) -> Sums[Overlaps]:
+    """Count the common rows of each two sets of a family, in one sum."""
     sets_by_family: dict[Hashable, list[RowSet]] = {}
     for row_set in dict.fromkeys(sets):
         for key in dict.fromkeys(row_set.families):
@@ -114,24 +131,20 @@ def find_conflicts(sets: Sequence[RowSet], *, ignores_small: bool = False) -> Su
     all_families = [tuple(members) for members in sets_by_family.values()]
     families = list(dict.fromkeys(all_families))
     if not families:
-        return []
+        return Overlaps(grams={})
 
     last_position = max(row_set.columns.index.max(initial=0) for row_set in sets)
     size = int(last_position) + 1
     totals = yield [_overlaps(family, size) for family in families]
 
-    min_rows = MIN_ROWS if ignores_small else 1
-    conflicts = []
+    grams = {}
     for family, triangle in zip(families, totals, strict=True):
         gram = np.empty((len(family), len(family)), np.int64)
         rows, columns = np.triu_indices(len(family))
         gram[rows, columns] = triangle
         gram[columns, rows] = triangle
-
-        conflict = _withhold_dispensable(family, gram, is_counted=gram.diagonal() >= min_rows)
-        if conflict:
-            conflicts.append(conflict)
-    return conflicts
+        grams[family] = gram
+    return Overlaps(grams=grams)
 
 
 def _withhold_dispensable(family: Sequence[RowSet], gram: Integers, is_counted: NDArray[np.bool_]) -> list[RowSet]:

@@ -17,6 +17,7 @@ from appliance.analysis.statistics.methods import (
 )
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.version_1 import describe_cohort
+from appliance.analysis.versions import DIAGNOSTICS_VERSION, WITHHOLDING_VERSION
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import RANGE_RISK
 
@@ -43,6 +44,13 @@ def describe_totals(options: Options) -> list[str]:
     if any(expectation.has_range for expectation in options.expect.values()):
         lines.append(f"Risk: {RANGE_RISK}.")
     return [escape_unprintable(line) for line in lines]
+
+
+def sums_diagnostics(options: Options) -> bool:
+    """Return whether a study has totals that version 2 did not sum."""
+    if options.version < DIAGNOSTICS_VERSION:
+        return False
+    return any(_describe_diagnostics(analysis) for analysis in options.analyses)
 
 
 def _describe_cohorts(options: Options) -> str:
@@ -81,7 +89,7 @@ def _describe_rows(analysis: Method) -> str:
 
 def _describe_method(analysis: Method, options: Options) -> str:
     if isinstance(analysis, Glm | Cox):
-        return _describe_regression(analysis)
+        return _describe_regression(analysis, options.version)
 
     by = columns_by_key(analysis).get("by")
     grouping = f" for each value of {by}" if by else ""
@@ -111,7 +119,7 @@ def _describe_method(analysis: Method, options: Options) -> str:
     return " ".join(parts)
 
 
-def _describe_regression(analysis: Glm | Cox) -> str:
+def _describe_regression(analysis: Glm | Cox, version: int) -> str:
     outcome = outcome_column(analysis)
     columns = ", ".join([outcome, *analysis.terms])
     parts = [f"for {columns}: the count of each category value (for a number: of 0 and of 1), alone and in pairs."]
@@ -128,7 +136,21 @@ def _describe_regression(analysis: Glm | Cox) -> str:
         parts.append(f"All of this for each value of {analysis.by} too.")
     if analysis.site_estimates:
         parts.append("All of this for each site too.")
+    if version >= WITHHOLDING_VERSION and (analysis.by or analysis.site_estimates):
+        parts.append("Of a group that is withheld, only counts.")
+
+    if version >= DIAGNOSTICS_VERSION:
+        parts += _describe_diagnostics(analysis)
     return " ".join(parts)
+
+
+def _describe_diagnostics(analysis: Method) -> list[str]:
+    """Return sentences about the totals that check a model's assumptions. Subgroups and sites have none."""
+    if isinstance(analysis, Poisson):
+        return ["For the overall fit, the deviance and the sum of the squared Pearson residuals."]
+    if isinstance(analysis, Cox) and analysis.ph_test:
+        return [f"For the overall fit, the information matrix weighted by {analysis.time}, and by its square."]
+    return []
 
 
 def _describe_fit(analysis: Glm | Cox, outcome: str) -> list[str]:

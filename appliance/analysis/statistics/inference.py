@@ -58,6 +58,8 @@ def _with_wald_tests(table: ResultTable) -> ResultTable:
     quantiles = [_Z] * len(estimates)
     if table.method == "linear":
         dfs = _residual_dfs(table)
+        # A row without an estimate needs no degrees of freedom.
+        dfs = [1 if math.isnan(estimate) else df for estimate, df in zip(estimates, dfs, strict=True)]
         if not all(df >= 1 for df in dfs):
             return table
         tails = [functools.partial(_student_tails, df=df) for df in dfs]

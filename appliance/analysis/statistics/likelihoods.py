@@ -10,6 +10,8 @@ from appliance.analysis.statistics.newton import Evaluation, Floats, Likelihood
 
 _MAX_LOG_RATE = 60.0
 """Far above any valid count. A step that reaches it lowers the likelihood, and is therefore rejected."""
+_MIN_RATE = float(np.finfo(np.float64).eps)
+"""Keeps Pearson's statistic finite if a fitted count underflows. R has the same limit."""
 _SCALE_STEP = 200.0
 """Cox weights are relative to a multiple of this logarithm, so that no risk set overflows or underflows."""
 
@@ -127,7 +129,14 @@ def poisson(design: Floats, outcome: Floats, weights: Floats, offset: Floats, by
         likelihood = saturated - float(losses.sum())
 
         residuals = weights * (outcome - rates)
-        return _evaluate(likelihood, design, residuals=residuals, weights=weights * rates, by_site=by_site)
+        evaluation = _evaluate(likelihood, design, residuals=residuals, weights=weights * rates, by_site=by_site)
+
+        def goodness_of_fit() -> tuple[float, float]:
+            deviance = 2 * losses.sum()
+            pearson_terms = residuals * (outcome - rates) / np.maximum(rates, _MIN_RATE)
+            return float(deviance), float(pearson_terms.sum())
+
+        return evaluation._replace(goodness_of_fit=goodness_of_fit)
 
     return evaluate
 
@@ -196,6 +205,7 @@ class _Stratum:
                 information=design.T @ design,
                 score_residuals=lambda: design,
                 schoenfeld=lambda: (self._times, design),
+                weighted_information=lambda _: design.T @ design,
             )
 
         predictor = design @ coefficients
@@ -212,12 +222,18 @@ class _Stratum:
             row_corrections = is_event[:, None] * tie_corrections[self._time_of_row]
             return risks * (cumulative[self._time_of_row] - row_corrections)
 
-        expected_events = exposure(np.ones_like(total_risks))
+        def weighted_information(factors: Floats) -> Floats:
+            """Return the sum over the events of a factor times the covariance of the terms in the event's risk set."""
+            factors = factors[:, None]
+            second_moments = (design * exposure(factors)).T @ design
+            products_of_means = (means * self._mean_weights * factors).T @ means
+            return second_moments - products_of_means
 
         def schoenfeld() -> tuple[Floats, Floats]:
             return self._times[is_event], design[is_event] - self._tied_mean(means)
 
         def score_residuals() -> Floats:
+            expected_events = exposure(np.ones_like(total_risks))
             residuals = exposure(means) - expected_events * design
             _, schoenfeld_residuals = schoenfeld()
             residuals[is_event] += self._weights[is_event, None] * schoenfeld_residuals
@@ -227,14 +243,13 @@ class _Stratum:
         log_denominators = self._mean_weights * np.log(total_risks)
         event_likelihoods = log_numerators - log_denominators[:, 0]
         event_scores = self._weights[is_event, None] * design[is_event] - self._mean_weights * means
-        second_moments = (design * expected_events).T @ design
-        products_of_means = (means * self._mean_weights).T @ means
         return Evaluation(
             likelihood=float(event_likelihoods.sum()),
             score=event_scores.sum(axis=0),
-            information=second_moments - products_of_means,
+            information=weighted_information(np.ones(len(means))),
             score_residuals=score_residuals,
             schoenfeld=schoenfeld,
+            weighted_information=weighted_information,
         )
 
     def _scales(self, predictor: Floats) -> Floats:

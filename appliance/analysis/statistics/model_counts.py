@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.analysis.interface import AnalysisError, Sums
+from appliance.analysis.interface import Sums
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson, outcome_column
 from appliance.analysis.statistics.options import MIN_ROWS, Options
@@ -42,41 +42,67 @@ class _Value:
     index: int
 
 
-def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[tuple[int, int, list[str]]]:
-    """Return the numbers of rows and of events, and ``Plan.findings``.
+@dataclass(frozen=True, slots=True)
+class ModelCounts:
+    """The number of a model's rows, and its table of pairs (see ``_count_pairs``), as totals over all sites."""
 
-    Raises AnalysisError unless the model's sums may be computed.
-    """
-    options = columns.options
+    rows: int
+    pairs: NDArray[np.int64]
+
+    @property
+    def events(self) -> int:
+        return int(self.pairs[_OUTCOME_1, _OUTCOME_1])
+
+    def without(self, part: "ModelCounts") -> "ModelCounts":
+        """Return the counts of the rows that remain without a subset of the rows."""
+        return ModelCounts(rows=self.rows - part.rows, pairs=self.pairs - part.pairs)
+
+
+def count_model_rows(analysis: Glm | Cox, columns: Columns) -> Sums[ModelCounts]:
+    values = _model_values(analysis, columns.options)
+    rows, pairs = yield [np.array(len(columns)), _count_pairs(columns, values)]
+    return ModelCounts(rows=int(rows), pairs=pairs)
+
+
+def find_count_error(analysis: Glm | Cox, options: Options, counts: ModelCounts) -> str:
+    """Return why a model's sums must not be computed on rows with these counts; "" if they may be."""
+    used = _model_columns(analysis, options)
+    values = _model_values(analysis, options)
+    used_values = [value for value in values if value.column in used]
+
+    problems = itertools.chain(
+        _size_errors(analysis, options, values, counts.rows, counts=counts.pairs.diagonal().tolist()),
+        _pair_errors(analysis, options, used_values, counts.rows, counts.pairs),
+        _interaction_errors(analysis, options, values, counts.pairs),
+    )
+    return next(problems, "")
+
+
+def count_findings(analysis: Glm | Cox, columns: Columns, counts: ModelCounts) -> list[str]:
+    """Return ``Plan.findings``."""
+    values = _model_values(analysis, columns.options)
+    findings: list[str] = []
+    for name in _model_columns(analysis, columns.options):
+        indices = [value.index for value in values if value.column == name]
+        totals = counts.pairs.diagonal()[indices]
+        if totals.sum() == counts.rows:  # a category, or a number that is always 0 or 1
+            findings += value_findings(columns, name, totals)
+    return findings
+
+
+def _model_columns(analysis: Glm | Cox, options: Options) -> list[str]:
     used = [outcome_column(analysis)]
     used += [term for term in analysis.terms if term in options]
     if analysis.weights:
         used.append(analysis.weights)
     if isinstance(analysis, Poisson) and analysis.exposure:
         used.append(analysis.exposure)
+    return used
 
-    values = _list_values(used + _number_sources(used, options), options)
-    total_rows, pairs = yield [np.array(len(columns)), _count_pairs(columns, values)]
-    rows = int(total_rows)
 
-    used_values = [value for value in values if value.column in used]
-    problems = itertools.chain(
-        _size_errors(analysis, options, values, rows, counts=pairs.diagonal().tolist()),
-        _pair_errors(analysis, options, used_values, rows, pairs),
-        _interaction_errors(analysis, options, values, pairs),
-    )
-    if problem := next(problems, ""):
-        raise AnalysisError(problem)
-
-    findings: list[str] = []
-    for name in used:
-        indices = [value.index for value in values if value.column == name]
-        totals = pairs.diagonal()[indices]
-        if totals.sum() == rows:  # a category, or a number that is always 0 or 1
-            findings += value_findings(columns, name, totals)
-
-    events = int(pairs[_OUTCOME_1, _OUTCOME_1])
-    return rows, events, findings
+def _model_values(analysis: Glm | Cox, options: Options) -> list[_Value]:
+    used = _model_columns(analysis, options)
+    return _list_values(used + _number_sources(used, options), options)
 
 
 def _number_sources(names: list[str], options: Options) -> list[str]:

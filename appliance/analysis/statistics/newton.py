@@ -43,6 +43,8 @@ class Evaluation(NamedTuple):
     Attributes:
         score_residuals: for a site's share, returns each row's contribution to the gradient.
         schoenfeld: for a site's share of a Cox model, returns each event's time and Schoenfeld residuals.
+        weighted_information: for a site's share of a Cox model, returns the information with a factor for each event.
+        goodness_of_fit: for a site's share of a Poisson model, returns the deviance and Pearson's statistic.
     """
 
     likelihood: float
@@ -50,6 +52,8 @@ class Evaluation(NamedTuple):
     information: Floats
     score_residuals: Callable[[], Floats] = lambda: np.empty((0, 0))
     schoenfeld: Callable[[], tuple[Floats, Floats]] = lambda: (np.empty(0), np.empty((0, 0)))
+    weighted_information: Callable[[Floats], Floats] = lambda _: np.empty((0, 0))
+    goodness_of_fit: Callable[[], tuple[float, float]] = lambda: (0.0, 0.0)
 
 
 class Fit(NamedTuple):

@@ -3,6 +3,7 @@
 import itertools
 import math
 from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -14,8 +15,20 @@ from appliance.analysis.statistics import likelihoods
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan, RowSet, column_families
 from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson, Regression, outcome_column
-from appliance.analysis.statistics.model_counts import count_model_rows, find_coded_numbers
-from appliance.analysis.statistics.model_tests import proportional_hazards_tests, sandwich, wald_tests
+from appliance.analysis.statistics.model_counts import (
+    ModelCounts,
+    count_findings,
+    count_model_rows,
+    find_coded_numbers,
+    find_count_error,
+)
+from appliance.analysis.statistics.model_tests import (
+    ph_test_slices,
+    poisson_dispersion,
+    proportional_hazards_tests,
+    sandwich,
+    wald_tests,
+)
 from appliance.analysis.statistics.newton import (
     DivergenceError,
     Fit,
@@ -29,15 +42,23 @@ from appliance.analysis.statistics.newton import (
 )
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import HIDDEN
+from appliance.analysis.versions import DIAGNOSTICS_VERSION
 
 _LOG_2 = 0.6931471805599453
 _LARGE_MEAN_COUNT = 2
 _KEEP_ROWS = "move it from terms to require, or remove it if it is an interaction. That keeps the rows, as it must"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RegressionPlan(Plan):
+    """The plan of one fit, with the counts that have admitted it."""
+
+    counts: ModelCounts
+
+
 def plan_regression(
     analysis: Regression, columns: Columns, scope: str = "", present: tuple[str, ...] = ()
-) -> Sums[Plan]:
+) -> Sums[RegressionPlan]:
     """Count a regression's rows, and plan its fit. Raises AnalysisError if the counts reject the regression.
 
     For a subgroup, ``scope`` and ``present`` describe its rows, as in ``RowSet``.
@@ -48,14 +69,18 @@ def plan_regression(
         "coded": find_coded_numbers(analysis, columns),
     }
     results = yield from together(parts)
-    rows, events, findings = results["counts"]
+    counts: ModelCounts = results["counts"]
     coded = results["coded"]
+    if problem := find_count_error(analysis, columns.options, counts):
+        raise AnalysisError(problem)
 
-    scope = scope or analysis.name
-    sets = list(_summed_sets(analysis, columns, rows, coded, scope=scope, present=present))
+    sets = list(_summed_sets(analysis, columns, counts.rows, coded, scope=scope or analysis.name, present=present))
     if isinstance(analysis, Cox):
-        return Plan(sets=sets, compute=partial(_cox_table, analysis, columns, rows, events), findings=findings)
-    return Plan(sets=sets, compute=partial(_glm_table, analysis, columns, rows, events), findings=findings)
+        compute = partial(_cox_table, analysis, columns, counts.rows, counts.events)
+    else:
+        compute = partial(_glm_table, analysis, columns, counts.rows, counts.events, is_group=bool(scope))
+    findings = count_findings(analysis, columns, counts)
+    return RegressionPlan(sets=sets, compute=compute, findings=findings, counts=counts)
 
 
 def _summed_sets(
@@ -142,14 +167,28 @@ def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[
     }
     table = _table(analysis, options, fit.estimates, covariance, details)
 
-    if analysis.ph_test:
-        tests = yield from proportional_hazards_tests(likelihood, fit, events, _term_slices(analysis, options))
-        table.tests.extend(tests)
+    if not analysis.ph_test:
+        return table
+
+    slices = ph_test_slices(_term_slices(analysis, options))
+    tests = yield from proportional_hazards_tests(likelihood, fit, events, slices, options.version)
+    table.tests.extend(tests)
+
+    if options.version >= DIAGNOSTICS_VERSION:
+        table.details["ph_time_transform"] = "identity"
+        tested = {test.term for test in tests}
+        if untested := [term for term in slices if term not in tested]:
+            table.warnings.append(
+                f"No test of proportional hazards for {', '.join(untested)}: the events have too few different times."
+            )
     return table
 
 
-def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int) -> Sums[ResultTable]:
-    """Fit on centered columns, so that a large offset costs no digits, and transform the intercept back."""
+def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int, *, is_group: bool) -> Sums[ResultTable]:
+    """Fit on centered columns, so that a large offset costs no digits, and transform the intercept back.
+
+    ``is_group`` means a subgroup's or a site's fit, of which only the estimates are shown.
+    """
     options = columns.options
     by_site = analysis.by_site
     weights = _weights(analysis, columns)
@@ -182,8 +221,8 @@ def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int) -> Sums[
         _uncenter_intercept(estimates, covariance, column_means, outcome_shift)
 
     details: dict[str, Cell] = {"outcome": analysis.outcome, "by_site": by_site}
+    residual_df = rows - len(names) - intercepts
     if isinstance(analysis, Linear):
-        residual_df = rows - len(names) - intercepts
         if residual_df < 1:
             raise AnalysisError("too few complete rows for an intercept at each site; remove by_site")
 
@@ -199,6 +238,10 @@ def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int) -> Sums[
 
     if isinstance(analysis, Poisson) and analysis.exposure:
         details["exposure"] = analysis.exposure
+
+    has_dispersion = isinstance(analysis, Poisson) and options.version >= DIAGNOSTICS_VERSION and not is_group
+    if has_dispersion and residual_df > 0:
+        details |= yield from poisson_dispersion(likelihood, fit, residual_df)
     return _table(analysis, options, estimates, covariance, details)
 
 

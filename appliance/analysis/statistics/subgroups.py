@@ -3,6 +3,7 @@
 import hashlib
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -13,13 +14,22 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import AnalysisError, Sums, together, with_error
 from appliance.analysis.result import Cell, ResultTable, TermTest
 from appliance.analysis.statistics.columns import Columns
-from appliance.analysis.statistics.differencing import Plan, RowSet
-from appliance.analysis.statistics.methods import Cox, Regression, columns_by_key, outcome_column
-from appliance.analysis.statistics.options import MIN_ROWS
-from appliance.analysis.statistics.regression import describe_model, plan_regression
+from appliance.analysis.statistics.differencing import Plan
+from appliance.analysis.statistics.methods import Cox, Glm, Linear, Regression, columns_by_key, outcome_column
+from appliance.analysis.statistics.model_counts import ModelCounts, count_model_rows, find_count_error
+from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.regression import RegressionPlan, describe_model, plan_regression
+from appliance.analysis.statistics.withholding import (
+    TOO_FEW_FOR_MODEL,
+    TOO_FEW_ROWS,
+    GroupedPlan,
+    Groups,
+    hidden_groups,
+    repetition_warning,
+)
+from appliance.analysis.versions import WITHHOLDING_VERSION
 
 HETEROGENEITY = "heterogeneity"
-_AT_EACH_SITE = "at each site"
 _SLOTS = 2**12
 _ATTEMPTS = 20
 SITE_NAME_BYTES = 128
@@ -54,82 +64,137 @@ def _decode_name(row: NDArray[np.int64]) -> str:
     return padded_name.rstrip(b"\0").decode(errors="replace")
 
 
-def plan_subgroups(analysis: Regression, columns: Columns) -> Sums[Plan]:
-    """Plan a fit for each level of the category ``by``. Raises AnalysisError if a subgroup has too few rows."""
+@dataclass(frozen=True, slots=True)
+class _Counted:
+    """The counts of a regression's groups.
+
+    Attributes:
+        sizes: the number of rows in each group.
+        plans: the plan of each group that has enough rows.
+        errors: for each other group, why it has too few.
+        overall: the counts of all rows; None in a version that withholds no further group.
+    """
+
+    sizes: dict[str, int]
+    plans: dict[str, RegressionPlan]
+    errors: dict[str, str]
+    overall: ModelCounts | None
+
+
+def plan_subgroups(analysis: Glm | Cox, columns: Columns) -> Sums[Plan]:
+    """Plan a fit for each level of the category ``by``. Version 2 raises AnalysisError for a small subgroup."""
     by = analysis.by or ""
     labels = columns.options.labels(by)
-    groups = {label: columns.subset(columns[by] == code) for code, label in enumerate(labels)}
+    rows_by_group = {label: columns.subset(columns[by] == code) for code, label in enumerate(labels)}
+    counted = yield from _count_each(analysis, columns, rows_by_group, present=(by,))
 
-    plans, sizes = yield from _plan_each(analysis, groups, present=(by,))
-    for label, plan in plans.items():
-        if isinstance(plan, str):
-            raise AnalysisError(f"in {label}, {plan}")
-    return _combine(analysis, columns, plans, sizes, scope=f"in each subgroup of {by}")
+    if counted.overall is None and counted.errors:
+        label, error = next(iter(counted.errors.items()))
+        raise AnalysisError(f"in {label}, {error}")
+    return _combine(analysis, columns.options, counted, by=by)
 
 
-def plan_sites(analysis: Regression, columns: Columns, sites: list[str], own_site: str) -> Sums[Plan]:
-    """Plan a fit for each site that has enough rows. Raises AnalysisError if no site has enough rows."""
+def plan_sites(analysis: Glm | Cox, columns: Columns, sites: list[str], own_site: str) -> Sums[Plan]:
+    """Plan a fit for each site that has enough rows. Version 2 raises AnalysisError if no site has."""
     no_rows = columns.subset(np.zeros(len(columns), bool))
-    groups = {}
+    rows_by_site = {}
     for site in sites:
-        groups[site] = columns if site == own_site else no_rows
+        rows_by_site[site] = columns if site == own_site else no_rows
+    counted = yield from _count_each(analysis, columns, rows_by_site, present=())
 
-    plans, sizes = yield from _plan_each(analysis, groups, present=())
-    if all(isinstance(plan, str) for plan in plans.values()):
+    if counted.overall is None and not counted.plans:
         first_site = sites[0]
-        raise AnalysisError(f"no site has enough rows for its own fit. At {first_site}, {plans[first_site]}")
-    return _combine(analysis, columns, plans, sizes, scope=_AT_EACH_SITE)
+        raise AnalysisError(f"no site has enough rows for its own fit. At {first_site}, {counted.errors[first_site]}")
+    return _combine(analysis, columns.options, counted, by=None)
 
 
-def _plan_each(
-    analysis: Regression, groups: Mapping[str, Columns], present: tuple[str, ...]
-) -> Sums[tuple[dict[str, Plan | str], dict[str, int]]]:
-    """Return each group's plan or error, and each group's size. A small group is not counted in more detail."""
+def _count_each(
+    analysis: Glm | Cox, columns: Columns, rows_by_group: Mapping[str, Columns], present: tuple[str, ...]
+) -> Sums[_Counted]:
+    """Count the rows of each group, and plan its fit. A small group is not counted in more detail."""
     if isinstance(analysis, Cox):
         analysis = replace(analysis, ph_test=False)
 
-    local_sizes = [len(rows) for rows in groups.values()]
-    (total_sizes,) = yield [np.array(local_sizes)]
-    sizes = dict(zip(groups, total_sizes.tolist(), strict=True))
+    counting: dict[str, Sums[Any]] = {"sizes": _count_sizes(rows_by_group)}
+    if columns.options.version >= WITHHOLDING_VERSION:
+        counting["overall"] = count_model_rows(analysis, columns)
+    totals = yield from together(counting)
+    sizes: dict[str, int] = totals["sizes"]
 
     parts = {}
-    for label, rows in groups.items():
+    for label, rows in rows_by_group.items():
         if sizes[label] >= MIN_ROWS:
             planning = plan_regression(analysis, rows, scope=f"{analysis.name} for {label}", present=present)
             parts[label] = with_error(planning)
     planned = yield from together(parts)
 
-    too_few = f"there are fewer than {MIN_ROWS} complete rows"
-    plans = {label: planned.get(label, too_few) for label in groups}
-    return plans, sizes
+    plans = {}
+    errors = {}
+    for label in rows_by_group:
+        plan = planned.get(label, f"there are fewer than {MIN_ROWS} complete rows")
+        if isinstance(plan, str):
+            errors[label] = plan
+        else:
+            plans[label] = plan
+    return _Counted(sizes=sizes, plans=plans, errors=errors, overall=totals.get("overall"))
 
 
-def _combine(
-    analysis: Regression, columns: Columns, plans: Mapping[str, Plan | str], sizes: Mapping[str, int], scope: str
-) -> Plan:
-    """Return the plan of one table with the fits of all groups that have a plan."""
-    valid_plans = {label: plan for label, plan in plans.items() if isinstance(plan, Plan)}
-    sets: list[RowSet] = []
-    for plan in valid_plans.values():
-        sets += plan.sets
-    return Plan(sets=sets, compute=partial(_fit_each, analysis, columns, valid_plans, sizes, scope))
+def _count_sizes(rows_by_group: Mapping[str, Columns]) -> Sums[dict[str, int]]:
+    local_sizes = [len(rows) for rows in rows_by_group.values()]
+    (total_sizes,) = yield [np.array(local_sizes)]
+    return dict(zip(rows_by_group, total_sizes.tolist(), strict=True))
+
+
+def _combine(analysis: Glm | Cox, options: Options, counted: _Counted, by: str | None) -> Plan:
+    """Return the plan of one table with the fits of the subgroups of ``by``, or for None, of the sites."""
+    if counted.overall is None:
+        sets = [row_set for plan in counted.plans.values() for row_set in plan.sets]
+        reasons = dict.fromkeys(counted.errors, TOO_FEW_ROWS)
+        return Plan(sets=sets, compute=partial(_fit_each, analysis, options, counted, reasons, by))
+
+    groups = _choose_groups(analysis, options, counted, counted.overall, by)
+    compute = partial(_fit_each, analysis, options, counted, groups.reasons, by)
+    return GroupedPlan(sets=groups.summed_sets, compute=compute, groups=groups)
+
+
+def _choose_groups(
+    analysis: Glm | Cox, options: Options, counted: _Counted, overall: ModelCounts, by: str | None
+) -> Groups:
+    def is_remainder_safe(shown: list[str]) -> bool:
+        remainder = overall
+        for label in shown:
+            remainder = remainder.without(counted.plans[label].counts)
+        return not find_count_error(analysis, options, remainder)
+
+    sets = {label: plan.sets for label, plan in counted.plans.items()}
+    if by is None:
+        # Every table says how many sites have rows. An empty subgroup, however, must look like a small one.
+        sizes = {site: size for site, size in counted.sizes.items() if size > 0}
+        return Groups(sizes, sets, is_remainder_safe, reason=TOO_FEW_FOR_MODEL)
+
+    ungrouped_rows = overall.rows - sum(counted.sizes.values())
+    hidden = hidden_groups(options, by, counted.sizes, ungrouped_rows)
+    return Groups(
+        counted.sizes, sets, is_remainder_safe, reason=TOO_FEW_FOR_MODEL, ungrouped_rows=ungrouped_rows, hidden=hidden
+    )
 
 
 def _fit_each(
-    analysis: Regression, columns: Columns, plans: Mapping[str, Plan], sizes: Mapping[str, int], scope: str
+    analysis: Regression, options: Options, counted: _Counted, withheld: Mapping[str, str], by: str | None
 ) -> Sums[ResultTable]:
-    """Fit each group, and return one table of all estimates. Raises AnalysisError if every fit fails."""
-    parts = {label: with_error(plan.compute()) for label, plan in plans.items()}
+    """Fit each group that is not withheld, and return one table. Raises AnalysisError if all these fits fail."""
+    parts = {label: with_error(plan.compute()) for label, plan in counted.plans.items() if label not in withheld}
     results = yield from together(parts)
     fits = {label: result for label, result in results.items() if isinstance(result, ResultTable)}
     errors = {label: result for label, result in results.items() if isinstance(result, str)}
-    if not fits:
+    if errors and not fits:
         first_error = next(iter(errors.values()))
         raise AnalysisError(first_error)
 
-    options = columns.options
+    sizes = counted.sizes
     names = options.coefficients(analysis.terms)
-    rows = _estimate_rows(names, fits, sizes)
+    listed = list(sizes) if options.version >= WITHHOLDING_VERSION else list(fits)
+    rows = _estimate_rows(analysis, names, listed, fits, sizes)
     table_columns = {}
     for key in rows[0]:
         table_columns[key] = [row[key] for row in rows]
@@ -137,9 +202,11 @@ def _fit_each(
     warnings = []
     for label in sizes:
         if label not in fits:
-            error = errors.get(label, "too few rows")
+            error = errors.get(label) or withheld.get(label, TOO_FEW_FOR_MODEL)  # a site without rows is in neither
             reason, _, _ = error.partition(":")
             warnings.append(f"No estimate for {label}: {reason}.")
+    if by and withheld:
+        warnings.append(repetition_warning(by))
 
     named = columns_by_key(analysis)
     details: dict[str, Cell] = {key: named[key] for key in ("outcome", "event", "exposure") if key in named}
@@ -148,11 +215,12 @@ def _fit_each(
     details["shown_terms"] = len(options.coefficients([first_term]))
     details["note"] = describe_model(analysis, options)
 
+    scope = f"in each subgroup of {by}" if by else "at each site"
     return ResultTable(
         columns=table_columns,
         title=f"{analysis.method}: {outcome_column(analysis)}, {scope}",
         rows=sum(sizes[label] for label in fits),
-        sites=len(fits) if scope == _AT_EACH_SITE else None,
+        sites=None if by else len(fits),
         details=details,
         tests=list(_heterogeneity(names, rows)),
         warnings=warnings,
@@ -160,22 +228,21 @@ def _fit_each(
 
 
 def _estimate_rows(
-    names: list[str], fits: Mapping[str, ResultTable], sizes: Mapping[str, int]
+    analysis: Regression, names: list[str], labels: list[str], fits: Mapping[str, ResultTable], sizes: Mapping[str, int]
 ) -> list[dict[str, Cell]]:
-    """Return a row for each coefficient in ``names`` and each group's fit."""
+    """Return a row for each coefficient in ``names`` and each group in ``labels``. Without a fit, it has no numbers."""
     rows = []
     for position, name in enumerate(names):
         index = position - len(names)  # from the end, because an intercept may come first
-        for label, fit in fits.items():
-            row: dict[str, Cell] = {
-                "term": name,
-                "group": label,
-                "rows": sizes[label],
-                "estimate": fit.columns["estimate"][index],
-                "std_error": fit.columns["std_error"][index],
-            }
-            if "residual_df" in fit.details:
-                row["residual_df"] = fit.details["residual_df"]
+        for label in labels:
+            row: dict[str, Cell] = {"term": name, "group": label, "rows": None, "estimate": None, "std_error": None}
+            fit = fits.get(label)
+            if fit is not None:
+                row["rows"] = sizes[label]
+                row["estimate"] = fit.columns["estimate"][index]
+                row["std_error"] = fit.columns["std_error"][index]
+            if isinstance(analysis, Linear):
+                row["residual_df"] = None if fit is None else fit.details["residual_df"]
             rows.append(row)
     return rows
 
@@ -183,7 +250,7 @@ def _estimate_rows(
 def _heterogeneity(names: list[str], rows: list[dict[str, Any]]) -> Iterator[TermTest]:
     """Yield Cochran's Q test for each coefficient that has several estimates, all with a positive variance."""
     for name in names:
-        term_rows = [row for row in rows if row["term"] == name]
+        term_rows = [row for row in rows if row["term"] == name and row["estimate"] is not None]
         pairs = [(row["estimate"], row["std_error"] * row["std_error"]) for row in term_rows]
         has_variances = all(variance > 0 for _, variance in pairs)
         if len(pairs) < 2 or not has_variances:

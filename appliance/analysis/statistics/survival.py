@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.analysis.interface import AnalysisError, Sums
@@ -16,6 +17,14 @@ from appliance.analysis.statistics.newton import SingularError, dot, invert, mul
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.shares import value_findings
 from appliance.analysis.statistics.suppression import HIDDEN, MERGE, SMALL, Shown, show_count
+from appliance.analysis.statistics.withholding import (
+    TOO_FEW_ROWS,
+    GroupedPlan,
+    Groups,
+    hidden_groups,
+    repetition_warning,
+)
+from appliance.analysis.versions import WITHHOLDING_VERSION
 
 _COLUMNS = ("group", "time", "at_risk", "events", "censored", "survival", "std_error")
 _MAX_TICK_INTERVALS = 6
@@ -30,24 +39,56 @@ def plan_survival(analysis: Survival, columns: Columns) -> Sums[Plan]:
     local_sizes = columns.count(by)[: len(names)]  # without the group of missing values
     (sizes,) = yield [local_sizes]
 
-    if sizes.min() < MIN_ROWS:
-        if sizes.sum() < MIN_ROWS:
-            raise AnalysisError(f"fewer than {MIN_ROWS} complete rows are selected; check where, or add sites")
-        small_groups = [name for name, size in zip(names, sizes, strict=True) if size < MIN_ROWS]
-        remedy = "exclude this value with where" if options.version == 1 else MERGE
-        raise AnalysisError(f"{small_groups[0]} has fewer than {MIN_ROWS} complete rows; {remedy}")
+    if sizes.sum() < MIN_ROWS:
+        raise AnalysisError(f"fewer than {MIN_ROWS} complete rows are selected; check where, or add sites")
 
     family = ("curve", options.sources(analysis.time))
-    sets = []
-    for code in range(len(names)):
+    sets = {}
+    for code, name in enumerate(names):
         levels = ((by, code),) if by else ()
-        sets.append(RowSet(columns=columns, families=(family,), scope=analysis.name, levels=levels))
+        if sizes[code] >= MIN_ROWS:
+            sets[name] = [RowSet(columns=columns, families=(family,), scope=analysis.name, levels=levels)]
+        elif options.version < WITHHOLDING_VERSION:
+            remedy = "exclude this value with where" if options.version == 1 else MERGE
+            raise AnalysisError(f"{name} has fewer than {MIN_ROWS} complete rows; {remedy}")
 
     findings: list[str] = []
     if by:
         findings += value_findings(columns, by, sizes)
-    compute = partial(_survival_table, analysis, columns, names, sizes, findings)
-    return Plan(sets=sets, compute=compute, findings=findings)
+
+    if not by or options.version < WITHHOLDING_VERSION:
+        compute = partial(_survival_table, analysis, columns, names, sizes, findings)
+        return Plan(sets=[row_set for (row_set,) in sets.values()], compute=compute, findings=findings)
+
+    sizes_by_name: dict[str, int] = dict(zip(names, sizes.tolist(), strict=True))
+
+    def is_remainder_safe(shown: list[str]) -> bool:
+        return sum(size for name, size in sizes_by_name.items() if name not in shown) >= MIN_ROWS
+
+    hidden = hidden_groups(options, by, sizes_by_name)
+    groups = Groups(sizes_by_name, sets, is_remainder_safe, reason=TOO_FEW_ROWS, hidden=hidden)
+    compute = partial(_shown_curves, analysis, columns, groups, sizes, findings)
+    return GroupedPlan(sets=groups.summed_sets, compute=compute, findings=findings, groups=groups)
+
+
+def _shown_curves(
+    analysis: Survival, columns: Columns, groups: Groups, sizes: NDArray[np.int64], findings: list[str]
+) -> Sums[ResultTable]:
+    """Return the table of curves without the withheld groups, none of whose rows enters a sum."""
+    by = analysis.by or ""
+    names = columns.options.labels(by)
+    is_shown = np.array([name not in groups.reasons for name in names])
+    shown_rows = columns.subset(is_shown[columns[by]])
+    shown_sizes = np.where(is_shown, sizes, 0)
+    table = yield from _survival_table(analysis, shown_rows, names, shown_sizes, findings)
+    if not groups.reasons:
+        return table
+
+    warnings = [f"No curve for {name}: {groups.reasons[name]}." for name in names if name in groups.reasons]
+    if table.details["log_rank"] is not None:
+        warnings.append("The log-rank test compares only the groups that have a curve.")
+    warnings.append(repetition_warning(by))
+    return replace(table, rows=int(shown_sizes.sum()), warnings=warnings)
 
 
 def _grid(analysis: Survival) -> list[float]:

@@ -7,7 +7,7 @@ from rich.cells import cell_len
 from rich.table import Table
 from rich.text import Text
 
-from appliance.analysis.display.tables import DisplayTable, display_table
+from appliance.analysis.display.tables import DisplayTable, display_tables
 from appliance.analysis.result import ResultTable
 from appliance.cli.shared.rendering import console, table
 from appliance.common.text_sanitizing import escape_unprintable
@@ -26,8 +26,8 @@ def print_tables(tables: Mapping[str, ResultTable], sites: Sequence[str]) -> Non
     output = console()
     output.width = max(_MIN_WIDTH, shutil.get_terminal_size().columns)
 
-    for index, (name, result) in enumerate(tables.items()):
-        shown = display_table(name, add_inference(result), sites)
+    with_intervals = {name: add_inference(result) for name, result in tables.items()}
+    for index, shown in enumerate(display_tables(with_intervals, sites)):
         parts: list[Table | Text] = [_text(shown.title, "bold")]
         if shown.facts:
             parts.append(_text(shown.facts))

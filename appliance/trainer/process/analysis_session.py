@@ -11,10 +11,13 @@ from msgspec import Struct
 
 from appliance.aggregation.serialization import serialize
 from appliance.analysis.run import Run
+from appliance.analysis.statistics.disclosure import sums_diagnostics
+from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.versions import VERSION, analysis_fingerprint, find_version
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
 from appliance.config.privacy_limit import find_budget_conflict
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.model_metadata import ANALYSIS_ROUND, INITIAL_MODEL
 from appliance.protocol.settings import Data
@@ -77,10 +80,12 @@ class AnalysisSession:
         node: NodeName,
         *,
         watch: DatasetWatch | None = None,
+        has_earlier_approval: Callable[[Study], bool] = lambda _: False,
     ) -> None:
         """``directory`` is the trainer's state directory. Raises OperatorError.
 
         ``watch`` rejects files that change while they are read. After a change, the caller needs a new session.
+        ``has_earlier_approval`` tells whether the operator approved a study with release 0.4 or earlier.
         """
         if not study.includes(node):
             raise OperatorError(f"this site is not in privacy.sites of the study {study.name}, so it takes no part")
@@ -89,6 +94,7 @@ class AnalysisSession:
         self._data = find_analysis_data(study, datasets)
         self._node = node
         self._watch = watch
+        self._has_earlier_approval = has_earlier_approval
         self._code_dir = code_dir
         self._version = VERSION
         self._analysis = load_analysis(study.task, code_dir)
@@ -179,6 +185,7 @@ class AnalysisSession:
                 f"the study {name} uses {order.task}, but this site has {self.fingerprint}; install the same release "
                 "at all sites"
             )
+        self._require_reviewed_sums(version)
 
         if version != self._version:
             self._analysis = load_analysis(self._study.task, self._code_dir, version)
@@ -192,6 +199,19 @@ class AnalysisSession:
         if transcript.study != self._study.digest:
             raise OperatorError(f"the totals that the node sent are not those of the study {name}")
         return transcript
+
+    def _require_reviewed_sums(self, version: int) -> None:
+        """Raise OperatorError if a repeated study would sum more than the review of an earlier release has listed."""
+        study = self._study
+        if not task_type(study.task).declares_totals or not self._has_earlier_approval(study):
+            return
+
+        if sums_diagnostics(parse_options(study.task.options, version)):
+            raise OperatorError(
+                f"this site approved the study {study.name} with release 0.4 or earlier, which summed less for ph_test "
+                f"and poisson; end that approval (p2pfl-node study refuse {study.name}), then review and approve or "
+                "start the study again"
+            )
 
     def _log_warnings(self, rows: "TableRows") -> None:
         texts = [*rows.warnings, *rows.findings]

@@ -7,6 +7,7 @@ import pytest_asyncio
 
 from tests.end_to_end.browser import study_scenes
 from tests.end_to_end.browser.conftest import open_node
+from tests.unit.analysis.statistics.sites import DECLARED, analyze, model, patients
 from tests.unit.node.api.results import TYPICAL, add_analysis
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -54,6 +55,22 @@ async def test_charts_place_survival_and_ratios_on_their_axes(view):
     one, other = [await centre(ticks.get_by_text(text, exact=True)) for text in ("1", "1.6")]
     grade = await centre(view.page.locator("#table-cox circle").nth(1))
     assert (grade - one) / (other - one) == pytest.approx(0.414 / math.log(1.6), abs=0.02)
+
+
+async def test_estimates_by_site_show_withheld_sites_the_overall_estimate_and_overdispersion(browser):
+    frame = patients().eval("visits = 5 * visits")
+    analysis = model("poisson", ["x", "z", "y", "time"], site_estimates=True)
+    node = study_scenes.StudiesNode()
+    add_analysis(node, tables=analyze(frame, analysis, **DECLARED).tables)
+    node.publish()
+
+    async with open_node(browser, node, "/study/breast") as view:
+        rows = view.page.locator("#table-poisson-sites .terms li")
+        assert await rows.count() == 7
+        assert await rows.locator("circle").count() == 4
+        assert (await rows.last.inner_text()).split() == ["overall", "(n", "=", "600)"]
+        assert "robust = true" in await view.page.locator("#table-poisson").inner_text()
+        assert view.errors == []
 
 
 async def test_extreme_tables_are_text_and_fit_the_page(view):

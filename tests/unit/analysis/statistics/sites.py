@@ -10,6 +10,7 @@ from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.analysis import statistics
 from appliance.analysis.statistics.inference import with_inference
+from appliance.analysis.versions import VERSION
 from appliance.protocol.transcript import Transcript
 
 SHARES = (0.45, 0.7, 0.85, 0.95)
@@ -59,7 +60,7 @@ def with_sites(frame, skewed_by=None):
     return frame.assign(site=np.searchsorted(SHARES, key.argsort().argsort() / len(frame))).reset_index(drop=True)
 
 
-def analyze(frame, *analyses, numbers=(), categories=None, version=2, **more):
+def analyze(frame, *analyses, numbers=(), categories=None, version=VERSION, **more):
     """Run with one further site, which has no row."""
     frame = frame if "site" in frame else with_sites(frame)
     sites = {f"site-{x}": FrameRows(frame[frame.site == x], f"site-{x}") for x in (*sorted(set(frame.site)), -1)}

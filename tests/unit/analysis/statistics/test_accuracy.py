@@ -63,7 +63,7 @@ def assert_equals_pooled(frame, analysis, numbers, categories):
     assert_allclose(table.p, p, rtol=1e-5, atol=1e-200)
     assert outcome.tables[method].details.get("log_likelihood", likelihood) == pytest.approx(likelihood, rel=1e-6)
     assert outcome.tables[method].rows == len(frame)
-    assert len(outcome.transcript.sums) <= 12
+    assert len(outcome.transcript.sums) <= 13
 
 
 @pytest.mark.parametrize("by_site", [False, True])

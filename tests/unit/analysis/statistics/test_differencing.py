@@ -44,9 +44,9 @@ def test_groups_that_differ_by_few_rows_are_refused_before_any_value_is_summed(g
 
 
 @pytest.mark.parametrize("method", OUTCOMES)
-def test_site_estimates_are_refused_if_the_rest_would_be_a_small_site(method):
+def test_version_2_refuses_site_estimates_if_the_rest_would_be_a_small_site(method):
     frame = PATIENTS.assign(site=np.searchsorted([300, 595], PATIENTS.index, "right"))
-    outcome = analyze(frame, model(method, site_estimates=True), **COLUMNS)
+    outcome = analyze(frame, model(method, site_estimates=True), **COLUMNS, version=2)
     assert all(table.error for table in outcome.tables.values())
     assert not len(outcome.floats)
     assert not analyze(frame, model(method), **COLUMNS).tables[method].error

@@ -84,9 +84,10 @@ def test_subgroups_equal_separate_analyses_and_have_cochrans_test(method):
     assert (test.statistic, test.p) == pytest.approx((expected.statistic, expected.pvalue), rel=1e-7)
 
 
-def test_site_with_too_few_rows_has_no_estimate_and_is_named():
+def test_version_2_names_a_site_with_too_few_rows_and_withholds_no_other():
     frame = PATIENTS.assign(site=np.searchsorted([290, 580], PATIENTS.index, "right"))
-    table = analyze(frame, model("linear", ["x", "z", "time"], site_estimates=True), **COLUMNS).tables["linear-sites"]
+    by_site = model("linear", ["x", "z", "time"], site_estimates=True)
+    table = analyze(frame, by_site, **COLUMNS, version=2).tables["linear-sites"]
     assert (set(table.columns["group"]), table.rows, table.sites) == ({"site-0", "site-1"}, 580, 2)
     assert any("site-2" in each for each in table.warnings)
 

@@ -208,3 +208,28 @@ def test_table_is_read_by_the_rules_with_which_the_study_started(site):
     assert site.session.fingerprint == earlier
     with pytest.raises(OperatorError, match="not a number"):
         site.execute("first", analysis_fingerprint(site.study.task))
+
+
+@pytest.mark.parametrize(
+    ("method", "version", "is_refused"), [("poisson", 3, True), ("poisson", 2, False), ("linear", 3, False)]
+)
+def test_approval_of_release_0_4_does_not_cover_further_sums(site, method, version, is_refused):
+    options = {"numbers": ["a", "b"], "analyses": [{"method": method, "outcome": "a", "terms": ["b"]}]}
+    task = TaskSettings("statistics", "t", options=options, kind="analysis")
+    site.study = Study("paper", task=task, privacy=Privacy(exchange="sum"))
+    earlier_approvals = [site.study]
+    datasets = {"t": Data("table", site.file)}
+    site.session = AnalysisSession(
+        site.study,
+        datasets,
+        site.folder / "trainer",
+        None,
+        "north",
+        has_earlier_approval=earlier_approvals.__contains__,
+    )
+
+    if is_refused:
+        with pytest.raises(OperatorError, match="study refuse paper"):
+            site.execute("first", analysis_fingerprint(task, version))
+        earlier_approvals.clear()
+    assert site.execute("first", analysis_fingerprint(task, version))

@@ -1,0 +1,121 @@
+"""Chooses, from counts alone, the subgroups or sites of a table whose values are not summed.
+
+The total of all rows minus the shown groups is a sum over the remaining rows. So if any group is withheld, further
+groups are withheld until this remainder has several parts, and would pass the rules for a single group.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from appliance.analysis.statistics.differencing import Plan, RowSet
+from appliance.analysis.statistics.methods import Count, Summary
+from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.suppression import HIDDEN, suppress_margin
+
+# The reasons are published, so they name no count, and no value of another column.
+TOO_FEW_ROWS = "too few rows"
+TOO_FEW_FOR_MODEL = "too few rows or events, in all or with some value of a term"
+COMPLEMENT = "withheld, so that subtraction does not reveal a small group"
+CONFLICT = f"withheld, because its sums would differ from others by fewer than {MIN_ROWS} rows"
+
+
+class Groups:
+    """The subgroups or sites of one table.
+
+    Attributes:
+        reasons: for each withheld group, why it is withheld.
+    """
+
+    def __init__(
+        self,
+        sizes: Mapping[str, int],
+        sets: Mapping[str, list[RowSet]],
+        is_remainder_safe: Callable[[list[str]], bool],
+        *,
+        reason: str,
+        ungrouped_rows: int = 0,
+        hidden: Iterable[str] = (),
+    ) -> None:
+        """Withhold the groups that are too small, and enough others to protect them.
+
+        Args:
+            sizes: the number of rows in each group.
+            sets: the rows that each group would sum. A group that is too small has no entry.
+            is_remainder_safe: tells whether the rows outside the given groups may be summed.
+            reason: why a group has no entry in ``sets``.
+            ungrouped_rows: the number of rows that are in no group.
+            hidden: the groups whose size must stay hidden if any group is too small.
+        """
+        self._sizes = sizes
+        self._sets = sets
+        self._is_remainder_safe = is_remainder_safe
+        self._ungrouped_rows = ungrouped_rows
+        self.reasons = {label: reason for label in sizes if label not in sets}
+
+        if self.reasons:
+            for label in hidden:
+                if label not in self.reasons:
+                    self._withhold(label, COMPLEMENT)
+        self._protect_withheld()
+
+    @property
+    def shown(self) -> list[str]:
+        return [label for label in self._sizes if label not in self.reasons]
+
+    @property
+    def summed_sets(self) -> list[RowSet]:
+        return [row_set for label in self.shown for row_set in self._sets[label]]
+
+    def resolve(self, conflict: Sequence[RowSet]) -> bool:
+        """Withhold the smallest group that is part of a conflict. Return False if no group is."""
+        conflicting_sets = set(conflict)
+        involved = [label for label in self.shown if conflicting_sets.intersection(self._sets[label])]
+        if not involved:
+            return False
+
+        self._withhold(self._smallest(involved), CONFLICT)
+        self._protect_withheld()
+        return True
+
+    def _protect_withheld(self) -> None:
+        while self.reasons and self.shown and not self._are_withheld_protected():
+            self._withhold(self._smallest(self.shown), COMPLEMENT)
+
+    def _are_withheld_protected(self) -> bool:
+        has_several_parts = len(self.reasons) > 1 or self._ungrouped_rows > 0
+        return has_several_parts and self._is_remainder_safe(self.shown)
+
+    def _smallest(self, labels: list[str]) -> str:
+        return min(labels, key=self._sizes.__getitem__)
+
+    def _withhold(self, label: str, reason: str) -> None:
+        self.reasons[label] = reason
+        for row_set in self._sets[label]:
+            row_set.is_withheld = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupedPlan(Plan):
+    """The plan of a table that can do without any of its groups."""
+
+    groups: Groups
+
+
+def hidden_groups(options: Options, by: str, sizes: Mapping[str, int], ungrouped_rows: int = 0) -> list[str]:
+    """Return the groups whose size a count or a summary of the study hides, to protect a small count."""
+    counting = [analysis for analysis in options.analyses if isinstance(analysis, Count | Summary)]
+    if not any(by in options.used_columns(analysis) for analysis in counting):
+        return []
+
+    margin = list(sizes.values())
+    if ungrouped_rows:
+        margin.append(ungrouped_rows)
+    shown_sizes = suppress_margin(margin)
+    return [label for label, size in zip(sizes, shown_sizes, strict=False) if size == HIDDEN]
+
+
+def repetition_warning(by: str) -> str:
+    return (
+        f"A second study that leaves out a withheld value of {by}, or merges it with a shown value, would reveal its "
+        "rows to the members."
+    )

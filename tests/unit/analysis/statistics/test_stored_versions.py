@@ -1,0 +1,39 @@
+"""An auditor recomputes each version's result from its totals, without being told the version."""
+
+import lzma
+from pathlib import Path
+
+import pytest
+
+from appliance.analysis.versions import VERSIONS
+from appliance.cli.recompute_job import RecomputeJob
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.transcript import Transcript
+from tests.unit.analysis.statistics.sites import CURVES, DECLARED, analyze, model, patients
+
+STORED = Path(__file__).with_name("totals_of_0_4.xz")
+"""The transcript of release 0.4 for ``ANALYSES`` on ``patients()``, in which one site is too small for its own fit."""
+ANALYSES = [
+    CURVES,
+    model("cox", ph_test=True, by="stage"),
+    model("poisson", robust=True),
+    model("linear", ["x", "z", "time", "visits"], site_estimates=True),
+]
+
+
+def recompute(analyses, transcript):
+    task = TaskSettings("statistics", "table", options=DECLARED | {"analyses": analyses}, kind="analysis")
+    job = RecomputeJob(task=task, study=transcript.study, bundle=None, code_dir=None, totals=transcript.encode())
+    return job.run(None)
+
+
+def test_totals_of_release_0_4_give_its_bytes():
+    transcript = Transcript.decode(lzma.decompress(STORED.read_bytes()))
+    assert recompute(ANALYSES, transcript) == transcript.result
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_first_sum_tells_the_version(version):
+    analyses = [model("poisson")]
+    transcript = analyze(patients(), *analyses, **DECLARED, version=version).transcript
+    assert recompute(analyses, transcript) == transcript.result
