@@ -15,6 +15,7 @@ from appliance.node.summary.notes import summary_notes
 from appliance.node.summary.performance import Outcome, build_performance, find_outcome
 from appliance.node.summary.site_groups import SiteGroup
 from appliance.node.summary.site_parts import describe_participation, site_parts
+from appliance.node.summary.suppression import find_complement, suppress
 from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.metrics import BUILTIN_METRICS
 from appliance.protocol.model_metadata import GlobalModel, Metrics
@@ -46,6 +47,8 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
     parts = site_parts(view, state, best, history)
     roles = {part.site: part.role for part in parts}
     reports = _site_metrics(state, best)
+    complement = find_complement(reports, best.metrics, roles) if outcome == "binary" else None
+    reports = suppress(reports, complement)
 
     by_site = []
     for site, reported in reports.items():
@@ -68,7 +71,7 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
         sites=parts,
         participation=describe_participation(parts, state),
     )
-    return replace(summary, notes=summary_notes(summary, state))
+    return replace(summary, notes=summary_notes(summary, state, complement))
 
 
 def _site_metrics(state: StudyState, best: EvaluatedModel) -> dict[NodeName, Metrics]:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName
 from appliance.config.task_types.registry import task_type
 from appliance.federation.studies.state import StudyState
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
@@ -16,12 +17,13 @@ FEW_EVENTS = 50
 """With fewer rows of a class, the normal interval of an AUROC can cover much less than 95 %."""
 
 
-def summary_notes(summary: ResultSummary, state: StudyState) -> list[str]:
-    """Return ``ResultSummary.notes``, most important first."""
+def summary_notes(summary: ResultSummary, state: StudyState, complement: NodeName | None) -> list[str]:
+    """Return ``ResultSummary.notes``. ``complement`` is the site that ``suppression`` has chosen, if any."""
     return [
         *_role_notes(summary, state),
         *_row_notes(summary, state.study),
         *_metric_notes(summary, state),
+        *_suppression_notes(summary, state, complement),
         *_interval_notes(summary, state.study),
     ]
 
@@ -69,23 +71,32 @@ def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
         return
 
     yield "Sensitivity and specificity are at a probability of 0.5."
-    if small := [site.name for site in summary.by_site if "auroc" not in site.estimates]:
-        yield (
-            f"At {format_names(small)}, a class has fewer than {MIN_SHARED_SAMPLES} rows, so the events and the "
-            "metrics that depend on them are withheld there."
-        )
-
+    without_events = [site.name for site in summary.by_site if site.events is None]
     for group in summary.groups:
         auroc = group.estimates.get("auroc")
         if auroc is None or not auroc.is_site_adjusted:
             continue
         text = f"The {group.name} AUROC is site-adjusted: the mean of the sites' AUROCs, weighted by their events."
-        if omitted := [site for site in group.sites if site in small]:
-            text += f" Like the calibration plot, it omits {format_names(omitted)}."
+        if omitted := [site for site in group.sites if site in without_events]:
+            text += f" Like any calibration plot of these sites, it omits {format_names(omitted)}."
         yield text
 
     if summary.by_site and not state.study.privacy.shares_site_calibration:
         yield 'Calibration by site needs a study with privacy.site_calibration = "shared".'
+
+
+def _suppression_notes(summary: ResultSummary, state: StudyState, complement: NodeName | None) -> Iterator[str]:
+    if find_outcome(state.initial) != "binary":
+        return
+
+    withheld = {site.name for site in summary.by_site if "auroc" not in site.estimates}
+    if small := [site for site in withheld if site != complement]:
+        yield (
+            f"At {format_names(small)}, a class has fewer than {MIN_SHARED_SAMPLES} rows, so the events and the "
+            "metrics that depend on them are withheld."
+        )
+    if complement is not None:
+        yield f"The same figures of {complement} are withheld, because the total would otherwise reveal a small count."
 
 
 def _interval_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
@@ -107,8 +118,12 @@ def _interval_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
 
     if any(estimate.method == HANLEY_MCNEIL for estimate in estimates):
         yield "Where DeLong's standard error is not recorded, an AUROC's interval is Hanley and McNeil's approximation."
-    if any(_has_few_events(performance) for performance in results):
-        yield f"With fewer than {FEW_EVENTS} rows of a class, an AUROC's interval tends to be too narrow."
+
+    few_events = f"a class has fewer than {FEW_EVENTS} rows, so the AUROC's interval tends to be too narrow."
+    if sites := [site.name for site in summary.by_site if _has_few_events(site)]:
+        yield f"At {format_names(sites)}, {few_events}"
+    elif any(map(_has_few_events, summary.groups)):
+        yield f"In all sites together, {few_events}"
 
 
 def _has_groups(split: dict[str, object]) -> bool:

@@ -14,6 +14,7 @@ from appliance.node.summary.confusion import find_confusion
 from appliance.node.summary.intervals import absolute_error_interval, hanley_mcneil_error, proportion_interval
 from appliance.node.summary.performance import build_performance
 from appliance.node.summary.site_groups import SiteGroup
+from appliance.node.summary.suppression import find_complement, suppress
 from appliance.protocol.model_metadata import MAX_SAMPLES, Metrics, Norms, ScoreStatistics
 from bench.intervals import count, coverage, delong, draw
 
@@ -106,6 +107,29 @@ def test_group_of_small_sites_withholds_its_few_events():
     assert performance(group.metrics("binary")).events is None
     assert group.site_adjusted_auroc() is None
     assert group.calibration() == []
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        ({"a": 40, "b": 20, "c": 3, "x": 12}, "b"),
+        ({"a": 40, "b": 20, "c": 15, "x": 3}, "c"),
+        ({"a": 40, "b": 4, "c": 3, "x": 12}, "a"),
+        ({"a": 40, "b": 6, "c": 6, "x": 12}, None),
+        ({"a": 40, "b": 20, "c": 97, "x": 12}, "b"),
+        ({"a": 40, "b": 20, "c": 15, "x": 12}, None),
+    ],
+)
+def test_second_site_is_withheld_if_the_total_would_reveal_a_small_count(events, expected):
+    rng = np.random.default_rng(3)
+    group = group_of({site: (rng.normal(size=100), np.arange(100) < n) for site, n in events.items()}, "abc")
+    roles = {"a": "internal", "b": "internal", "c": "internal", "x": "external"}
+    assert find_complement(group.reports, group.pooled, roles) == expected
+
+    shown = [performance(metrics).events for metrics in suppress(group.reports, expected).values()]
+    hidden_events = sum(events.values()) - sum(filter(None, shown))
+    hidden_rows = 100 * shown.count(None)
+    assert not hidden_rows or min(hidden_events, hidden_rows - hidden_events) >= 10
 
 
 def test_group_has_only_the_custom_metrics_that_are_means_over_all_rows():
