@@ -38,6 +38,14 @@ def _ends_within_patience(study: Study) -> bool:
     return patience >= study.rounds.last
 
 
+def _lacks_two_classes(study: Study) -> bool:
+    """Return whether a study's settings show that it is not binary classification. Other code may define classes."""
+    if not study.task.is_built_in:
+        return False
+    classes = study.task.options.get("classes")
+    return not isinstance(classes, list) or len(classes) != 2
+
+
 ALWAYS_APPLIES: tuple[KeyRule, ...] = ()
 
 NEEDS_TRAINING = KeyRule(
@@ -93,6 +101,7 @@ _NEEDS_EXACT_METRICS = KeyRule(
     text="has no effect with privacy.epsilon, where sites share only a noisy accuracy and loss",
     holds=lambda study: study.privacy.epsilon is not None,
 )
+_NEEDS_TWO_CLASSES = KeyRule(text="has no effect unless the task has two classes", holds=_lacks_two_classes)
 _OBSOLETE_LYING = KeyRule(text="has no effect; privacy.colluding also covers Byzantine members")
 
 STUDY_KEYS: KeyRules = {
@@ -141,7 +150,7 @@ STUDY_KEYS: KeyRules = {
     "privacy.epsilon": ALWAYS_APPLIES,
     "privacy.delta": (_NEEDS_EPSILON,),
     "privacy.site_metrics": ALWAYS_APPLIES,
-    "privacy.site_calibration": (_NEEDS_SITE_METRICS, _NEEDS_EXACT_METRICS),
+    "privacy.site_calibration": (_NEEDS_SITE_METRICS, _NEEDS_EXACT_METRICS, _NEEDS_TWO_CLASSES),
     "privacy.sites": ALWAYS_APPLIES,
 }
 

@@ -107,10 +107,10 @@ def _shared_site_metrics(study: Study) -> Iterator[str]:
 
 def _shared_calibration(study: Study) -> Iterator[str]:
     if study.privacy.shares_site_calibration:
-        yield "by name, with two classes (site_calibration): sums of the predicted risks, and the AUROC's error"
+        yield "by name, for site_calibration: sums of the predicted risks, and the AUROC's standard error"
         yield (
-            f"the same for calibration: rows, events and mean risk in up to {MAX_CALIBRATION_BINS} bins, each with "
-            f"{MIN_SHARED_SAMPLES} or more rows of both classes"
+            f"by name, for site_calibration: rows, events and mean risk in up to {MAX_CALIBRATION_BINS} bins, each "
+            f"with {MIN_SHARED_SAMPLES} or more rows of both classes"
         )
 
 

@@ -69,8 +69,10 @@ def _print_wrapped(text: str, first_indent: str) -> None:
 
 def _print_groups(summary: ResultSummary, groups: Sequence[Performance], metrics: Iterable[str]) -> None:
     """Print a column for each group, and a row for each metric."""
+    has_intervals = any(estimate.method for group in groups for estimate in group.estimates.values())
+    corner = "(95 % interval)" if has_intervals else ""
     rows = [
-        ["", *(group.name for group in groups)],
+        [corner, *(group.name for group in groups)],
         ["Sites", *map(_format_sites, groups)],
         ["Rows", *(group.rows_text for group in groups)],
     ]
@@ -119,9 +121,9 @@ def _print_table(rows: Sequence[Sequence[str]]) -> None:
 def _format_sites(group: Performance) -> str:
     """Return the names of a group's sites, or their number if the names would not fit."""
     names = format_names(group.sites) if group.sites else ""
-    if names and len(names) <= _MAX_SITES_WIDTH:
+    if len(group.sites) == 1 or len(names) <= _MAX_SITES_WIDTH:
         return names
-    return str(len(group.sites))
+    return f"{len(group.sites)} sites"
 
 
 def _format_events(result: Performance) -> str:

@@ -32,6 +32,21 @@ def test_shared_data_has_results_by_name_only_with_site_metrics(privacy: Privacy
     assert any("by name" in line for line in lines) is is_named
 
 
+@pytest.mark.parametrize("site", ["node0", "node1"])
+@pytest.mark.parametrize(
+    ("privacy", "is_listed"),
+    [
+        (SHARED, False),
+        (replace(SHARED, site_calibration="shared"), True),
+        (replace(SHARED, site_calibration="shared", epsilon=1.0), False),
+        (replace(ROUNDED, site_calibration="shared"), False),
+    ],
+)
+def test_shared_data_lists_the_calibration_where_it_leaves_the_site(site, privacy, is_listed):
+    study = replace(FIRST, privacy=privacy, rounds=Rounds(validation_only=("node1",)))
+    assert any("site_calibration" in line for line in shared_data(details(study), site)) is is_listed
+
+
 @pytest.mark.parametrize(
     ("changes", "warns"),
     [
