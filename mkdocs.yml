@@ -39,6 +39,7 @@ nav:
       - Your own training program: guides/training-script.md
       - Strategies and round settings: guides/strategies.md
       - Evaluation and model selection: guides/evaluation.md
+      - Report a result: guides/reporting.md
       - Differential privacy: guides/differential-privacy.md
       - Personalization: guides/personalization.md
       - Prediction and export: guides/prediction-and-export.md
@@ -66,6 +67,7 @@ nav:
       - Configuration: reference/configuration.md
       - Table formats: reference/table-formats.md
       - Datasets: reference/datasets.md
+      - Metrics and intervals: reference/metrics.md
       - Image directories: reference/images.md
       - Tables with differential privacy: reference/private-tables.md
       - Options of statistics: reference/analyses.md

@@ -17,6 +17,8 @@ ATTACKS = {
     "labels flipped": "label flipping",
     "labels flipped, 10^12 samples": "label flipping, claiming 10^12 samples",
 }
+POPULATIONS = {"common": "800 rows, 15 % events", "rare": "10,000 rows, 1 % events", "few": "2,000 rows, 1 % events"}
+COVERED_METRICS = ("auroc", "observed_expected", "sensitivity", "accuracy")
 BEAR_ATTACKS = ("median", "trimmed-mean", "krum", "norm-clipping")
 EXACTNESS = {
     "resnet": "pretrained ResNet-18",
@@ -104,6 +106,27 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
                 f"{{trees[{name} coverage]:.0f}}" if name in REGRESSIONS else "",
             )
             for name in dict.fromkeys((*MAIN, "nine", *TABLES))
+        ),
+    ),
+    "intervals": _table(
+        ("Table", "Rows", "Events", "AUROC", "95 % interval", "Largest difference from DeLong's"),
+        (
+            (
+                case.replace(" rare", ", 1 % events"),
+                f"{{intervals[{case} rows]:,.0f}}",
+                f"{{intervals[{case} events]:,.0f}}",
+                f"{{intervals[{case} auroc]:.3f}}",
+                f"{{intervals[{case} lower]:.3f}} to {{intervals[{case} upper]:.3f}}",
+                f"{{intervals[{case} difference]:.5f}}",
+            )
+            for case in ("credit", "credit rare", "lending", "lending rare", "adult", "adult rare")
+        ),
+    ),
+    "coverage": _table(
+        ("Samples", "AUROC, %", "Observed/expected, %", "Sensitivity, %", "Accuracy, %"),
+        (
+            (label, *(f"{{intervals[{case} {metric}]:.1f}}" for metric in COVERED_METRICS))
+            for case, label in POPULATIONS.items()
         ),
     ),
     "data_check": _table(
