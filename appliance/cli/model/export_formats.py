@@ -122,7 +122,7 @@ class Export:
 
         verify_constraints(forest, self._monotone, columns.numbers)
         sentences = "; ".join(describe_constraints(self._monotone, columns))
-        self.notes.append(f"Verified in every tree: {sentences}.")
+        self.notes.append(f"Verified in every tree of the global model: {sentences}.")
 
     def _can_add_local_layers(self) -> bool:
         """Return whether the task has local layers, and the format can hold them."""
