@@ -84,7 +84,7 @@ def shared_data(details: StudyDetails, site: NodeName) -> Iterator[str]:
 
 def _shared_unseen_rows(study: Study) -> Iterator[str]:
     yield "once: evaluation statistics from all rows that are known not to have trained the model"
-    yield "these include rows outside the validation split, and rows beside a separate validation file"
+    yield "these include rows outside the validation split or the validation file"
     yield "by name, to all members: whether this site can tell those rows, and whether it has too few"
     if study.shares_total_rows:
         yield "by name, to all members: how many rows this site evaluates, and how many it has in all"

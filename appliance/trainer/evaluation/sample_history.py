@@ -23,22 +23,25 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
 from appliance.tables.report_lines import warning_line
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
-from appliance.trainer.datasets.rearrangement import can_join, rearrange
+from appliance.trainer.datasets.rearrangement import rearrange
 from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
 from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, earlier_copies, encode_keys, id_keys
 from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore
 from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record, find_doubt, has_few_distinct
-from appliance.trainer.evaluation.unseen_samples import cannot_recognize_rows, find_unseen
+from appliance.trainer.evaluation.unseen_samples import (
+    ALIKE_REASON,
+    UNIDENTIFIED_REASON,
+    can_evaluate_training_set,
+    find_obstacle,
+    find_unseen,
+)
 from appliance.trainer.task import Task
 
 _EDITED_ROWS_REASON = "training rows were edited or removed since, and an edited row is not recognized"
 _INCOMPLETE_REASON = "this site has no complete record of the training rows"
-_UNIDENTIFIED_REASON = "the task's samples can't be identified, because its sample_ids gives none"
 _SHARD_REASON = "this site has a shard of a dataset, and no record of the rows that the other shards have trained"
-_ONLY_VALIDATION_REASON = "the task offers only its validation set; see with_all_rows_held_out"
-_ALIKE_REASON = "most rows have many duplicates, so new rows can't be told from training rows in another file"
 _UNSEEN_REMEDY = (
     "New rows count if all training rows are still in the dataset, or if the new rows are a dataset with another name "
     "and path"
@@ -187,12 +190,13 @@ class SampleHistory:
         samples = identify_samples(task, data)
         self.total_samples = len(task.training) + len(task.held_out)
         if self._study.rounds.uses_unseen_rows:
-            reason = doubt or self._find_obstacle(task, data, samples, origins)
+            reason = doubt or self._find_shard_obstacle(data, origins)
+            reason = reason or find_obstacle(self._study, task, samples, origins, self._sources)
             if not reason:
                 return self._assign_unseen(task, samples, own, origins, files)
             self.rows = "split"
             self._warn(f"only the validation split is used: {reason}")
-            if reason == _ALIKE_REASON:
+            if reason == ALIKE_REASON:
                 doubt = reason
 
         if not may_train:
@@ -217,32 +221,13 @@ class SampleHistory:
             self._check_size(task)
         return task
 
-    def _find_obstacle(self, task: Task, data: Data, samples: LoadedSamples | None, origins: list[Record]) -> str:
-        """Return why complete records do not show which samples are unseen, or ""."""
-        trained = [record for record in origins if record.training]
+    def _find_shard_obstacle(self, data: Data, origins: list[Record]) -> str:
+        """Return why another site may have trained on this site's shard, or "". Only training records all shards."""
         is_shard = data.shards > 1 and data.source in ("table", "images")
+        trained = [record for record in origins if record.training]
         if is_shard and len(trained) < len(self._origins(started_at=None)):
             return _SHARD_REASON
-
-        if not self._can_move_training_samples(task, samples):
-            offered = task.with_all_rows_held_out()
-            if offered is task and len(task.training):
-                return _ONLY_VALIDATION_REASON
-            if samples is not None:
-                samples = for_validation_only(samples, offered)
-
-        if samples is None:
-            return _UNIDENTIFIED_REASON if trained else ""
-        if cannot_recognize_rows(samples, trained, self._sources):
-            return _ALIKE_REASON
-
-        every_sample = np.ones_like(samples.is_held_out)
-        doubts = (find_doubt(samples, record, every_sample, self._sources) for record in trained)
-        return next(doubts, "")
-
-    def _can_move_training_samples(self, task: Task, samples: LoadedSamples | None) -> bool:
-        """Return whether training samples can be evaluated as they are. A plug-in may have resampled them."""
-        return samples is not None and self._study.task.is_built_in and can_join(task.training, task.held_out)
+        return ""
 
     def _assign_unseen(
         self,
@@ -252,9 +237,9 @@ class SampleHistory:
         origins: list[Record],
         files: FileSnapshot | None,
     ) -> Task:
-        """Return the task with all unseen samples as its validation set. ``_find_obstacle`` must have found nothing."""
+        """Return the task with all unseen samples as its validation set. ``find_obstacle`` must have found nothing."""
         self.rows = "unseen"
-        can_move = self._can_move_training_samples(task, samples)
+        can_move = can_evaluate_training_set(self._study, task, samples)
         if not can_move:
             task = task.with_all_rows_held_out()
             self.total_samples = max(self.total_samples, len(task.held_out))
@@ -308,7 +293,7 @@ class SampleHistory:
         """Compare the sizes and files of sets without keys. Return why validation samples may have trained, or ""."""
         if own is not None and own.training and own.details:  # an earlier load could read the keys in time
             self.revision = own.details.revision
-            return _UNIDENTIFIED_REASON
+            return UNIDENTIFIED_REASON
 
         content = "" if files is None else files.content_digest()
         (key,) = id_keys([content])
@@ -318,7 +303,7 @@ class SampleHistory:
 
         has_changed = self.revision.rows > 0 and not self._is_private
         has_trained_origin = any(record.training or not record.is_complete for record in origins)
-        return _UNIDENTIFIED_REASON if has_changed or has_trained_origin else ""
+        return UNIDENTIFIED_REASON if has_changed or has_trained_origin else ""
 
     def _assign_identified(self, task: Task, samples: LoadedSamples, own: Record | None, origins: list[Record]) -> None:
         sides = decide_sides(samples, own, origins, self._sources)

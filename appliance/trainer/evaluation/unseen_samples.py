@@ -4,22 +4,57 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask
+from appliance.protocol.study import Study
+from appliance.trainer.datasets.rearrangement import can_join
+from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only
 from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys
 from appliance.trainer.evaluation.sample_records import GroupSides, Record
 from appliance.trainer.evaluation.side_rules import (
+    find_doubt,
     find_verdict,
     group_sides,
     has_few_distinct,
     row_sides,
     without_cells,
 )
+from appliance.trainer.task import Task
 
+UNIDENTIFIED_REASON = "the task's samples can't be identified, because its sample_ids gives none"
+ALIKE_REASON = "most rows have many duplicates, so new rows can't be told from training rows in another file"
+_ONLY_VALIDATION_REASON = "the task offers only its validation set; see with_all_rows_held_out"
 _MAX_EQUAL_FRACTION = 0.1
 """A table is never new data if a larger fraction of its rows equal training rows."""
 _CHANCE_FACTOR = 3
 _CHANCE_MARGIN = 5
 """New data may have this factor times the expected number of equal rows, plus this margin."""
+
+
+def find_obstacle(
+    study: Study, task: Task, samples: LoadedSamples | None, records: Sequence[Record], sources: frozenset[str]
+) -> str:
+    """Return why complete records do not show which of a task's samples are unseen, or ""."""
+    if not can_evaluate_training_set(study, task, samples):
+        offered = task.with_all_rows_held_out()
+        if offered is task and len(task.training):
+            return _ONLY_VALIDATION_REASON
+        if samples is not None:
+            samples = for_validation_only(samples, offered)
+
+    trained = [record for record in records if record.training]
+    if not trained:
+        return ""
+    if samples is None:
+        return UNIDENTIFIED_REASON
+    if _cannot_recognize_rows(samples, trained, sources):
+        return ALIKE_REASON
+
+    newest = trained[0]  # a doubt about an older record has marked the newer one as incomplete
+    return find_doubt(samples, newest, np.ones_like(samples.is_held_out), sources)
+
+
+def can_evaluate_training_set(study: Study, task: Task, samples: LoadedSamples | None) -> bool:
+    """Return whether training samples can be evaluated as they are. A plug-in may have resampled them."""
+    return samples is not None and study.task.is_built_in and can_join(task.training, task.held_out)
 
 
 def find_unseen(samples: LoadedSamples, records: Sequence[Record], sources: frozenset[str]) -> Mask:
@@ -51,10 +86,10 @@ def find_unseen(samples: LoadedSamples, records: Sequence[Record], sources: froz
     return samples.whole_groups(~excluded)
 
 
-def cannot_recognize_rows(samples: LoadedSamples, records: Sequence[Record], sources: frozenset[str]) -> bool:
+def _cannot_recognize_rows(samples: LoadedSamples, records: Sequence[Record], sources: frozenset[str]) -> bool:
     """Return whether the data has another name and path, and its rows are too alike to tell old ones from new ones."""
     for record in records:
-        if not record.training or sources & record.sources or _matching_groups(samples, record) is not None:
+        if sources & record.sources or _matching_groups(samples, record) is not None:
             continue
 
         _, _, sides = row_sides(samples, _with_distinct_keys(samples, record))

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 import torch
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.clock import system_clock
@@ -16,7 +17,7 @@ from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
 from appliance.trainer.evaluation import unseen_samples
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_keys import content_keys
-from appliance.trainer.evaluation.sample_records import TRAINED_SAMPLES_DIR
+from appliance.trainer.evaluation.sample_records import TRAINED_SAMPLES_DIR, RecordStore
 from appliance.trainer.loading import task_loader
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.loaded_data import LoadedData
@@ -100,6 +101,21 @@ def test_site_that_trained_evaluates_validation_rows_and_new_rows(tmp_path, task
     session = evaluate(site)
     assert evaluated(session) == site.validation + ids(NEW_ROWS)
     assert reported(session) == ("unseen", 420)
+
+
+@pytest.mark.parametrize("task", ["features", "group"])
+def test_record_of_the_previous_release_gives_validation_rows_and_new_rows(tmp_path, task):
+    site = ChangingSite(tmp_path, **TASKS[task])
+    site.run(ROWS)
+    store = RecordStore(tmp_path)
+    store.write(site.start, replace(store.read_record(site.start), details=UNSET))
+    returning = [row._replace(id=1000 + row.id) for row in ROWS if row.id in site.training]
+    site.export(ROWS + NEW_ROWS + returning)
+
+    expected = site.validation + ids(NEW_ROWS)
+    if task == "features":
+        expected += ids(returning)
+    assert evaluated(evaluate(site)) == expected
 
 
 def test_study_without_the_key_keeps_its_validation_split(tmp_path):

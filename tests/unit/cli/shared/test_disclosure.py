@@ -1,6 +1,7 @@
 """What ``check`` and ``study show`` say about a study's privacy and a site's rows."""
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.cli.shared.disclosure import repetition_warning, shared_data
@@ -45,6 +46,16 @@ def test_shared_data_has_results_by_name_only_with_site_metrics(privacy: Privacy
 def test_shared_data_lists_the_calibration_where_it_leaves_the_site(site, privacy, is_listed):
     study = replace(FIRST, privacy=privacy, rounds=Rounds(validation_only=("node1",)))
     assert any("site_calibration" in line for line in shared_data(details(study), site)) is is_listed
+
+
+@pytest.mark.parametrize(
+    ("privacy", "rows", "has_total"), [(SHARED, "unseen", True), (ROUNDED, "unseen", False), (SHARED, UNSET, False)]
+)
+def test_shared_data_of_an_evaluation_has_the_total_only_if_it_leaves(privacy: Privacy, rows, has_total: bool) -> None:
+    study = replace(FIRST, initial="study:old", rounds=Rounds(last=0, rows=rows), privacy=privacy)
+    lines = list(shared_data(details(study), "node0"))
+    assert any("in all" in line for line in lines) is has_total
+    assert any("outside the validation split" in line for line in lines) is bool(rows)
 
 
 @pytest.mark.parametrize(
