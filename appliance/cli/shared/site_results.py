@@ -16,8 +16,10 @@ _AUROC = MetricSpec(name="auroc", better="higher")
 _LIMITED_NOTE = "* limited: the site's update exceeded the norm limit, and was scaled down"
 
 
-def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultView]], watched: MetricSpec) -> None:
-    """Print one row per version and site."""
+def print_site_results(
+    results: Mapping[Version, Mapping[NodeName, SiteResultView]], watched: MetricSpec, *, has_updates: bool = True
+) -> None:
+    """Print one row per version and site. An evaluation-only study has no updates, and so no weights or norms."""
     all_results: list[SiteResultView] = []
     for by_site in results.values():
         all_results.extend(by_site.values())
@@ -27,12 +29,18 @@ def print_site_results(results: Mapping[Version, Mapping[NodeName, SiteResultVie
     labels = [metric_label(metric.name) for metric in metrics]
     if has_sensitivity:
         labels.append("sens.")
-    numeric_headings = ("rows", "share", *labels, "val. rows", "norm")
+    numeric_headings = (*labels, "val. rows")
+    if has_updates:
+        numeric_headings = ("rows", "share", *numeric_headings, "norm")
+
     listing = table("version", "site", *numeric_headings, right=("version", *numeric_headings))
     for version, by_site in results.items():
         for site, result in sorted(by_site.items()):
             name = f"{site} *" if result.limited else site
-            cells = _numeric_cells(result, metrics, has_sensitivity=has_sensitivity)
+            cells = _metric_cells(result, metrics, has_sensitivity=has_sensitivity)
+            if has_updates:
+                norm = f"{result.norm:.3g}" if result.norm else "-"
+                cells = [str(result.samples), format_percent(result.share), *cells, norm]
             listing.add_row(str(version), Text(name), *cells)
 
     console().print(listing)
@@ -65,15 +73,14 @@ def _sensitivity(result: SiteResultView) -> float | None:
     return result.metrics.sensitivity
 
 
-def _numeric_cells(result: SiteResultView, metrics: Sequence[MetricSpec], *, has_sensitivity: bool) -> list[str]:
+def _metric_cells(result: SiteResultView, metrics: Sequence[MetricSpec], *, has_sensitivity: bool) -> list[str]:
     scores = [_format_metric(metric, result) for metric in metrics]
     if has_sensitivity:
         sensitivity = _sensitivity(result)
         scores.append("-" if sensitivity is None else format_percent(sensitivity))
 
     validation_rows = "-" if result.metrics is None else str(result.metrics.samples)
-    norm = f"{result.norm:.3g}" if result.norm else "-"
-    return [str(result.samples), format_percent(result.share), *scores, validation_rows, norm]
+    return [*scores, validation_rows]
 
 
 def _format_metric(metric: MetricSpec, result: SiteResultView) -> str:

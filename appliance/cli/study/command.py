@@ -261,7 +261,7 @@ def show(file: Path, name: str) -> None:
         click.echo()
     if view.site_results and view.site_results_version is not None:
         metric = MetricSpec(name=view.watch, better=view.better)
-        print_site_results({view.site_results_version: view.site_results}, metric)
+        print_site_results({view.site_results_version: view.site_results}, metric, has_updates=not view.only_judges)
         click.echo()
 
     # The digest is computed locally, so that a compromised node cannot display one study and get another approved.

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.model_metadata import GlobalModel
 
@@ -71,10 +72,18 @@ def may_have_selected(state: StudyState, site: NodeName) -> bool:
     lineage = state.lineage
     if study.privacy.shares_site_metrics and not study.trains_at(site):
         # The site has no vote. Its rows count only if the pooled metrics decided on a trained model.
-        evaluations = (entry for entry in lineage.entries if entry.judged and site not in entry.absent)
-        if not any(entry.is_better is UNSET and lineage.is_trained(entry.base or "") for entry in evaluations):
+        evaluations = (entry for entry in lineage.entries if site not in entry.absent)
+        if not any(_compares_pooled_metrics(entry, lineage) for entry in evaluations):
             return False
     return _may_have_contributed(state, site, lineage.entries)
+
+
+def _compares_pooled_metrics(entry: GlobalModel, lineage: Lineage) -> bool:
+    """Return whether an entry evaluates a trained model without the sites' vote."""
+    repeats_known_metrics = entry.is_tally and not entry.updates
+    if entry.judged is None or repeats_known_metrics:
+        return False
+    return entry.is_better is UNSET and lineage.is_trained(entry.base or "")
 
 
 def _may_have_contributed(state: StudyState, site: NodeName, entries: Sequence[GlobalModel]) -> bool:

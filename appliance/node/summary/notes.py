@@ -6,9 +6,9 @@ from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.config.task_types.registry import task_type
+from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.state import StudyState
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
-from appliance.node.summary.site_parts import has_pooled_selection
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.study import Study
 from appliance.sdk.views.summary import Estimate, Performance, ResultSummary
@@ -38,8 +38,8 @@ def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
         yield "The internal rows selected the model, so their metrics are optimistic."
 
     validating = [part.site for part in evaluating if not study.trains_at(part.site)]
-    if validating and has_pooled_selection(state):
-        names = format_names(validating)
+    if selecting := [site for site in validating if may_have_selected(state, site)]:
+        names = format_names(selecting)
         yield f"The validation at {names} is not external, because pooled metrics selected the model."
 
     if unknown := [part.site for part in evaluating if part.role == "unknown"]:

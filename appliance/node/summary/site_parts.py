@@ -3,11 +3,10 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-from msgspec import UNSET
-
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.absence_reasons import SITE_ABSENCE_TEXTS, format_names
 from appliance.common.ids import NodeName
+from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.best_model import EvaluatedModel
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.past_members import PastMembers
@@ -32,7 +31,6 @@ def site_parts(
         participation = view.participation  # a long lineage has dropped the best model's rounds
 
     evaluations = _evaluations(state, best, history)
-    is_selection_pooled = has_pooled_selection(state)
 
     parts = []
     for site in sorted({*view.sites, *participation, *(evaluations or ())}):
@@ -42,31 +40,15 @@ def site_parts(
         if evaluations is not None:
             evaluated, reason = evaluations.get(site, (False, _NOT_IN_ROUND))
 
-        role = _find_role(view, state, site, is_selection_pooled=is_selection_pooled)
+        role = _find_role(view, state, site)
         part = SitePart(site=site, role=role, trained=trained, training=training, evaluated=evaluated, reason=reason)
         parts.append(part)
     return parts
 
 
-def has_pooled_selection(state: StudyState) -> bool:
-    """Return whether pooled metrics, which include the validation-only sites' rows, have compared any models."""
-    if state.study.is_evaluation_only:
-        return False
-    if not state.study.privacy.shares_site_metrics:
-        return True
-
-    lineage = state.lineage
-    for entry in lineage.entries:
-        is_round = entry.updates > 0 or entry.rolled_back_to is not None
-        has_evaluated = is_round and entry.judged is not None
-        if has_evaluated and lineage.is_trained(entry.base or "") and entry.is_better is UNSET:
-            return True
-    return False
-
-
-def _find_role(view: StudyView, state: StudyState, site: NodeName, *, is_selection_pooled: bool) -> Role:
+def _find_role(view: StudyView, state: StudyState, site: NodeName) -> Role:
     study = state.study
-    if not study.is_evaluation_only and (study.trains_at(site) or is_selection_pooled):
+    if not study.is_evaluation_only and (study.trains_at(site) or may_have_selected(state, site)):
         return "internal"
     if study.initial is None:
         return "external"
