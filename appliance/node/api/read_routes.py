@@ -18,6 +18,7 @@ from appliance.node.api.importance import encode_importance
 from appliance.node.api.metrics import render_metrics
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
 from appliance.node.api.results import encode_result
+from appliance.sdk.methods.builder import describe_methods
 
 _COMPRESS_IN_THREAD_BYTES = 65_536
 _MAX_VERSION_DIGITS = 18
@@ -77,6 +78,13 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
             body = await encode_importance(backend.node, request.query.get("study", ""))
             return json_response(body)
 
+    async def methods(request: web.Request) -> web.Response:
+        name = request.query.get("study")
+        for details in backend.node.studies():
+            if details.view.name == name:
+                return json_response(msgspec.json.encode(describe_methods(details)))
+        return web.Response(status=404, text="name a study with ?study=NAME\n")
+
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
 
@@ -99,6 +107,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/studies/{study}/summary", summary),
         web.get("/v1/tables", display),
         web.get("/v1/importance", importance),
+        web.get("/v1/methods", methods),
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),

@@ -24,6 +24,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) ->
         residuals=_residuals_view(state.lineage, residuals) if residuals else None,
         fingerprint=state.initial.task,
         initial_model=state.initial.digest,
+        source_model=state.initial.source or None,
         refused_by=sorted(site for site, approves in state.approvals.items() if not approves),
     )
 

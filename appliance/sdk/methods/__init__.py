@@ -1,0 +1,1 @@
+"""Descriptions of a study's methods in plain words."""

@@ -1,0 +1,85 @@
+"""Describes a study's methods from its settings."""
+
+from collections.abc import Iterator
+
+from appliance.common.errors import OperatorError
+from appliance.config.image_options import parse_image_options
+from appliance.config.tabular_options import parse_options
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.study import Study
+from appliance.sdk.methods import data, model
+from appliance.sdk.methods.privacy import privacy_facts
+from appliance.sdk.views.methods import Fact, Methods
+from appliance.sdk.views.studies import StudyDetails
+
+
+def describe_methods(details: StudyDetails) -> Methods:
+    """Return a study's methods. It never raises, although another member may have committed invalid options."""
+    study = details.study
+    digests = list(_digests(details))
+    if not study.kind.has_model:
+        return Methods(digests=digests)
+
+    try:
+        task = _describe_task(study)
+    except OperatorError:
+        task = _undescribed_task("unknown, because the study's options are invalid")
+
+    return Methods(
+        cohort=[("Dataset", study.task.data), *task.cohort],
+        split=[*data.evaluation_facts(study), *task.split, *data.site_split_facts(study)],
+        predictors=task.predictors,
+        model=[*task.model, *model.training_facts(study)],
+        privacy=list(privacy_facts(details)),
+        digests=digests,
+    )
+
+
+def _describe_task(study: Study) -> Methods:
+    """Return the parts of the methods that depend on the type of task. Raises OperatorError."""
+    task = task_type(study.task)
+    if task.has_feature_columns:
+        options = parse_options(study.task.options)
+        return Methods(
+            cohort=list(data.table_cohort_facts(options)),
+            split=list(data.table_split_facts(options)),
+            predictors=data.predictors(options),
+            model=list(model.table_model_facts(study, options)),
+        )
+
+    if task.source == "images":
+        image_options = parse_image_options(study.task)
+        return Methods(
+            cohort=list(data.image_cohort_facts(image_options)),
+            split=list(data.image_split_facts(image_options)),
+            model=list(model.image_model_facts(image_options)),
+        )
+
+    return _undescribed_task(f"defined by the code of the task {study.task.name}")
+
+
+def _undescribed_task(text: str) -> Methods:
+    return Methods(
+        cohort=[("Rows, outcome and predictors", text)], split=[("Validation set", text)], model=[("Type", text)]
+    )
+
+
+def _digests(details: StudyDetails) -> Iterator[Fact]:
+    task = details.study.task
+    yield "Study", details.digest
+    if details.initial_model is not None and details.study.kind.has_model:
+        yield "Initial model", details.initial_model
+    if details.source_model is not None:
+        yield "Source of the initial model", details.source_model
+
+    if task.code_digest:
+        yield "Code", task.code_digest
+    elif task.is_built_in:
+        yield "Code", "built into p2pfl-node"
+    else:
+        yield "Code", "not recorded; each site runs its own copy"
+
+    for name, digest in task.files.items():
+        yield f"File {name}", digest
+    for name, version in task.packages.items():
+        yield f"Package {name}", version

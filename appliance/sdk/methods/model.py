@@ -1,0 +1,102 @@
+"""Describes a study's model, and how it is trained and selected."""
+
+from collections.abc import Iterator
+
+from appliance.config.image_options import ImageOptions
+from appliance.config.tabular_options import Options
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.sdk.views.methods import Fact
+
+
+def table_model_facts(study: Study, options: Options) -> Iterator[Fact]:
+    """Yield the type of a tabular model, and its treatment of missing values."""
+    if study.kind.sums_histograms:
+        yield "Type", "gradient-boosted trees"
+        if not study.is_evaluation_only:
+            trees = study.tree_settings
+            settings = f"learning rate {trees.learning_rate:g}, L2 regularization {trees.l2:g}"
+            yield "Trees", f"depth up to {trees.max_depth}, {settings}"
+        missing = "each split learns the side to which they go"
+    else:
+        yield "Type", _describe_network(options)
+        yield "Inputs", "each number and its logarithm, standardized over all sites; one-hot categories"
+        missing = "a number is replaced by its mean, with an indicator; a category is all zeros"
+
+    expectations = options.expect or {}
+    if any(expectation.has_range for expectation in expectations.values()):
+        missing += ". A value outside its valid range counts as missing"
+    yield "Missing values", missing
+
+    if options.class_weights:
+        pairs = zip(options.classes, options.class_weights, strict=True)
+        yield "Class weights", ", ".join(f"{weight:g} for {name}" for name, weight in pairs)
+
+
+def _describe_network(options: Options) -> str:
+    if options.hidden:
+        widths = ", ".join(map(str, options.hidden))
+        return f"neural network (multilayer perceptron); units in the hidden layers: {widths}"
+    return "logistic regression" if options.classes else "linear model"
+
+
+def image_model_facts(options: ImageOptions) -> Iterator[Fact]:
+    """Yield the architecture of an image classifier."""
+    yield "Type", f"neural network ({options.architecture})"
+    if options.weights:
+        yield "Pretrained weights", options.weights
+    if options.freeze:
+        yield "Trained layers", "only the last"
+    if options.augment:
+        yield "Augmentation", ", ".join(options.augment)
+
+
+def training_facts(study: Study) -> Iterator[Fact]:
+    """Yield where the model comes from, and how it is trained and selected."""
+    if study.initial is not None:
+        yield "Initial model", _describe_initial(study.initial)
+    if study.is_evaluation_only:
+        yield "Training", "none: the sites only evaluate the initial model"
+        return
+
+    yield "Rounds", _describe_rounds(study)
+    if not study.kind.sums_histograms:
+        if not task_type(study.task).runs_program:
+            yield "Local training", _describe_local_training(study)
+        strategy = study.aggregation.strategy
+        yield "Aggregation", "weighted mean (FedAvg)" if strategy == "mean" else strategy
+    yield "Selection", _describe_selection(study)
+
+
+def _describe_initial(initial: str) -> str:
+    if initial.startswith(STUDY_REF_PREFIX):
+        return f"from the study {initial.removeprefix(STUDY_REF_PREFIX)}"
+    return "from a file"  # its path belongs to the site that started the study
+
+
+def _describe_rounds(study: Study) -> str:
+    rounds = study.rounds
+    text = "no limit" if rounds.last is None else f"at most {rounds.last:,}"
+    if rounds.patience:
+        text += f"; early stopping with a patience of {rounds.patience:,}"
+    return text
+
+
+def _describe_local_training(study: Study) -> str:
+    training = study.training
+    parts = [
+        f"learning rate {training.learning_rate:g}",
+        f"batch size {training.batch_size}",
+        f"epochs per round {training.epochs}",
+        f"seed {training.seed}",
+    ]
+    if training.proximal:
+        parts.append(f"FedProx weight {training.proximal:g}")
+    return ", ".join(parts)
+
+
+def _describe_selection(study: Study) -> str:
+    text = f"the best round on the validation sets, monitoring {study.rounds.watch}"
+    if study.privacy.shares_site_metrics:
+        text += "; the training sites vote"
+    return text

@@ -1,0 +1,66 @@
+"""Describes what the sites of a study share, and what protects it."""
+
+from collections.abc import Iterator
+
+from appliance.protocol.guarantee import format_epsilon, with_note
+from appliance.protocol.study import Study
+from appliance.sdk.views.methods import Fact
+from appliance.sdk.views.studies import StudyDetails
+
+_EXCHANGE_TEXTS = {
+    "sealed": "sealed: the leader reads each site's update, but is not told its sender",
+    "sum": "secure aggregation: each site's update is hidden within one sum",
+}
+
+
+def privacy_facts(details: StudyDetails) -> Iterator[Fact]:
+    """Yield the study's exchange, its shared data and its guarantee."""
+    study = details.study
+    yield "Exchange", _EXCHANGE_TEXTS[study.privacy.exchange]
+    if study.privacy.trusted_sites:
+        yield "Trusted sites", "a round may have one or two sites, so another site can learn a site's update"
+
+    yield "Sent by each site", _describe_sent(details)
+    yield "Shared by site name", _describe_named(study)
+    yield from _guarantee_facts(details)
+
+
+def _describe_sent(details: StudyDetails) -> str:
+    study = details.study
+    if study.is_evaluation_only:
+        return "evaluation statistics, once"
+
+    update = "noisy histograms of gradients and row counts" if study.kind.sums_histograms else "trained weights"
+    text = f"{update}, and evaluation statistics, in each round"
+    if details.columns:
+        text += "; the sums, sums of squares and counts of columns, once"
+    return text
+
+
+def _describe_named(study: Study) -> str:
+    if not study.privacy.shares_site_metrics:
+        return "participation, but no metrics"
+
+    values = ["participation", "row counts", "validation metrics"]
+    if not study.is_evaluation_only and not study.kind.sums_histograms:
+        values.append("update norms")
+    if study.privacy.shares_site_calibration:
+        values.append("calibration")
+    return ", ".join(values)
+
+
+def _guarantee_facts(details: StudyDetails) -> Iterator[Fact]:
+    privacy = details.study.privacy
+    view = details.view
+    if privacy.epsilon is None:
+        yield "Differential privacy", "not used in this study"
+    else:
+        text = f"a budget of epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, for each row"
+        if view.epsilon is not None:
+            text += f"; this study has spent {format_epsilon(view.epsilon)}"
+        yield "Differential privacy", with_note(text, view.epsilon_note)
+
+    if view.guarantee is not None:
+        yield "Guarantee of the model", str(view.guarantee)
+    elif privacy.epsilon is None:
+        yield "Guarantee of the model", "none: the model, or a comparison of rounds, can reveal information about rows"

@@ -1,0 +1,88 @@
+"""The description of a study's methods."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.ids import compute_digest
+from appliance.protocol.settings import IMAGE_TASK, Privacy, Rounds, TaskSettings
+from appliance.sdk.methods.builder import describe_methods
+from appliance.sdk.views.methods import Predictor
+from tests.unit.node.api.entries import LOANS, details
+
+
+def methods_with(**options):
+    task = replace(LOANS.task, options=LOANS.task.options | options)
+    return describe_methods(details(replace(LOANS, task=task)))
+
+
+def test_predictors_have_their_declared_type_unit_and_values():
+    methods = methods_with(
+        expect={"income": {"unit": "EUR", "from": 0}}, categories={"job": ["clerk", "cook"], "zip": 8}, optional=["zip"]
+    )
+    income, job, postcode = methods.predictors
+    assert income == Predictor(name="income", type="number", unit="EUR", values="from 0")
+    assert job == Predictor(name="job", type="category", values="clerk, cook")
+    assert "8" in postcode.values
+    assert postcode.remarks
+
+
+def test_cohort_has_the_conditions_the_derived_columns_and_the_event():
+    derived = {"log_debt": {"of": "debt", "transform": "log"}}
+    methods = methods_with(where={"age": {"from": 18}}, derived=derived, numbers=["log_debt"])
+    cohort = dict(methods.cohort)
+    assert (cohort["Rows"], cohort["Event"]) == ("age from 18", "repaid is yes")
+    assert "debt" in cohort["Derived column"].removeprefix("log_debt")
+
+
+@pytest.mark.parametrize(
+    ("options", "parts"),
+    [
+        ({"held_out": 0.3}, ["30 %", "rows"]),
+        ({"split": {"group": "customer"}}, ["20 %", "groups"]),
+        ({"split": {"time": "signed"}}, ["latest 20 %", "signed"]),
+        ({"split": {"time": "signed", "start": "2024-01-01"}}, ["signed from 2024-01-01"]),
+    ],
+)
+def test_split_names_what_decides_the_validation_set(options, parts):
+    text = dict(methods_with(**options).split)["Validation set"]
+    assert all(part in text for part in parts)
+
+
+def test_privacy_has_the_budget_and_what_is_shared_by_name():
+    private = describe_methods(details(replace(LOANS, privacy=Privacy("sum", epsilon=3.0))))
+    assert "epsilon 3" in dict(private.privacy)["Differential privacy"]
+
+    shared = Privacy("sum", site_metrics="shared", site_calibration="shared")
+    assert "calibration" in str(describe_methods(details(replace(LOANS, privacy=shared))).privacy)
+    assert "calibration" not in str(private.privacy)
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        TaskSettings("tabular", options={"label": 3}),
+        TaskSettings("tabular", options={"model": "trees", "trees": 1}),
+        TaskSettings(IMAGE_TASK, options={"classes": ["cat", "dog"]}),
+        TaskSettings("script", options={"arguments": ["/home/me/x"]}),
+        TaskSettings("mine:task", code=compute_digest(b"code")),
+    ],
+)
+@pytest.mark.parametrize("last", [0, 5])
+def test_any_task_is_described_without_its_paths(task, last):
+    study = replace(LOANS, task=task, initial="/home/me/pilot.safetensors", rounds=Rounds(last=last))
+    methods = describe_methods(details(study))
+    assert all([methods.cohort, methods.split, methods.model, methods.privacy])
+    assert "/home" not in str(methods)
+    assert dict(methods.digests)["Study"] == study.digest
+    assert task.code in (None, dict(methods.digests)["Code"])
+
+
+def test_predictor_has_its_monotone_constraint():
+    methods = methods_with(model="trees", trees={"monotone": {"income": "increasing"}})
+    assert [predictor.constraint for predictor in methods.predictors] == ["increasing", ""]
+
+
+def test_evaluation_of_unseen_rows_is_told_from_one_of_the_validation_set():
+    studies = [replace(LOANS, rounds=rounds) for rounds in (Rounds(last=0), Rounds(last=0, rows="unseen"))]
+    texts = {dict(describe_methods(details(study)).split)["Evaluated rows"] for study in studies}
+    assert len(texts) == 2
