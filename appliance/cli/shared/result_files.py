@@ -1,15 +1,16 @@
-"""Writes the result of an analysis to a folder: CSV files, JSON and plots."""
+"""Writes a result to a folder: the CSV format, and the CSV files, JSON and plots of an analysis."""
 
 import importlib.util
 import re
 import textwrap
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import click
 import msgspec
 
 from appliance.analysis.display.tables import DisplayTable, display_table
-from appliance.analysis.result import Cell, ResultTable
+from appliance.analysis.result import Cell
 from appliance.analysis.result_view import ResultView
 from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.common.errors import OperatorError
@@ -25,9 +26,23 @@ _NEGATIVE_SIGN = re.compile(r"(?<![^ (\[])-(?=\d)")
 """A hyphen before a digit, at the start of a cell or after a space or an opening bracket."""
 
 
-def write_result(result: ResultView, folder: Path) -> None:
+def write_result(result: ResultView, folder: Path, other_files: Mapping[str, bytes] | None = None) -> None:
     """Write the valid tables, their plots and the whole result, and list the files on stderr. Raises OperatorError."""
     contents, notes = _render_files(result)
+    optional_files = []
+    for table_name in result.tables:
+        optional_files += [table_name + suffix for suffix in (".csv", PRINTED_SUFFIX, *PLOT_SUFFIXES)]
+    if other_files:
+        contents = {**other_files, **contents}
+    write_files(contents, folder, notes, optional_files)
+
+
+def write_files(contents: Mapping[str, bytes], folder: Path, notes: Sequence[str], optional: Iterable[str]) -> None:
+    """Write files by name, and list them on stderr with the notes. Raises OperatorError.
+
+    Args:
+        optional: the names of files that another result may have left in the folder.
+    """
     for name in contents:
         require_trusted_output(folder / name)
 
@@ -39,17 +54,12 @@ def write_result(result: ResultView, folder: Path) -> None:
         path = error.filename or folder
         raise OperatorError(f"can't write {path}: {error.strerror}; choose another folder") from None
 
-    stale = []
-    for table_name in result.tables:
-        for suffix in (".csv", PRINTED_SUFFIX, *PLOT_SUFFIXES):
-            name = table_name + suffix
-            if name not in contents and (folder / name).exists():
-                stale.append(name)
+    lines = [f"wrote to {folder}: {', '.join(contents)}", *notes]
+    stale = [name for name in optional if name not in contents and (folder / name).exists()]
     if stale:
-        notes.append(f"not from this result, but already in the folder: {', '.join(stale)}")
+        lines.append(f"not from this result, but already in the folder: {', '.join(stale)}")
 
-    summary = f"wrote to {folder}: {', '.join(contents)}"
-    for line in (summary, *notes):
+    for line in lines:
         wrapped = textwrap.fill(escape_unprintable(line), width=78, subsequent_indent="  ", break_on_hyphens=False)
         click.echo(wrapped, err=True)
 
@@ -57,8 +67,8 @@ def write_result(result: ResultView, folder: Path) -> None:
 def _render_files(result: ResultView) -> tuple[dict[str, bytes], list[str]]:
     """Return the content of each file by its name, and notes for the operator about the plots."""
     valid = {name: table for name, table in result.tables.items() if not table.error}
-    contents = {f"{name}.csv": render_csv(table).encode() for name, table in valid.items()}
-    contents[JSON_FILE] = msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n"
+    contents = {f"{name}.csv": render_csv(table.columns).encode() for name, table in valid.items()}
+    contents[JSON_FILE] = render_json(result)
 
     shown_tables = [display_table(name, table, result.sites) for name, table in valid.items()]
     for shown in shown_tables:
@@ -82,10 +92,14 @@ def _render_files(result: ResultView) -> tuple[dict[str, bytes], list[str]]:
     return contents, notes
 
 
-def render_csv(table: ResultTable) -> str:
+def render_json(result: msgspec.Struct) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n"
+
+
+def render_csv(columns: Mapping[str, Sequence[Cell]]) -> str:
     """Return a header and the rows, with all digits. A missing value is an empty field."""
-    header = list(table.columns)
-    rows = zip(*table.columns.values(), strict=True)
+    header = list(columns)
+    rows = zip(*columns.values(), strict=True)
     lines = []
     for row in [header, *rows]:
         line = ",".join(map(_field, row))

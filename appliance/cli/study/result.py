@@ -1,38 +1,87 @@
-"""``p2pfl-node study result``: prints the tables of an analysis, and writes them to files."""
+"""``p2pfl-node study result``: prints the result of a study, and writes it to files."""
 
+import contextlib
+from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import click
 import msgspec
 
+from appliance.cli.report.html_file import REPORT_FILE, render_report
+from appliance.cli.report.model_files import write_model_result
+from appliance.cli.report.model_result import fetch_model_result, fetch_summary
+from appliance.cli.report.snapshot import analysis_snapshot
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
+from appliance.cli.shared.summary_output import print_summary
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
 from appliance.sdk.client import NodeApi
+from appliance.sdk.views.studies import StudyDetails
 
 
-@click.command(short_help="Print the tables of an analysis, or write them to files.")
+@click.command(short_help="Print the result of a study, or write its report and tables.")
 @config_option
 @click.argument("name")
-@click.option("--out", "folder", metavar="FOLDER", type=click.Path(path_type=Path), help="Write CSV files and plots.")
-@click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies/NAME/result.")
+@click.option(
+    "--out", "folder", metavar="FOLDER", type=click.Path(path_type=Path), help="Write report.html and CSV files."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies/NAME/summary, or of its /result.")
 def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None:
-    """Print the tables of a finished analysis. The exit status is 1 if the analysis or one of its tables has failed.
+    """Print the performance of a study's best model, or the tables of a finished analysis.
 
-    --out writes each table as CSV, with all digits and as printed, and result.json, which also has the tests and the
-    covariances. With matplotlib, it adds survival curves and forest plots as PDF, SVG and PNG.
+    --out writes each table as CSV with all digits, result.json, and report.html: the study's page as one file, which
+    opens and prints without a node. An analysis also gets its tables as printed, and with matplotlib its survival
+    curves and forest plots as PDF, SVG and PNG.
+
+    The exit status is 1 if no model has been evaluated, or if the analysis or one of its tables has failed.
     """
-    try:
+    with _commands_with_config():
         api = NodeApi(load(file).state)
-        analysis = api.result(name)
+        details = api.study(name, archived=True)
+
+    if details.view.kind.has_model:
+        _model_result(api, details, folder, as_json=as_json)
+    else:
+        _analysis_result(api, details, folder, as_json=as_json)
+
+
+@contextlib.contextmanager
+def _commands_with_config() -> Iterator[None]:
+    """Add ``--config`` to the commands in an error's message."""
+    try:
+        yield
     except OperatorError as error:
         raise OperatorError(with_config(str(error))) from None
 
+
+def _model_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, as_json: bool) -> None:
+    if folder is None:
+        with _commands_with_config():
+            summary = fetch_summary(api, details.view)
+    else:  # first, because printing may end the process with a closed pipe
+        with _commands_with_config():
+            model = fetch_model_result(api, details.view.name)
+        write_model_result(model, folder, datetime.now(UTC))
+        summary = model.summary
+
+    if as_json:
+        click.echo(msgspec.json.encode(summary))
+    else:
+        notes = [*summary.notes, *details.view.shared_notes]
+        print_summary(msgspec.structs.replace(summary, notes=notes), is_complete=True)
+
+
+def _analysis_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, as_json: bool) -> None:
+    with _commands_with_config():
+        analysis = api.result(details.view.name)
+
     if folder is not None:  # first, because printing may end the process with a closed pipe
-        write_result(analysis, folder)
+        snapshot = analysis_snapshot(details, analysis, datetime.now(UTC))
+        write_result(analysis, folder, {REPORT_FILE: render_report(snapshot)})
     if as_json:
         click.echo(msgspec.json.encode(analysis))
     else:

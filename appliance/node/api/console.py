@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
@@ -10,9 +9,9 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from appliance.node.api.node_interface import BackendSlot
+from appliance.node.api.page_files import PAGE_DIR
 from appliance.sdk.views.status import Status
 
-PAGE_DIR = Path(__file__).parent / "page"
 _CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 _INDENTATION = re.compile(rb"^ +", re.MULTILINE)
 _LEADING_COMMENT = re.compile(rb"^(//[^\n]*|/\*.*?\*/)", re.MULTILINE | re.DOTALL)

@@ -295,7 +295,9 @@ def _site_results() -> Status:
     )
     problem = ProblemView("metrics-outlier", description, "Ask its operator to check its data.", "", "node3", "digits")
     notes = ["node0 has 61.5 % of the weight, so it dominates the model."]
-    return healthy(studies=[study(site_results=results, site_results_version=62, problems=[problem], notes=notes)])
+    best = EvaluationView(62, classification_metrics(62))
+    view = study(best=best, site_results=results, site_results_version=62, problems=[problem], notes=notes)
+    return healthy(studies=[view])
 
 
 def _left_out() -> Status:

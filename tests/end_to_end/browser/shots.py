@@ -17,7 +17,12 @@ from tests.end_to_end.browser.scenes import SCENES
 from tests.end_to_end.browser.study_scenes import NODES
 
 WIDTHS = (375, 1280, 1920)
-STUDY_PAGES = ("typical#/study/loans", "typical#/study/costs", "typical#/compare?study=loans&study=loans-slow")
+STUDY_PAGES = (
+    "typical#/study/loans",
+    "typical#/study/costs",
+    "typical#/compare?study=loans&study=loans-slow",
+    "validated#/study/mortality",
+)
 
 
 async def main(folder: Path, names: list[str]) -> None:

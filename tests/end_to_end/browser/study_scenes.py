@@ -13,13 +13,15 @@ from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import EvaluationView, LineageEntry, ModelView, SiteResultView
-from appliance.sdk.views.studies import ResidualsView, SiteView, StudyDetails, StudyView
+from appliance.sdk.views.studies import ParticipationView, ResidualsView, SiteView, StudyDetails, StudyView
 from tests.end_to_end.browser import scenes
 from tests.unit.node.api import results
 from tests.unit.node.api.entries import LOANS, entry
 from tests.unit.node.api.fake import FakeNode
+from tests.unit.node.api.summaries import score_histograms, scored_metrics, summary_of
 
 MARKUP = "<img src=x onerror=\"document.title='taken'\">"
+SCRIPT_END = "</script><script>document.title='taken'</script><!--"
 LONG_NAME = "readmission_within_thirty_days_of_discharge_from_intensive_care"
 SHARED = Privacy("sum", site_metrics="shared")
 COSTS = Study("costs", task=TaskSettings("tabular", "claims", options={"label": "cost"}), rounds=Rounds(watch="RMSE"))
@@ -152,7 +154,7 @@ def typical() -> StudiesNode:
     node.put(replace(loans, name="queued"), [], **queue, command="p2pfl-node study pause loans")
     node.put(replace(loans, name="silent"), history(5, lambda _: None))
     evaluation = replace(loans, name="audit", rounds=Rounds(last=0, watch="auroc"))
-    node.put(evaluation, [entry(0, metrics=binary(30))], only_judges=True, best=None, text="finished: it is evaluated")
+    node.put(evaluation, [entry(0, metrics=binary(30))], only_judges=True, text="finished: it is evaluated")
     private = replace(loans, name="private", privacy=Privacy("sum", epsilon=3.0))
     node.put(private, history(4, scenes.classification_metrics), epsilon=1.234, epsilon_note=AS_REPORTED)
     return node
@@ -198,6 +200,74 @@ def large() -> StudiesNode:
     return node
 
 
+def validated() -> StudiesNode:
+    """Studies with external sites: a usual one, one with 1 % events at 40 sites, and one with hostile text."""
+    node = StudiesNode()
+    options = {
+        "label": "died",
+        "classes": ["no", "yes"],
+        "numbers": ["age", "creatinine", "bmi"],
+        "categories": {"admission": ["planned", "urgent", "emergency"], "diagnosis": 64},
+        "expect": {"age": {"unit": "years", "from": 18, "to": 110}, "creatinine": {"unit": "mg/dL"}},
+        "where": {"age": {"from": 18}},
+        "split": {"group": "patient"},
+    }
+    _put_validated(node, "mortality", options, {"east": 1200, "north": 2100, "south": 640}, {"uni": 800}, center=-1.8)
+
+    hospitals = {f"university-hospital-{number}": 3000 + 97 * number for number in range(40)}
+    internal, external = dict(list(hospitals.items())[:34]), dict(list(hospitals.items())[34:])
+    wide = {"label": "died", "classes": ["no", "yes"], "numbers": [f"laboratory_value_{index}" for index in range(200)]}
+    _put_validated(node, "rare", wide, internal, external, center=-5.3)
+
+    hostile = {
+        "label": "=1+1",
+        "classes": [MARKUP, SCRIPT_END],
+        "numbers": ["@SUM(A1)", "x" * 200],
+        "categories": {"<!--<script>": [SCRIPT_END, "a\u2028b"]},
+    }
+    _put_validated(node, "hostile", hostile, {"east": 500}, {"uni": 400}, center=-1.0, description=SCRIPT_END)
+    return node
+
+
+def _put_validated(node, name, options, internal, external, center, description="Death within 30 days") -> None:
+    """Add a finished study. ``internal`` and ``external`` have the rows by site; the latter have more events."""
+    histograms = {site: score_histograms(rows, center) for site, rows in internal.items()}
+    histograms |= {site: score_histograms(rows, center, miscalibration=0.6) for site, rows in external.items()}
+    groups = {
+        "internal": scored_metrics(sum(histograms[site] for site in internal)),
+        "external": scored_metrics(sum(histograms[site] for site in external)),
+    }
+    pooled = scored_metrics(sum(histograms.values()))
+    total = sum(internal.values())
+    reports = {
+        site: SiteResultView(4 * internal.get(site, 0), internal.get(site, 0) / total, scored_metrics(each), 1.4, False)
+        for site, each in histograms.items()
+    }
+
+    study = Study(
+        name,
+        description=description,
+        initial="/home/analyst/pilot.safetensors",
+        task=TaskSettings("tabular", "admissions", options=options),
+        rounds=Rounds(last=20, watch="auroc", validation_only=tuple(external)),
+        privacy=replace(SHARED, site_calibration="shared"),
+    )
+    shared_notes = ["The data of east changed after round 3."]
+    node.put(
+        study,
+        history(20, lambda number: replace(pooled, auroc=pooled.auroc - 0.2 * (1 - number / 20) ** 4)),
+        {"residuals": ResidualsView(21, [ResidualBin(64, 98765.0, 1.0, 1.0)]), "initial_model": compute_digest(b"")},
+        sites=dict.fromkeys(histograms, SiteView("finished")),
+        validation_only=list(external),
+        site_results=reports,
+        site_results_version=21,
+        participation={site: ParticipationView(20, 20, trains=site in internal) for site in histograms},
+        notes=[*shared_notes, "This site's data changed; see /srv/admissions.csv."],
+        shared_notes=shared_notes,
+    )
+    node.summaries[name] = summary_of(node.details[-1].view, groups, event=options["classes"][1])
+
+
 def analyses() -> StudiesNode:
     """Two finished trainings, and after them analyses in each state."""
     node = StudiesNode()
@@ -214,5 +284,6 @@ NODES: dict[str, Callable[[], StudiesNode]] = {
     "typical": typical,
     "extreme": extreme,
     "large": large,
+    "validated": validated,
     "analyses": analyses,
 }

@@ -31,12 +31,12 @@ async def test_page_shows_progress_and_then_the_result_without_training_sections
     async with open_node(browser, node, "/study/breast") as view:
         assert "running Analysis statistics on patients" in await view.text()
         assert "3 sums so far Running: sum 4. Sites: node0, node1 and node2." in await view.text()
-        assert await _sections(view) == ["summary", "approvals", "settings"]
+        assert await _sections(view) == ["summary", "approvals", "settings", "digests"]
         add_analysis(node, tables=TYPICAL)
         node.publish()
         await view.settle()
         tables = ["table-summary", "table-survival", "table-cox"]
-        assert await _sections(view) == ["summary", *tables, "approvals", "settings"]
+        assert await _sections(view) == ["summary", *tables, "approvals", "settings", "digests"]
         assert "grade 1.513 1.319 to 1.735 <0.001" in await view.text()
         assert view.errors == []
 
@@ -67,7 +67,7 @@ async def test_estimates_by_site_show_withheld_sites_the_overall_estimate_and_ov
     async with open_node(browser, node, "/study/breast") as view:
         rows = view.page.locator("#table-poisson-sites .terms li")
         assert await rows.count() == 7
-        assert await rows.locator("circle").count() == 4
+        assert await rows.locator(".point").count() == 4
         assert (await rows.last.inner_text()).split() == ["overall", "(n", "=", "600)"]
         assert "robust = true" in await view.page.locator("#table-poisson").inner_text()
         assert view.errors == []
@@ -84,7 +84,7 @@ async def test_extreme_tables_are_text_and_fit_the_page(view):
 async def test_analysis_that_failed_as_a_whole_shows_only_the_cause(view):
     await view.open("/study/failed")
     assert "fewer than 10 rows" in await view.text()
-    assert await _sections(view) == ["summary", "approvals", "settings"]
+    assert await _sections(view) == ["summary", "approvals", "settings", "digests"]
 
 
 async def test_front_page_shows_the_latest_analysis_and_comparison_offers_only_trainings(view):

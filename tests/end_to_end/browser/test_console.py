@@ -26,7 +26,7 @@ SLACK_S = 0.25
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-MAX_PAGE_BYTES = 100_000
+MAX_PAGE_BYTES = 120_000
 
 EXPECTED_TEXTS = {
     "site-results": ["The metrics of node3 stand apart", "61.5 % of the weight"],
@@ -121,7 +121,7 @@ EXPECTED_TEXTS = {
         " s ago version 63 of digits",
         "digits training Round 64, no round limit Refused by node4. Accuracy 95.9 %",
         "mortgages waiting 0 rounds Queued. Not approved by node1 and node3. readmission-within-30-days waiting",
-        "sepsis paused 41 rounds Paused: an operator at node1 paused it. AUROC 9",
+        "sepsis paused 41 rounds Paused: an operator at node1 paused it. AUROC 0.9",
         "trial-6 finished 20 rounds Finished: it has trained 20 rounds",
         "2 more finished",
         "node4 is inactive: it has refused the study",
@@ -204,7 +204,7 @@ async def test_text_with_unicode_line_separators_does_not_stop_the_page(browser:
         assert "north south east" in await view.text()
 
 
-async def test_page_load_transfers_at_most_100_kilobytes(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_page_load_transfers_at_most_120_kilobytes(browser: Browser, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("appliance.node.api.console.KEEPALIVE_INTERVAL_S", 60)  # a slow machine would count keepalives
     async with open_console(browser, healthy(), models=1000) as view:
         network = await view.page.context.new_cdp_session(view.page)

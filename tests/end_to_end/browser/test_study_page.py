@@ -35,6 +35,14 @@ async def extreme(browser: Browser) -> AsyncIterator[ConsolePage]:
         assert view.errors == []
 
 
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
+async def validated(browser: Browser) -> AsyncIterator[ConsolePage]:
+    async with open_node(browser, study_scenes.validated()) as view:
+        view.page.set_default_timeout(30_000)
+        yield view
+        assert view.errors == []
+
+
 async def _rows(view: ConsolePage, label: str) -> list[list[str]]:
     rows = view.page.get_by_role("group", name=label).locator("tbody tr")
     return await rows.evaluate_all("rows => rows.map(row => [...row.cells].map(cell => cell.textContent))")
@@ -46,12 +54,64 @@ async def test_study_page_shows_progress_results_and_settings(typical: ConsolePa
     for part in ("Round 21 of 30 about 5 min left", "Best model: version 22, round 20", 'watch = "auroc"'):
         assert part in text
     assert await _rows(typical, "Metrics of each class") == [
-        ["no", "800", "93.8 %", "95.0 %", "94.4 %", "93.0 %"],
-        ["yes", "200", "78.9 %", "75.0 %", "76.9 %", "93.0 %"],
+        ["no", "800", "93.8 %", "95.0 %", "0.944", "0.930"],
+        ["yes", "200", "78.9 %", "75.0 %", "0.769", "0.930"],
     ]
     assert await _rows(typical, "Confusion matrix") == [["no", "760", "40"], ["yes", "50", "150"]]
-    assert [row[1] for row in await _rows(typical, "Metrics of each site")] == ["94.7 %", "93.8 %", "94.5 %"]
+    assert [row[1] for row in await _rows(typical, "Metrics of each site")] == ["0.947", "0.938", "0.945"]
     assert "Training 20.2 s 72 % Transfer and aggregation 5 s 18 % Waiting 3 s 11 %" in text
+
+
+async def test_headline_keeps_external_sites_apart_and_pooled_cards_name_them(validated: ConsolePage) -> None:
+    await validated.open("/study/mortality")
+    internal, external, pooled = (group.estimates["auroc"] for group in validated.node.summaries["mortality"].groups)
+    headlines = await validated.page.locator("#result .group").all_inner_texts()
+    assert [internal.interval_text in text for text in headlines] == [True, False]
+    assert [external.interval_text in text for text in headlines] == [False, True]
+    assert pooled.interval_text not in await validated.page.inner_text("#summary")
+    assert pooled.interval_text in await validated.page.inner_text("#performance")
+    for card in ("#roc", "#by-class", "#curves"):
+        await expect(validated.page.locator(f"{card} > .title")).to_contain_text("external")
+
+
+@pytest.mark.parametrize(("address", "part"), [("", "#studies"), ("/compare?study=mortality&study=rare", "#group-0")])
+async def test_other_pages_say_that_a_value_includes_external_sites(
+    validated: ConsolePage, address: str, part: str
+) -> None:
+    await validated.open(address)
+    await expect(validated.page.locator(part)).to_contain_text("includes external sites")
+
+
+async def test_calibration_plot_places_the_summary_points_on_equal_axes(validated: ConsolePage) -> None:
+    await validated.open("/study/mortality")
+    plot = "#calibration .groups > :nth-child(2)"
+    ticks = await validated.ticks(plot, "x")
+    assert ticks == await validated.ticks(plot, "y")
+
+    point = validated.node.summaries["mortality"].groups[1].calibration[-1]
+    circle = validated.page.locator(f"{plot} circle").last
+    x, y = [float((await circle.get_attribute(name)).removesuffix("%")) for name in ("cx", "cy")]
+    scale = 100 * 100 / ticks[-1]
+    assert (x, 100 - y) == pytest.approx((scale * point.predicted, scale * point.observed), abs=0.01)
+
+
+async def test_calibration_plot_spreads_the_points_of_rare_events(validated: ConsolePage) -> None:
+    await validated.open("/study/rare")
+    plot = "#calibration .groups > :first-child"
+    assert max(await validated.ticks(plot, "x")) <= 10
+    median = await validated.page.locator(f"{plot} circle").nth(5).get_attribute("cx")
+    assert float(median.removesuffix("%")) > 20
+
+
+async def test_forest_plots_follow_the_sites_of_each_role_with_their_group(validated: ConsolePage) -> None:
+    await validated.open("/study/mortality")
+    names = await validated.page.locator("#forest li > :first-child").all_inner_texts()
+    assert names == 2 * ["east", "north", "south", "Internal sites", "uni", "External sites"]
+
+    estimate = validated.node.summaries["mortality"].by_site[0].estimates["auroc"]
+    await expect(validated.page.locator("#forest li").first).to_contain_text(estimate.interval_text)
+    assert (await _rows(validated, "Metrics of each site"))[0][1] == f"{estimate.text} {estimate.interval_text}"
+    await validated.check_accessibility(NARROW_AND_WIDE)
 
 
 async def test_roc_curve_places_its_points_at_squared_false_positive_rates(typical: ConsolePage) -> None:
@@ -79,7 +139,7 @@ async def test_curves_count_the_study_rounds_and_reveal_a_rollback_and_its_cause
     assert await curve.locator(".rollback").get_attribute("x1") == "60.00%"
     box = await curve.bounding_box()
     await curve.hover(position={"x": 0.59 * box["width"], "y": 50})
-    await expect(reading).to_contain_text("Version 13 · AUROC: 50.00 % · round 12")
+    await expect(reading).to_contain_text("Version 13 · AUROC: 0.5000 · round 12")
     loss = ".multiples > :first-child"
     await expect(typical.page.locator(f"{loss} .chart-title")).to_contain_text("1e15")
     assert max(await typical.ticks(loss, "y")) < 10, "one diverged value must not flatten the curve"
@@ -97,7 +157,7 @@ async def test_curves_count_the_study_rounds_and_reveal_a_rollback_and_its_cause
         ("queued", ["Queued behind loans", "p2pfl-node study pause loans", "No model has been"], ".chart"),
         ("silent", ["reported no metrics", "Time per round"], "#curve, #result"),
         ("audit", ["Evaluation only", "Evaluated model", "Calibration error", "ROC curve"], "#curve, #timing"),
-        ("private", ["with DP noise", "Epsilon spent 1.24 of 3", "as reported by", "only accuracy and loss"], "#roc"),
+        ("private", ["with DP noise", "Epsilon spent 1.24 of 3", "as reported by", "no histograms"], "#roc"),
         ("%3Cb%3E%", ["There is no study %3Cb%3E%"], ".chart"),
     ],
 )

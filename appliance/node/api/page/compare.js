@@ -15,7 +15,8 @@ import {
 } from "./metrics.js";
 import { setQuery } from "./routes.js";
 import { extent, roundScale } from "./scales.js";
-import { curvesOf, detailsOf, store } from "./store.js";
+import { curvesOf, detailsOf, store, summaryOf } from "./store.js";
+import { isMixed } from "./summary.js";
 import { table } from "./tables.js";
 import { card, linkTo, metricChoice, note, pending, roundsText } from "./widgets.js";
 
@@ -134,6 +135,7 @@ function modelText(study, result) {
 function resultRow({ study, color, result }, metrics) {
   const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name)];
   if (study.epsilon !== null) name.push(h("small", {}, " with DP noise"));
+  if (isMixed(summaryOf(study).value)) name.push(h("small", {}, " includes external sites"));
 
   const values = metrics.map((metric) => formatMetricOf(result, metric));
   const validationRows = result ? count(result.metrics.samples) : "–";
@@ -185,6 +187,14 @@ function validationCaveat(entries) {
   return null;
 }
 
+function externalSitesCaveat(entries) {
+  const mixed = entries.filter(({ study }) => isMixed(summaryOf(study).value));
+  if (mixed.length === 0) return null;
+
+  const names = listed(mixed.map(({ study }) => study.name));
+  return note(`The values of ${names} pool internal and external sites. A study's page shows them apart.`);
+}
+
 function missingCurvesNote(entries, metric) {
   const missing = entries.filter((entry) => !entry.metrics.includes(metric));
   if (missing.length === 0) return null;
@@ -213,6 +223,7 @@ function groupCard(entries, index, wantedMetric) {
     plottedEntries.length > 0 && overlay(key, plottedEntries, metric),
     missingCurvesNote(entries, metric),
     resultTable(entries, metric ?? watchedMetric(entries[0].study)),
+    externalSitesCaveat(entries),
     validationCaveat(entries),
   );
 }

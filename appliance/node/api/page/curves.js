@@ -3,8 +3,16 @@
 import { band, chart, dot, isOffScale, legend, legendEntry, line, pointing, rule, slider } from "./charts.js";
 import { h, memo } from "./elements.js";
 import { count, number, plural } from "./format.js";
-import { availableMetrics, formatMetricOf, isProportion, metricLabel, metricValue, watchedMetric } from "./metrics.js";
-import { clamp, extent, percentScale, robustScale, roundScale } from "./scales.js";
+import {
+  availableMetrics,
+  formatMetricOf,
+  isPercentage,
+  isProportion,
+  metricLabel,
+  metricValue,
+  watchedMetric,
+} from "./metrics.js";
+import { clamp, extent, linearScale, percentScale, robustScale, roundScale } from "./scales.js";
 import { store } from "./store.js";
 import { table } from "./tables.js";
 import { command, note, relativeTime } from "./widgets.js";
@@ -34,7 +42,8 @@ export function series(points, metric) {
 /** Return the scale for one metric of several series. It includes the `required` values and each series' start. */
 export function metricScale(metric, allSeries, { required, parts }) {
   const values = allSeries.flat().map(([, value]) => value);
-  if (isProportion(metric)) return percentScale(extent(values), { parts });
+  if (isPercentage(metric)) return percentScale(extent(values), { parts });
+  if (isProportion(metric)) return linearScale(extent(values), { parts, min: 0, max: 1 });
 
   const firstPairs = allSeries.map((pairs) => pairs[0]);
   const firstValues = firstPairs.map(([, value]) => value);
@@ -54,9 +63,10 @@ export function findVersion(points, version) {
   return points[version - points[0].version];
 }
 
-/** Return the point under the cursor, or else the latest evaluated point, or else the latest point. */
+/** Return the point under the cursor, or else that of a report's model, or else the latest, preferably evaluated. */
 export function selectedPoint(points) {
-  return findVersion(points, store.cursor) ?? points.findLast((point) => point.metrics) ?? points.at(-1);
+  const version = store.cursor ?? store.report?.summary.version;
+  return findVersion(points, version) ?? points.findLast((point) => point.metrics) ?? points.at(-1);
 }
 
 function nearestRound(points, round) {
@@ -110,6 +120,8 @@ function participationText(point) {
 function describe(study, point, metric) {
   const facts = [evaluationText(point, metric), originText(point)];
   if (point.version === study.best?.version) facts.push("best model");
+  if (store.report) return facts.join(" · ");
+
   if (point.because) facts.push(point.because);
   facts.push(`leader: ${point.leader}`);
   if (point.updates > 0) facts.push(participationText(point));
@@ -233,7 +245,8 @@ export function mainCurve(study, points, metric) {
     ...slider(range, setCursor),
   };
 
-  const reading = [h("b", {}, version), ` · ${description} · `, relativeTime(point.committed_at)];
+  const reading = [h("b", {}, version), ` · ${description}`];
+  if (!store.report) reading.push(" · ", relativeTime(point.committed_at));
   return h(
     "div",
     { key: "curve" },

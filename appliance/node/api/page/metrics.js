@@ -15,6 +15,8 @@ const LABELS = new Map([
 ]);
 /** `rounds.watch` can't select these built-in metrics, so in that setting their names mean custom metrics. */
 const NEVER_WATCHED = ["sensitivity", "specificity", "calibration_error"];
+/** The proportions that are shown as percentages. The others are fractions, as in a study's summary. */
+const PERCENTAGES = ["accuracy", "sensitivity", "specificity"];
 const CUSTOM_SUFFIX = " (custom)";
 const MIN_DECIMALS = 1;
 const MAX_DECIMALS = 6;
@@ -30,6 +32,10 @@ export function metricLabel(metric) {
 
 export function isProportion(metric) {
   return LABELS.has(metric) && metric !== "loss";
+}
+
+export function isPercentage(metric) {
+  return PERCENTAGES.includes(metric);
 }
 
 export function watchedMetric({ watch }) {
@@ -49,11 +55,12 @@ export function formatMetric(metric, value, { extraDigits = 0, margins = {} } = 
 
   if (Object.hasOwn(margins, metric)) {
     const margin = margins[metric];
-    if (isProportion(metric)) return formatWithMargin(100 * value, 100 * margin) + " %";
+    if (isPercentage(metric)) return formatWithMargin(100 * value, 100 * margin) + " %";
     return formatWithMargin(value, margin);
   }
 
-  if (isProportion(metric)) return percent(value, { decimals: 1 + extraDigits });
+  if (isPercentage(metric)) return percent(value, { decimals: 1 + extraDigits });
+  if (isProportion(metric)) return value.toFixed(3 + extraDigits);
   return number(value, { digits: 4 + extraDigits, keepsZeros: true });
 }
 

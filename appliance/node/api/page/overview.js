@@ -7,8 +7,9 @@ import { h } from "./elements.js";
 import { capitalize } from "./format.js";
 import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
 import { studyLink } from "./routes.js";
-import { curvesOf, detailsOf, store } from "./store.js";
-import { resultFigures } from "./study.js";
+import { curvesOf, detailsOf, store, summaryOf } from "./store.js";
+import { curveScope, resultFigures } from "./study.js";
+import { isMixed } from "./summary.js";
 import {
   card,
   linkTo,
@@ -58,7 +59,8 @@ function curvePreview(study, curves) {
 
   const loadingError = curves.error ? pending(curves) : null;
   const [metric] = plottedMetrics(study, points);
-  if (metric) return [loadingError, mainCurve(study, points, metric)];
+  const scope = study.validation_only.length > 0 && note(`${curveScope(study)}.`);
+  if (metric) return [loadingError, mainCurve(study, points, metric), scope];
   return [loadingError, h("p", { class: "placeholder" }, noCurveReason(study))];
 }
 
@@ -111,6 +113,10 @@ function resultColumn(study) {
     const value = h("b", {}, formatMetricOf(result, result.metric));
     content.push(h("p", {}, `${metricLabel(result.metric)} `, value));
     if (result.version !== null) content.push(note(`best: version ${result.version}`));
+
+    // Only these studies can have external sites, and the list may have hundreds of others.
+    const mayBeMixed = study.only_judges || study.validation_only.length > 0;
+    if (mayBeMixed && isMixed(summaryOf(study).value)) content.push(h("small", {}, "includes external sites"));
   }
   return h("div", { class: "best" }, content);
 }

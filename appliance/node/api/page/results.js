@@ -1,26 +1,19 @@
-// The evaluation of a study's model: by site, by class, by feature, and as a ROC curve or residuals.
+// The evaluation of a study's model on all sites' rows: by class, by feature, and as a ROC curve or residuals.
 // A function for a card returns null if the card does not apply to the study.
 
 import { chart, dot, legend, legendEntry, shape } from "./charts.js";
 import { h } from "./elements.js";
 import { count, number, percent, plural } from "./format.js";
-import {
-  availableMetrics,
-  formatMetric,
-  formatMetricOf,
-  hasMetric,
-  isProportion,
-  metricLabel,
-  metricValue,
-  watchedMetric,
-} from "./metrics.js";
+import { formatMetric, hasMetric } from "./metrics.js";
 import { extent, linearScale, percentScale } from "./scales.js";
 import { importanceOf, store } from "./store.js";
+import { pooledSites } from "./summary.js";
 import { table } from "./tables.js";
-import { bar, card, note, siteName } from "./widgets.js";
+import { bar, card, disclosure, note } from "./widgets.js";
 
-const MAX_SITE_METRICS = 4;
 const MAX_REPORTED_CLASSES = 100;
+/** The metrics whose formats the precision, the recall, the F1 and the AUROC of a class have. */
+const CLASS_METRICS = ["sensitivity", "sensitivity", "f1", "auroc"];
 const ROC_SCALE = 1000;
 const CHANCE_DIAGONAL = [
   [0, 0],
@@ -34,89 +27,6 @@ function modelName(study, version) {
   if (version === null) return "Latest evaluated model";
   if (version === study.best?.version) return `Version ${version} (the best)`;
   return `Version ${version}`;
-}
-
-// --- by site ---
-
-function noSiteResultsReason({ privacy }) {
-  if (privacy.site_metrics === "shared") return "No site has reported its results yet.";
-
-  const sentence = [
-    "This study shares only pooled metrics. To see each site's, start a study with ",
-    h("code", {}, 'exchange = "sum"'),
-    " and ",
-    h("code", {}, 'site_metrics = "shared"'),
-    " under ",
-    h("code", {}, "[privacy]"),
-  ];
-  if (store.status.protocol < 2) sentence.push(", after ", h("code", {}, "p2pfl-node member finalize"));
-  return [...sentence, "."];
-}
-
-/** Return the warnings about a site as one text, which is "" if there are none. */
-function siteWarning(study, site, result) {
-  const hasProblem = (kind) => study.problems.some((problem) => problem.kind === kind && problem.node === site);
-  const warnings = [];
-  if (result.limited || hasProblem("update-limited")) warnings.push("update scaled down");
-  if (hasProblem("metrics-outlier")) warnings.push("metrics stand apart");
-  return warnings.join(", ");
-}
-
-function metricCells(result, metrics) {
-  return metrics.map((metric, column) => {
-    const value = metricValue(result.metrics, metric);
-    const text = formatMetricOf(result, metric);
-    const hasBar = column === 0 && value !== null && isProportion(metric);
-    return hasBar ? [bar(value), text] : text;
-  });
-}
-
-/** Return the cells for a site's training rows, weight and update norm. */
-function trainingCells(study, site, result) {
-  const onlyEvaluates = study.only_judges || study.validation_only.includes(site);
-  if (onlyEvaluates) return ["–", "–", "–"];
-
-  const norm = result.norm ? number(result.norm, { digits: 2 }) : "–";
-  return [count(result.samples), percent(result.share), norm];
-}
-
-function siteRow(study, site, metrics) {
-  const result = study.site_results[site];
-  const warning = siteWarning(study, site, result);
-  const name = [siteName(site)];
-  if (warning) name.push(h("small", { class: "warning" }, warning));
-
-  const values = metrics.map((metric) => metricValue(result.metrics, metric));
-  const validationRows = result.metrics ? count(result.metrics.samples) : "–";
-  return {
-    key: site,
-    class: warning ? "apart" : "",
-    values: [site, ...values, result.metrics?.samples, result.samples, result.share, result.norm],
-    cells: [name, ...metricCells(result, metrics), validationRows, ...trainingCells(study, site, result)],
-  };
-}
-
-export function siteCard(study, details) {
-  const header = { id: "by-site", title: "Results by site" };
-  const results = Object.values(study.site_results);
-  if (results.length === 0) {
-    if (!details) return null;
-    const reason = noSiteResultsReason(details.study);
-    return card(header, note(reason));
-  }
-
-  const metrics = availableMetrics(results, watchedMetric(study)).slice(0, MAX_SITE_METRICS);
-  const headings = ["Site", ...metrics.map(metricLabel), "Validation rows", "Training rows", "Weight", "Update norm"];
-  const rows = Object.keys(study.site_results).map((site) => siteRow(study, site, metrics));
-
-  const isComplete = (result) => metrics.every((metric) => hasMetric(result.metrics, metric));
-  const hasGaps = !results.every(isComplete);
-  const subtitle = `${modelName(study, study.site_results_version)}, on each site's validation set`;
-  return card(
-    { ...header, subtitle },
-    table("Metrics of each site", headings, rows),
-    hasGaps && note("A site reports no value if it has too few validation rows, in total or of one class."),
-  );
 }
 
 // --- by class ---
@@ -165,7 +75,7 @@ function classRow({ name, samples, predicted, correct, auroc }, index) {
   const f1 = ratioOrNull(2 * correct, samples + predicted);
 
   const scores = [precision, recall, f1, auroc];
-  const scoreCells = scores.map((score) => (score === null ? "–" : percent(score)));
+  const scoreCells = scores.map((score, column) => formatMetric(CLASS_METRICS[column], score));
   return { key: index, values: [name, samples, ...scores], cells: [name, count(samples), ...scoreCells] };
 }
 
@@ -189,7 +99,7 @@ function confusionMatrix(classes) {
   return [h("h3", {}, "Confusion matrix"), table("Confusion matrix", headings, rows)];
 }
 
-export function classCard(study, result, details) {
+export function classCard(study, result, details, summary) {
   if (!result || !details) return null;
 
   const header = { id: "by-class", title: "Results by class" };
@@ -202,7 +112,7 @@ export function classCard(study, result, details) {
 
   const classes = classResults(metrics.by_class, details.classes);
   const headings = ["Class", "Rows", "Precision", "Recall", "F1", "AUROC"];
-  const subtitle = `${modelName(study, result.version)}, all sites`;
+  const subtitle = `${modelName(study, result.version)}, ${pooledSites(summary)}`;
   return card(
     { ...header, subtitle },
     table("Metrics of each class", headings, classes.map(classRow)),
@@ -224,7 +134,7 @@ function rocPoints(roc) {
   return points;
 }
 
-export function rocCard(study, result) {
+export function rocCard(study, result, summary) {
   if (!result?.metrics.roc) return null;
 
   const { roc, auroc = null, sensitivity, specificity } = result.metrics;
@@ -254,7 +164,7 @@ export function rocCard(study, result) {
     hasThreshold && legendEntry("selected", `sensitivity ${percent(sensitivity)}, specificity ${percent(specificity)}`),
   );
 
-  let subtitle = `${modelName(study, result.version)}, all sites`;
+  let subtitle = `${modelName(study, result.version)}, ${pooledSites(summary)}`;
   if (!hasThreshold) subtitle += ", macro average of the classes";
   return card({ id: "roc", title: "ROC curve", subtitle }, plot, plotLegend);
 }
@@ -300,7 +210,7 @@ function residualTable(bins) {
   const rows = bins.map((bin) => ({
     cells: [number(bin.predicted), count(bin.rows), number(bin.mean), number(bin.std)],
   }));
-  return h("details", {}, h("summary", {}, "Table of residuals"), table("Residuals by prediction", headings, rows));
+  return disclosure("Table of residuals", table("Residuals by prediction", headings, rows));
 }
 
 export function residualCard(study, result, details) {
@@ -337,7 +247,8 @@ function importanceRow([name, share], largestShare) {
 export function importanceCard(study, details) {
   const task = details?.study.task;
   const trainsTrees = task?.name === "tabular" && task.options?.model === "trees";
-  if (!trainsTrees || !study.model) return null;
+  const hasImportance = store.report ? store.report.importance : trainsTrees && study.model;
+  if (!hasImportance) return null;
 
   const header = { id: "importance", title: "Feature importance" };
   const { value: importance, error } = importanceOf(study);

@@ -8,6 +8,9 @@ const MIN_RELATIVE_SPAN = 1e-4;
 const ALMOST_ZERO = 1e-300;
 const ROUNDING_TOLERANCE = 1e-9;
 const MAX_PARTS_WITH_LONG_LABELS = 5;
+const ROUND_PROBABILITIES = [0.5, 0.2, 0.1, 0.05, 0.02, 0.01, 0.005, 0.002, 0.001, 0.0005, 0.0002, 0.0001];
+/** As a fraction of the axis. */
+const MIN_TICK_DISTANCE = 0.2;
 
 export function clamp(value, low, high) {
   return Math.min(Math.max(value, low), high);
@@ -99,9 +102,25 @@ function logScale({ low, high }, { parts }) {
   };
 }
 
+function formatPercentTick(value) {
+  return formatTick(100 * value) + " %";
+}
+
 export function percentScale(range, { parts }) {
-  const format = (value) => formatTick(100 * value) + " %";
-  return linearScale(range, { parts, format, min: 0, max: 1 });
+  return linearScale(range, { parts, format: formatPercentTick, min: 0, max: 1 });
+}
+
+/** Return a scale of probabilities from 0 to at least `high`, which spreads small values. */
+export function squareRootScale(high) {
+  const end = percentScale({ low: 0, high }, { parts: 5 }).ticks.at(-1).value;
+  const at = (value) => Math.sqrt(value / end);
+
+  const values = [end];
+  for (const value of ROUND_PROBABILITIES) {
+    const hasRoom = at(values[0]) - at(value) >= MIN_TICK_DISTANCE && at(value) >= MIN_TICK_DISTANCE;
+    if (hasRoom) values.unshift(value);
+  }
+  return { isSquareRoot: true, at, ticks: [0, ...values].map((value) => ({ value, label: formatPercentTick(value) })) };
 }
 
 /** Return the magnitude above which a value is an outlier. */

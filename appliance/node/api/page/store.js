@@ -18,6 +18,8 @@ export const store = {
   cursor: null,
   /** Whether the latest rendering lacked data that has been requested. */
   isLoading: false,
+  /** In a report: the snapshot that replaces the node's responses. Null in the console. */
+  report: null,
   render: () => {},
 };
 
@@ -38,7 +40,8 @@ async function errorMessage(response) {
 
 // --- a study's curves, details and result, requested when a page shows them ---
 
-const caches = { curves: new Map(), details: new Map(), importance: new Map(), tables: new Map() };
+const RESOURCES = ["curves", "details", "importance", "methods", "summary", "tables"];
+const caches = Object.fromEntries(RESOURCES.map((resource) => [resource, new Map()]));
 
 async function getJson(path, parameters) {
   const query = new URLSearchParams(parameters);
@@ -52,7 +55,10 @@ async function getJson(path, parameters) {
  * Return a study's cache entry: its `value`, which is null until loaded, and the last request's `error` or "".
  * If the study or `dependencies` changed, `load` runs in the background, and receives the previous value.
  */
-function cached(cache, study, { dependencies = null, load }) {
+function cached(resource, study, { dependencies = null, load }) {
+  if (store.report) return { value: store.report[resource] ?? null, error: "" };
+
+  const cache = caches[resource];
   if (!cache.has(study.name)) cache.set(study.name, { value: null, error: "", key: null, isPending: false });
   const entry = cache.get(study.name);
 
@@ -118,7 +124,7 @@ function lineageKey({ model, metrics, best }) {
 
 /** Return the cache entry of a study's curves. Its value has one point for each version, in order. */
 export function curvesOf(study) {
-  return cached(caches.curves, study, {
+  return cached("curves", study, {
     dependencies: lineageKey(study),
     load: (knownPoints) => loadCurves(study.name, knownPoints),
   });
@@ -127,14 +133,29 @@ export function curvesOf(study) {
 export function detailsOf(study) {
   // Of a study's details, only the residuals of a regression change with its lineage.
   const isRegression = study.metrics?.own?.RMSE !== undefined;
-  return cached(caches.details, study, {
+  return cached("details", study, {
     dependencies: isRegression ? lineageKey(study) : null,
     load: () => loadDetails(study.name),
   });
 }
 
+export function methodsOf(study) {
+  return cached("methods", study, {
+    dependencies: [study.epsilon, study.guarantee],
+    load: () => getJson("v1/methods", { study: study.name }),
+  });
+}
+
+/** Return the cache entry of the summary of a model's result. An analysis has none. */
+export function summaryOf(study) {
+  return cached("summary", study, {
+    dependencies: [lineageKey(study), study.approvals],
+    load: () => getJson(`v1/studies/${encodeURIComponent(study.name)}/summary`, {}),
+  });
+}
+
 export function importanceOf(study) {
-  return cached(caches.importance, study, {
+  return cached("importance", study, {
     dependencies: study.best?.version ?? study.model?.version,
     load: () => getJson("v1/importance", { study: study.name }),
   });
@@ -142,7 +163,14 @@ export function importanceOf(study) {
 
 /** Return the cache entry of an analysis's result. Its value has the tables as text, with the points of the charts. */
 export function tablesOf(study) {
-  return cached(caches.tables, study, { load: () => getJson("v1/tables", { study: study.name }) });
+  return cached("tables", study, { load: () => getJson("v1/tables", { study: study.name }) });
+}
+
+/** Show a report's snapshot (appliance/cli/report/snapshot.py) instead of a node's state. */
+export function loadReport(snapshot) {
+  if (snapshot.curves) withRounds(snapshot.curves);
+  store.report = snapshot;
+  store.status = { studies: [snapshot.study], problems: [] };
 }
 
 // --- the event stream ---

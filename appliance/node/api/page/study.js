@@ -1,13 +1,17 @@
 // The page of one study.
 
 import { analysisCards, analysisSites } from "./analysis.js";
+import { calibrationCard } from "./calibration.js";
 import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valueTable } from "./curves.js";
 import { h } from "./elements.js";
-import { capitalize, count, number, percent, plural } from "./format.js";
+import { capitalize, count, number, plural } from "./format.js";
+import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard } from "./methods.js";
 import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
-import { classCard, importanceCard, residualCard, rocCard, siteCard } from "./results.js";
+import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
 import { compareLink } from "./routes.js";
-import { curvesOf, detailsOf, store } from "./store.js";
+import { forestCard, siteCard } from "./sites.js";
+import { curvesOf, detailsOf, methodsOf, store, summaryOf } from "./store.js";
+import { hasIntervals, headline, isMixed, participationCard, participationFacts, performanceCard } from "./summary.js";
 import { table } from "./tables.js";
 import { timingCard } from "./timing.js";
 import {
@@ -20,6 +24,7 @@ import {
   problemList,
   progress,
   relativeTime,
+  roundsText,
   siteName,
   stateBadge,
   textList,
@@ -63,59 +68,80 @@ function spentEpsilonFigure(study, details) {
   return figure("Epsilon spent", formatEpsilon(study.epsilon), remarks.join(", "));
 }
 
-function metricFigure(result, metric) {
-  const hasBaseline = metric === "accuracy" && result.metrics.usual !== undefined;
-  const baseline = hasBaseline ? `majority class: ${percent(result.metrics.usual)}` : null;
-  return figure(metricLabel(metric), formatMetricOf(result, metric), baseline);
-}
-
 function modelTitle(study, points, version) {
   if (study.only_judges) return "Evaluated model";
-  if (version === null) return "Latest evaluated model";
 
   const round = findVersion(points, version)?.study_round;
   if (round) return `Best model: version ${version}, round ${count(round)}`;
   return `Best model: version ${version}`;
 }
 
-/** Show the metrics of the study's best model, the model's privacy guarantee, and the study's own budget. */
-export function resultFigures(study, points, details, maxMetrics) {
-  const guarantee = guaranteeFigure(study, details);
-  const spentEpsilon = spentEpsilonFigure(study, details);
-  const result = studyResult(study);
-  if (!result) {
-    if (!guarantee && !spentEpsilon) return null;
-    return h("div", { id: "result" }, figures(guarantee, spentEpsilon));
-  }
-
-  const model = h("b", {}, modelTitle(study, points, result.version));
-  let evaluation = `, on ${plural(result.metrics.samples, "validation row")}`;
-  if (study.epsilon !== null) evaluation += ", with DP noise and its 99 % margin";
-
-  const metricFigures = result.names.slice(0, maxMetrics).map((metric) => metricFigure(result, metric));
-  return h("div", { id: "result" }, note(model, evaluation), figures(metricFigures, guarantee, spentEpsilon));
+function summaryFigures(study, points, summary, maxMetrics) {
+  let remark = "";
+  if (study.epsilon !== null) remark = ", with DP noise and its 99 % margin";
+  if (hasIntervals(summary)) remark = ", with 95 % confidence intervals";
+  return [note(h("b", {}, modelTitle(study, points, summary.version)), remark), headline(summary, maxMetrics)];
 }
 
-function summaryCard(study, points, details) {
+/** Show the pooled metrics of a study that has no best model, such as those of its initial model. */
+function pooledFigures(study, maxMetrics) {
+  const result = studyResult(study);
+  if (!result) return null;
+
+  let evaluation = `, on ${plural(result.metrics.samples, "validation row")}`;
+  if (study.validation_only.length > 0) evaluation += ", including validation-only sites";
+  if (study.epsilon !== null) evaluation += ", with DP noise and its 99 % margin";
+
+  const metrics = result.names.slice(0, maxMetrics);
+  const items = metrics.map((metric) => figure(metricLabel(metric), formatMetricOf(result, metric)));
+  return [note(h("b", {}, "Latest evaluated model"), evaluation), figures(items)];
+}
+
+function metricFigures(study, points, maxMetrics) {
+  const entry = summaryOf(study);
+  if (!entry.value) return studyResult(study) && pending(entry);
+
+  const loadingError = entry.error && pending(entry);
+  if (entry.value.groups.length > 0) return [loadingError, summaryFigures(study, points, entry.value, maxMetrics)];
+  return pooledFigures(study, maxMetrics);
+}
+
+/** Show the metrics of the study's best model, the model's privacy guarantee, and the study's own budget. */
+export function resultFigures(study, points, details, maxMetrics) {
+  const metrics = study.is_analysis ? null : metricFigures(study, points, maxMetrics);
+  const privacy = [guaranteeFigure(study, details), spentEpsilonFigure(study, details)].filter(Boolean);
+  if (!metrics && privacy.length === 0) return null;
+  return h("div", { id: "result" }, metrics, privacy.length > 0 && figures(privacy));
+}
+
+function summaryCard(study, points, details, summary) {
   const { status } = store;
-  const notes = [...study.notes];
+  const notes = [...(summary?.notes ?? []), ...study.notes];
   if (status.study === study.name && status.quality?.here) {
-    notes.unshift(`${status.quality.name} at ${status.node}: ${status.quality.here}.`);
+    notes.push(`${status.quality.name} at ${status.node}: ${status.quality.here}.`);
   }
 
-  const maxMetrics = study.only_judges ? Infinity : MAX_HEADLINE_METRICS;
+  const state = store.report ? h("p", { class: "rounds" }, h("b", {}, roundsText(study))) : progress(study);
   return h(
     "section",
     { id: "summary", class: "card", "aria-label": "Progress and result" },
-    progress(study),
-    resultFigures(study, points, details, maxMetrics),
+    h("div", { class: "progress" }, state, participationFacts(summary)),
+    resultFigures(study, points, details, MAX_HEADLINE_METRICS),
     notes.length > 0 && textList({ id: "notes" }, notes),
   );
 }
 
+/** Return whom the learning curves describe. */
+export function curveScope(study) {
+  const text = "On the pooled validation sets of the sites";
+  if (isMixed(summaryOf(study).value)) return `${text}, internal and external together`;
+  if (study.validation_only.length > 0) return `${text}, including validation-only sites`;
+  return text;
+}
+
 function curveCard(study, curves) {
   const header = { id: "curves", title: "Learning curves" };
-  if (study.only_judges) return card(header, note(noCurveReason(study)));
+  if (study.only_judges) return null;
 
   const points = curves.value;
   if (!points) return card(header, pending(curves));
@@ -127,15 +153,15 @@ function curveCard(study, curves) {
   const largeCurve = mainCurve(study, points, mainMetric);
   const smallCurves = otherMetrics.map((metric) => smallCurve(study, points, metric));
   return card(
-    { ...header, subtitle: "On the pooled validation sets of the sites" },
+    { ...header, subtitle: curveScope(study) },
     curves.error && pending(curves),
     largeCurve,
     smallCurves.length > 0 && h("div", { class: "multiples" }, smallCurves),
-    valueTable(study, points, metrics),
+    !store.report && valueTable(study, points, metrics),
   );
 }
 
-// --- approvals, participation and settings ---
+// --- approvals and settings ---
 
 function decisionOf(study, site) {
   return DECISIONS.get(study.sites[site].absence) ?? "approved";
@@ -175,24 +201,6 @@ function approvalCard(study, details) {
     { id: "approvals", title: "Approvals", subtitle },
     table("Decision of each site", ["Site", "Decision"], rows, { kind: "words" }),
     notApproved.length > 0 && approvalSteps(study, details),
-  );
-}
-
-function participationCard({ participation }) {
-  const sites = Object.keys(participation ?? {});
-  if (sites.length === 0) return null;
-
-  const rateOf = (site) => participation[site].present / participation[site].rounds;
-  sites.sort((a, b) => rateOf(a) - rateOf(b));
-
-  const rows = sites.map((site) => {
-    const { text, present, rounds } = participation[site];
-    const tag = present < rounds ? "b" : "span";
-    return { key: site, cells: [site, h(tag, {}, text)] };
-  });
-  return card(
-    { id: "participation", title: "Participation", subtitle: "In the training rounds, according to the lineage" },
-    table("Participation of each site", ["Site", "Rounds"], rows, { kind: "words" }),
   );
 }
 
@@ -257,29 +265,55 @@ function analysisSections(study, detailsEntry) {
     h("section", { id: "summary", class: "card", "aria-label": "Progress" }, progress(study), analysisSites(study)),
     analysisCards(study),
     pair("setup", approvalCard(study, detailsEntry.value), settingsCard(detailsEntry)),
+    detailsEntry.value && digestCard(methodsOf(study).value),
   ];
 }
 
-function trainingSections(study, detailsEntry) {
-  const details = detailsEntry.value;
+/** Return the sections that a training's page and its report have in common, by name. */
+export function trainingSections(study, details) {
   const curves = curvesOf(study);
-  const points = curves.value;
+  const summary = summaryOf(study).value;
+  const methodsEntry = details && methodsOf(study);
+  const methods = methodsEntry?.value;
   const result = studyResult(study);
 
-  const stackedCards = h(
-    "div",
-    { class: "stack" },
-    importanceCard(study, details),
-    points && timingCard(study, points),
-    approvalCard(study, details),
-  );
+  const roc = rocCard(study, result, summary);
+  const residuals = store.report ? null : residualCard(study, result, details);
+  return {
+    summary: summaryCard(study, curves.value, details, summary),
+    curves: curveCard(study, curves),
+    performance: [performanceCard(study, summary), calibrationCard(summary, details)],
+    evaluation: pair("evaluation", roc, residuals, classCard(study, result, details, summary)),
+    sites: [forestCard(summary), siteCard(study, summary, details)],
+    participation: participationCard(study, summary),
+    methods: [
+      methodsEntry?.error && card({ id: "methods", title: "Methods" }, pending(methodsEntry)),
+      pair("data", cohortCard(methods), splitCard(methods)),
+      predictorCard(methods),
+      pair("training", modelCard(methods), privacyCard(methods)),
+    ],
+    importance: importanceCard(study, details),
+    digests: digestCard(methods, summary),
+  };
+}
+
+function trainingPage(study, detailsEntry) {
+  const details = detailsEntry.value;
+  const sections = trainingSections(study, details);
+  const points = curvesOf(study).value;
+
+  const timing = points && timingCard(study, points);
+  const stackedCards = h("div", { class: "stack" }, sections.importance, timing, approvalCard(study, details));
   return [
-    summaryCard(study, points, details),
-    curveCard(study, curves),
-    pair("evaluation", rocCard(study, result), residualCard(study, result, details), classCard(study, result, details)),
-    participationCard(study),
-    siteCard(study, details),
+    sections.summary,
+    sections.curves,
+    sections.performance,
+    sections.evaluation,
+    sections.sites,
+    sections.participation,
+    sections.methods,
     pair("setup", stackedCards, settingsCard(detailsEntry)),
+    sections.digests,
   ];
 }
 
@@ -293,5 +327,5 @@ export function studyPage({ name }) {
   if (!store.disconnected) heading.push(problemList(problems));
 
   if (study.is_analysis) return [heading, analysisSections(study, detailsEntry)];
-  return [heading, trainingSections(study, detailsEntry)];
+  return [heading, trainingPage(study, detailsEntry)];
 }

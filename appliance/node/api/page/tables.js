@@ -47,7 +47,7 @@ function tableRow(row) {
 function scrollHint(rows, isSortable) {
   let text = `${rows.length} rows; scroll for more.`;
   if (isSortable) text += " Select a heading to sort.";
-  return h("p", { class: "note" }, text);
+  return h("p", { class: "note scroll-hint" }, text);
 }
 
 /**

@@ -66,6 +66,17 @@ export function figures(...items) {
   return h("dl", { class: "figures" }, items);
 }
 
+/** List pairs of a label and its content. */
+export function factList(facts) {
+  const items = facts.map(([label, content]) => h("div", {}, h("dt", {}, label), h("dd", {}, content)));
+  return h("dl", { class: "facts" }, items);
+}
+
+/** Return content that the console shows on request, and a report always. */
+export function disclosure(title, ...content) {
+  return h("details", { open: store.report && "" }, h("summary", {}, title), content);
+}
+
 /** Return a horizontal bar. Screen readers skip it, so a text beside it must state the same value. */
 export function bar(ratio) {
   const percentage = 100 * clamp(ratio, 0, 1);
@@ -73,7 +84,7 @@ export function bar(ratio) {
   return h("svg", { class: "bar", "aria-hidden": "true" }, fill);
 }
 
-/** Return the placeholder for data that `curvesOf`, `detailsOf` or `tablesOf` has not received. */
+/** Return the placeholder for a cache entry that has no value yet. */
 export function pending({ error }) {
   if (error) return note(`Loading failed: ${error}. Retrying.`);
   if (store.disconnected) return note("Not loaded: the node does not respond.");

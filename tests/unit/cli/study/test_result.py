@@ -80,7 +80,7 @@ async def test_wide_table_is_divided_and_loses_no_group(command):
 @pytest.mark.parametrize(
     ("name", "cause"),
     [
-        ("loans", "not an analysis"),
+        ("loans", "study wait loans --config"),
         ("running", "study wait running --config"),
         ("stopped", "node1 stopped it"),
         ("failed", "too few rows"),
@@ -104,7 +104,8 @@ async def test_failed_table_gives_status_1_after_the_valid_ones(command, tmp_pat
     assert FAILED.error in result.stdout
     assert "pip install matplotlib" in result.stderr
     assert "logistic.csv" in result.stderr
-    assert {path.name for path in tmp_path.iterdir()} == {"cox.csv", "cox.printed.csv", "logistic.csv", "result.json"}
+    written = {path.name for path in tmp_path.iterdir()}
+    assert written == {"cox.csv", "cox.printed.csv", "logistic.csv", "result.json", "report.html"}
 
 
 async def test_out_writes_all_digits_details_and_plots(command, fake, tmp_path):
@@ -139,7 +140,7 @@ async def test_out_that_is_a_file_is_an_error(command, tmp_path):
 
 def test_csv_keeps_text_as_text_and_every_row():
     table = ResultTable({"=x": ["=1+1", "@a", " -1+1", "<10", "-1", 'a,"b"\n', None, -0.1]})
-    rows = list(csv.reader(render_csv(table).splitlines(keepends=True)))
+    rows = list(csv.reader(render_csv(table.columns).splitlines(keepends=True)))
     assert rows == [[cell] for cell in ("'=x", "'=1+1", "'@a", "' -1+1", "<10", "-1", 'a,"b"\n', "", "-0.1")]
 
 

@@ -28,8 +28,10 @@ from appliance.sdk.views.status import (
     WaitingView,
 )
 from appliance.sdk.views.studies import StudyDetails
+from appliance.sdk.views.summary import ResultSummary
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry
+from tests.unit.node.api.summaries import summary_of
 
 WEIGHTS = b"weights of the head"
 DIGEST = compute_digest(WEIGHTS)
@@ -90,6 +92,8 @@ class FakeNode:
         self.entries = [entry(0, 0.9), entry(1)]
         self.details: list[StudyDetails] = []
         self.results: dict[StudyName, ResultView] = {}
+        self.summaries: dict[StudyName, ResultSummary] = {}
+        """The summaries that differ from what the study's view implies."""
         self.bytes: dict[Digest, bytes] = {}
         self.stored: tuple[Digest, bytes] | None = (DIGEST, WEIGHTS)
         self.resign_problem: str | None = None
@@ -166,6 +170,12 @@ class FakeNode:
             if which in {str(each.version), each.digest} and each.digest in self.bytes:
                 return each.digest, self.bytes[each.digest]
         raise OperatorError(f"version {which} is not stored on this node")
+
+    def summary(self, study: StudyName) -> ResultSummary:
+        if study in self.summaries:
+            return self.summaries[study]
+        views = [*(each.view for each in self.details), *self.state.studies]
+        return summary_of(next(view for view in views if view.name == study))
 
     async def result(self, study: StudyName) -> ResultView:
         require_result(next(each.view for each in self.details if each.study.name == study))

@@ -1,0 +1,87 @@
+"""Fetches all that the report of a model needs from the node."""
+
+import urllib.parse
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.ids import Version
+from appliance.sdk.client import LONG_TIMEOUT_S, NodeApi
+from appliance.sdk.views.models import EvaluationView
+from appliance.sdk.views.studies import StudyDetails, StudyView
+from appliance.sdk.views.summary import ResultSummary
+
+_MAX_ATTEMPTS = 5
+
+
+class Importance(msgspec.Struct, frozen=True):
+    """The response of ``/v1/importance``."""
+
+    version: Version | None
+    features: list[tuple[str, float]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelResult:
+    """The node's responses about one best model.
+
+    Attributes:
+        curves: the response of ``/v1/curves``.
+        importance: None unless the model consists of trees, and this node stores it.
+    """
+
+    details: StudyDetails
+    summary: ResultSummary
+    best: EvaluationView
+    curves: list[dict[str, Any]]
+    importance: Importance | None
+
+    @property
+    def lacks_importance(self) -> bool:
+        return self.details.study.kind.sums_histograms and self.importance is None
+
+
+def fetch_summary(api: NodeApi, view: StudyView) -> ResultSummary:
+    """Return the summary of a study's best model. Raises OperatorError if there is no such model."""
+    summary = api.summary(view.name)
+    if summary.version is not None:
+        return summary
+
+    if view.state == "finished":
+        raise OperatorError(
+            f"the study {view.name} has no result, because it ended without an evaluated model; "
+            f"see p2pfl-node study show {view.name}"
+        )
+    remedy = view.command or f"p2pfl-node study wait {view.name}"
+    raise OperatorError(f"the study {view.name} has no evaluated model yet ({view.phrase}); run {remedy}")
+
+
+def fetch_model_result(api: NodeApi, name: str) -> ModelResult:
+    """Return the result of a study's best model, even if the study still trains. Raises OperatorError."""
+    query = urllib.parse.urlencode({"study": name})
+    for _ in range(_MAX_ATTEMPTS):
+        details = api.study(name, archived=True)
+        summary = fetch_summary(api, details.view)
+        best = details.view.best
+        if best is None or best.version != summary.version:
+            continue  # the best model changed between the requests
+
+        curves = msgspec.json.decode(api.get(f"/v1/curves?{query}", LONG_TIMEOUT_S))
+        importance = None
+        if details.study.kind.sums_histograms:
+            importance = _fetch_importance(api, query)
+        return ModelResult(details=details, summary=summary, best=best, curves=curves, importance=importance)
+
+    raise OperatorError(f"the best model of {name} keeps changing; run p2pfl-node study wait {name}, and try again")
+
+
+def _fetch_importance(api: NodeApi, query: str) -> Importance | None:
+    try:
+        content = api.get(f"/v1/importance?{query}", LONG_TIMEOUT_S)
+    except NodeGoneError:
+        raise
+    except OperatorError:
+        return None  # the command reports the omission
+    return msgspec.json.decode(content, type=Importance)

@@ -1,0 +1,195 @@
+// The summary of a study's result (appliance/sdk/views/summary.py). The node computes and formats every value.
+
+import { h } from "./elements.js";
+import { capitalize, count, listed, percent } from "./format.js";
+import { table } from "./tables.js";
+import { card, factList, figure, figures, note, siteName } from "./widgets.js";
+
+export const OBSERVED_EXPECTED = "observed_expected";
+const ROLE_TEXTS = new Map([
+  ["internal", "trained or selected the model"],
+  ["external", "neither trained nor selected the model"],
+]);
+const MAX_LISTED_SITES = 6;
+
+export function groupName({ name }) {
+  return name === "all" ? "All sites together" : `${capitalize(name)} sites`;
+}
+
+/** Return the class that gives internal and external results their colours. */
+export function roleClass({ role }) {
+  return `role-${role}`;
+}
+
+/** Return the groups without "all", unless that is the only one. */
+export function separateGroups({ groups }) {
+  return groups.length === 1 ? groups : groups.slice(0, -1);
+}
+
+/** Return whether the study's pooled metrics mix external rows with other rows. */
+export function isMixed(summary) {
+  const hasExternalRows = summary?.sites.some((part) => part.role === "external" && part.evaluated !== false);
+  return Boolean(hasExternalRows) && summary.groups.at(-1)?.role === "mixed";
+}
+
+/** Return whom the study's pooled metrics describe. */
+export function pooledSites(summary) {
+  if (isMixed(summary)) return "internal and external sites together";
+  return summary?.groups.at(-1)?.role === "external" ? "external sites" : "all sites";
+}
+
+/** Format an estimate with its interval, or a missing estimate as a dash. */
+export function estimateText(estimate) {
+  if (!estimate) return "–";
+  if (!estimate.interval_text) return estimate.text;
+  return `${estimate.text} (${estimate.interval_text})`;
+}
+
+/** Return a table cell with an estimate, and its interval below it. */
+export function estimateCell(estimate) {
+  if (!estimate) return "–";
+  if (!estimate.interval_text) return estimate.text;
+  return [estimate.text, h("small", { class: "interval" }, ` ${estimate.interval_text}`)];
+}
+
+export function eventsText({ events }) {
+  return events === null ? "–" : count(events);
+}
+
+// --- the headline ---
+
+function groupFacts(group) {
+  const sites = group.sites.length > MAX_LISTED_SITES ? `${group.sites.length} sites` : listed(group.sites);
+  const facts = [sites, `${group.rows_text} rows`];
+  if (group.events !== null) facts.push(`${count(group.events)} with the event`);
+  return facts.filter(Boolean).join(" · ");
+}
+
+function groupFigures(summary, group, metrics) {
+  const shownMetrics = metrics.filter((metric) => Object.hasOwn(group.estimates, metric));
+  const items = shownMetrics.map((metric) => {
+    const { text, interval_text, is_site_adjusted } = group.estimates[metric];
+    const label = is_site_adjusted ? `${summary.metrics[metric]}, site-adjusted` : summary.metrics[metric];
+    return figure(label, text, interval_text);
+  });
+  return h(
+    "div",
+    { key: group.name, class: `group ${roleClass(group)}` },
+    note(h("b", {}, groupName(group)), ` · ${groupFacts(group)}`),
+    figures(items),
+  );
+}
+
+/** Show the main metrics of each group. A number for internal and external sites together is shown only if alone. */
+export function headline(summary, maxMetrics) {
+  const metrics = summary.main_metrics.slice(0, maxMetrics);
+  return separateGroups(summary).map((group) => groupFigures(summary, group, metrics));
+}
+
+export function hasIntervals(summary) {
+  const estimates = summary.groups.flatMap((group) => Object.values(group.estimates));
+  return estimates.some((estimate) => estimate.lower !== null);
+}
+
+/** List the sites that trained, evaluated and are missing. */
+export function participationFacts(summary) {
+  const entries = Object.entries(summary?.participation ?? {});
+  if (entries.length === 0) return null;
+  return factList(entries.map(([heading, text]) => [capitalize(heading), text]));
+}
+
+// --- all metrics, and all sites ---
+
+function intervalMethod(summary, metric) {
+  const methods = summary.groups.map((group) => group.estimates[metric]?.method);
+  return [...new Set(methods)].filter(Boolean).join(", ") || "–";
+}
+
+function countRows({ groups, event }) {
+  const rows = [
+    { cells: ["Sites", ...groups.map((group) => count(group.sites.length))] },
+    { cells: ["Rows", ...groups.map((group) => group.rows_text)] },
+  ];
+  if (groups.some((group) => group.events !== null)) {
+    rows.push({ cells: [event ? `Events (${event})` : "Events", ...groups.map(eventsText)] });
+  }
+  return rows;
+}
+
+function performanceCell(estimate) {
+  return [estimateText(estimate), estimate?.is_site_adjusted && h("small", { class: "interval" }, " site-adjusted")];
+}
+
+function performanceNotes({ groups }, pooledMetrics) {
+  const definitions = groups.filter((group) => ROLE_TEXTS.has(group.role));
+  const sentences = definitions.map((group) => `${groupName(group)} ${ROLE_TEXTS.get(group.role)}.`);
+  if (pooledMetrics?.usual !== undefined) {
+    sentences.push(`The majority class has ${percent(pooledMetrics.usual)} of all evaluated rows.`);
+  }
+  return sentences.length > 0 && note(sentences.join(" "));
+}
+
+export function performanceCard(study, summary) {
+  if (!summary?.groups.length) return null;
+
+  const { groups } = summary;
+  const headings = ["Measure", ...groups.map(groupName)];
+  const counts = countRows(summary);
+  const estimates = Object.entries(summary.metrics).map(([metric, label]) => {
+    const texts = groups.map((group) => performanceCell(group.estimates[metric]));
+    return { key: metric, cells: [label, ...texts] };
+  });
+
+  let subtitle = `Version ${summary.version}`;
+  if (hasIntervals(summary)) {
+    subtitle += ", with 95 % confidence intervals";
+    headings.push("Interval");
+    for (const row of counts) row.cells.push("");
+    for (const row of estimates) row.cells.push(intervalMethod(summary, row.key));
+  }
+
+  return card(
+    { id: "performance", title: "Performance", subtitle },
+    table("Metrics of each group of sites", headings, [...counts, ...estimates], { visibleRows: Infinity }),
+    performanceNotes(summary, study.best?.metrics),
+  );
+}
+
+function evaluationText({ evaluated, reason }) {
+  if (evaluated === null) return "unknown";
+  if (evaluated) return "yes";
+  return h("b", {}, reason ? `no: ${reason}` : "no");
+}
+
+function roundsCell(history) {
+  if (!history) return "–";
+  const tag = history.present < history.rounds ? "b" : "span";
+  return h(tag, {}, history.text);
+}
+
+/** Show each site's part in the best model, and in all rounds of the study. */
+export function participationCard(study, summary) {
+  const parts = new Map(summary?.sites.map((part) => [part.site, part]));
+  const histories = new Map(Object.entries(study.participation ?? {}));
+  const sites = [...new Set([...parts.keys(), ...histories.keys()])];
+  if (sites.length === 0) return null;
+
+  const hasMissedRounds = [...histories.values()].some((history) => history.present < history.rounds);
+  const showsHistory = parts.size === 0 || hasMissedRounds;
+  const headings = ["Site"];
+  if (parts.size > 0) headings.push("Role", "Training of the model", "Evaluated the model");
+  if (showsHistory) headings.push("All rounds of the study");
+
+  const rows = sites.map((site) => {
+    const cells = [siteName(site)];
+    const part = parts.get(site);
+    if (part) cells.push(part.role, part.training, evaluationText(part));
+    if (!part && parts.size > 0) cells.push("–", "–", "–");
+    if (showsHistory) cells.push(roundsCell(histories.get(site)));
+    return { key: site, cells };
+  });
+  return card(
+    { id: "participation", title: "Participation" },
+    table("Participation of each site", headings, rows, { kind: "words wrapped" }),
+  );
+}

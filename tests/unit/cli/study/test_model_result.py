@@ -1,0 +1,108 @@
+"""``study result`` for a study that trains or evaluates a model, against a fake node."""
+
+import asyncio
+import csv
+import json
+import re
+
+import pytest
+from click.testing import CliRunner
+from msgspec.structs import replace
+
+from appliance.cli.main import main
+from appliance.cli.report.html_file import render_report
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from tests.end_to_end.browser import study_scenes
+from tests.ports import free_ports
+from tests.unit.node.api.entries import LOANS
+from tests.unit.node.api.fake import served
+
+
+@pytest.fixture(scope="module")
+def file(tmp_path_factory):
+    [file] = create_cluster(tmp_path_factory.mktemp("result") / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))
+    return file
+
+
+@pytest.fixture
+def node():
+    return study_scenes.validated()
+
+
+@pytest.fixture
+def command(file, node):
+    async def run(*arguments):
+        words = ["study", "result", "--config", str(file), *map(str, arguments)]
+        async with served(node, file.parent / "state"):
+            return await asyncio.to_thread(CliRunner().invoke, main, words, catch_exceptions=False)
+
+    return run
+
+
+def read_rows(path):
+    with path.open(newline="") as file:
+        return list(csv.DictReader(file))
+
+
+async def test_out_writes_the_summary_with_all_digits(command, node, tmp_path):
+    result = await command("mortality", "--json", "--out", tmp_path)
+    assert result.exit_code == 0
+    assert json.loads((tmp_path / "result.json").read_text()) == json.loads(result.stdout)
+
+    aurocs = [row for row in read_rows(tmp_path / "performance.csv") if row["metric"] == "auroc"]
+    expected = {group.name: group.estimates["auroc"].lower for group in node.summaries["mortality"].groups}
+    assert {row["name"]: float(row["lower"]) for row in aurocs} == expected
+    assert read_rows(tmp_path / "predictors.csv")[0]["unit"] == "years"
+    assert [row["class"] for row in read_rows(tmp_path / "classes.csv")] == ["no", "yes"]
+
+
+async def test_files_have_the_shared_notes_but_no_path(command, tmp_path):
+    await command("mortality", "--out", tmp_path)
+    assert "The data of east changed" in (tmp_path / "notes.csv").read_text()
+    for path in tmp_path.iterdir():
+        assert not re.search("/srv/|/home/", path.read_text()), path
+
+
+async def test_names_are_no_formulas_in_csv(command, tmp_path):
+    await command("hostile", "--out", tmp_path)
+    assert read_rows(tmp_path / "predictors.csv")[0]["name"] == "'@SUM(A1)"
+    methods = {row["item"]: row["description"] for row in read_rows(tmp_path / "methods.csv")}
+    assert methods["Outcome"] == "'=1+1"
+
+
+async def test_without_out_it_prints_each_group_and_site(command, node):
+    result = await command("mortality")
+    summary = node.summaries["mortality"]
+    for performance in (*summary.groups, *summary.by_site):
+        assert performance.estimates["auroc"].interval_text in result.stdout
+    assert max(map(len, result.stdout.splitlines())) <= 80
+
+
+async def test_archived_study_has_a_report(command, node, tmp_path):
+    archived = node.details.pop(0)
+    node.archived_studies = lambda: [replace(archived, view=replace(archived.view, is_archived=True))]
+    assert (await command("mortality", "--out", tmp_path)).exit_code == 0
+    assert archived.digest in (tmp_path / "report.html").read_text()
+
+
+async def test_table_of_an_earlier_result_is_reported(command, tmp_path):
+    (tmp_path / "importance.csv").touch()
+    assert "importance.csv" in (await command("mortality", "--out", tmp_path)).stderr
+
+
+@pytest.mark.parametrize("state", ["training", "finished"])
+@pytest.mark.parametrize("option", ["--json", "--out={}"])
+async def test_study_without_an_evaluated_model_fails_and_writes_nothing(command, node, tmp_path, state, option):
+    node.put(LOANS, study_scenes.history(2, lambda _: None), state=state)
+    result = await command("loans", option.format(tmp_path / "out"))
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "evaluated model" in result.stderr
+    assert not (tmp_path / "out").exists()
+
+
+def test_report_links_every_module_and_nothing_ends_its_script_early():
+    text = "</script><!--<script>\u2028{policy}"
+    page = render_report({"text": text}).decode()
+    snapshot, script = re.findall("<script[^>]*>(.*?)</script>", page, re.DOTALL)
+    assert json.loads(snapshot) == {"text": text}
+    assert not re.search("^(import|export) |<!--|<script", script, re.MULTILINE)
