@@ -74,9 +74,11 @@ def _model_view(result: ModelResult) -> dict[str, object]:
     if view.site_results_version == best.version:
         site_results = {site: _select(each, _SITE_RESULT_FIELDS) for site, each in view.site_results.items()}
     site_problems = [_select(each, ("kind", "node")) for each in view.problems if each.kind in _SITE_PROBLEMS]
+    has_finished = view.state == "finished" and not view.is_archived
 
     return {
         **_select(view, _VIEW_FIELDS),
+        "cause": view.cause if has_finished else "",
         "guarantee": view.guarantee,
         "only_judges": study.is_evaluation_only,
         "validation_only": study.validation_sites,

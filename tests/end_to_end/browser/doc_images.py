@@ -125,7 +125,7 @@ def main(folder: Path) -> None:
         page.goto(cluster.url)
         capture(page, folder / "console.png", "#studies")
         page.get_by_role("link", name="Open study").click()
-        capture(page, folder / "study-page.png", "#by-site")
+        capture(page, folder / "study-page.png", "#calibration")
         browser.close()
 
 

@@ -74,6 +74,15 @@ async def test_headline_keeps_external_sites_apart_and_pooled_cards_name_them(va
         await expect(validated.page.locator(f"{card} > .title")).to_contain_text("external")
 
 
+async def test_group_that_withholds_the_main_metrics_shows_its_others(browser: Browser) -> None:
+    node = study_scenes.validated()
+    groups = node.summaries["mortality"].groups
+    accuracy = groups[1].estimates["accuracy"]
+    groups[1] = replace(groups[1], events=None, estimates={"accuracy": accuracy}, calibration=[])
+    async with open_node(browser, node, "/study/mortality") as view:
+        await expect(view.page.locator("#result .role-external")).to_contain_text(accuracy.interval_text)
+
+
 @pytest.mark.parametrize(("address", "part"), [("", "#studies"), ("/compare?study=mortality&study=rare", "#group-0")])
 async def test_other_pages_say_that_a_value_includes_external_sites(
     validated: ConsolePage, address: str, part: str

@@ -110,6 +110,8 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
         train()
         contents = cluster.contents()
         cluster.export(again)
+        if (tmp_path / "archived.toml").exists():
+            cluster.call("study", "result", "archived", "--out", again / "report")
 
     for name, study in expected.items():
         assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])

@@ -52,7 +52,7 @@ function calibrationPlot(scale, result, name) {
     "div",
     { key: name },
     h("p", { class: "chart-title" }, h("b", {}, name)),
-    ratio && note(`Observed/expected ${estimateText(ratio)}`),
+    note(`Observed/expected ${estimateText(ratio)}`),
     plot,
   );
 }
@@ -64,7 +64,7 @@ function plotGrid(namedResults, kind) {
   const scale = probabilityScale(namedResults.map(([, result]) => result));
   const plots = namedResults.map(([name, result]) => calibrationPlot(scale, result, name));
   const hint = scale.isSquareRoot && note("Both axes have a square-root scale, because most predictions are small.");
-  return [h("div", { class: `plots ${kind}` }, plots), hint];
+  return [hint, h("div", { class: `plots ${kind}` }, plots)];
 }
 
 function pointRow(name, point) {

@@ -3,6 +3,7 @@
 import { h } from "./elements.js";
 import { number } from "./format.js";
 import { store } from "./store.js";
+import { hasMixedMetrics } from "./summary.js";
 import { table } from "./tables.js";
 import { card, command, figure, figures, note, relativeTime, textList, withCommands } from "./widgets.js";
 
@@ -178,10 +179,12 @@ function latestModelFigure(status) {
   return figure("Latest model", age, [version, h("br"), status.trend]);
 }
 
-function qualityFigure({ quality }) {
+function qualityFigure({ quality, studies, study: name }) {
   if (!quality) return null;
 
   const detail = [quality.detail];
+  const study = studies.find((candidate) => candidate.name === name);
+  if (study && hasMixedMetrics(study)) detail.push("; includes external sites");
   if (quality.here) detail.push(h("br"), quality.here);
   return figure(quality.name, quality.value, detail);
 }

@@ -15,8 +15,8 @@ import {
 } from "./metrics.js";
 import { setQuery } from "./routes.js";
 import { extent, roundScale } from "./scales.js";
-import { curvesOf, detailsOf, store, summaryOf } from "./store.js";
-import { isMixed } from "./summary.js";
+import { curvesOf, detailsOf, store } from "./store.js";
+import { hasMixedMetrics } from "./summary.js";
 import { table } from "./tables.js";
 import { card, linkTo, metricChoice, note, pending, roundsText } from "./widgets.js";
 
@@ -135,7 +135,7 @@ function modelText(study, result) {
 function resultRow({ study, color, result }, metrics) {
   const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name)];
   if (study.epsilon !== null) name.push(h("small", {}, " with DP noise"));
-  if (isMixed(summaryOf(study).value)) name.push(h("small", {}, " includes external sites"));
+  if (hasMixedMetrics(study)) name.push(h("small", {}, " includes external sites"));
 
   const values = metrics.map((metric) => formatMetricOf(result, metric));
   const validationRows = result ? count(result.metrics.samples) : "–";
@@ -188,7 +188,7 @@ function validationCaveat(entries) {
 }
 
 function externalSitesCaveat(entries) {
-  const mixed = entries.filter(({ study }) => isMixed(summaryOf(study).value));
+  const mixed = entries.filter(({ study }) => hasMixedMetrics(study));
   if (mixed.length === 0) return null;
 
   const names = listed(mixed.map(({ study }) => study.name));

@@ -7,9 +7,9 @@ import { h } from "./elements.js";
 import { capitalize } from "./format.js";
 import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
 import { studyLink } from "./routes.js";
-import { curvesOf, detailsOf, store, summaryOf } from "./store.js";
+import { curvesOf, detailsOf, store } from "./store.js";
 import { curveScope, resultFigures } from "./study.js";
-import { isMixed } from "./summary.js";
+import { hasMixedMetrics } from "./summary.js";
 import {
   card,
   linkTo,
@@ -113,10 +113,7 @@ function resultColumn(study) {
     const value = h("b", {}, formatMetricOf(result, result.metric));
     content.push(h("p", {}, `${metricLabel(result.metric)} `, value));
     if (result.version !== null) content.push(note(`best: version ${result.version}`));
-
-    // Only these studies can have external sites, and the list may have hundreds of others.
-    const mayBeMixed = study.only_judges || study.validation_only.length > 0;
-    if (mayBeMixed && isMixed(summaryOf(study).value)) content.push(h("small", {}, "includes external sites"));
+    if (hasMixedMetrics(study)) content.push(h("small", {}, "includes external sites"));
   }
   return h("div", { class: "best" }, content);
 }

@@ -205,8 +205,9 @@ export function forestCard(summary) {
   const metric = summary.main_metrics.find((candidate) => candidate !== OBSERVED_EXPECTED && isReported(candidate));
   if (!metric) return null;
 
+  const plots = [metricForest(summary, metric), isReported(OBSERVED_EXPECTED) && ratioForest(summary)];
   return card(
     { id: "forest", title: "Forest plot by site", subtitle: "A diamond is the result of a group of sites" },
-    h("div", { class: "forests" }, metricForest(summary, metric), isReported(OBSERVED_EXPECTED) && ratioForest(summary)),
+    h("div", { class: "forests" }, plots),
   );
 }

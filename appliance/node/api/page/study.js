@@ -11,7 +11,14 @@ import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
 import { compareLink } from "./routes.js";
 import { forestCard, siteCard } from "./sites.js";
 import { curvesOf, detailsOf, methodsOf, store, summaryOf } from "./store.js";
-import { hasIntervals, headline, isMixed, participationCard, participationFacts, performanceCard } from "./summary.js";
+import {
+  hasIntervals,
+  hasMixedMetrics,
+  headline,
+  participationCard,
+  participationFacts,
+  performanceCard,
+} from "./summary.js";
 import { table } from "./tables.js";
 import { timingCard } from "./timing.js";
 import {
@@ -114,6 +121,10 @@ export function resultFigures(study, points, details, maxMetrics) {
   return h("div", { id: "result" }, metrics, privacy.length > 0 && figures(privacy));
 }
 
+function reportedProgress(study) {
+  return [h("p", { class: "rounds" }, h("b", {}, roundsText(study))), study.cause && note(`Finished: ${study.cause}.`)];
+}
+
 function summaryCard(study, points, details, summary) {
   const { status } = store;
   const notes = [...(summary?.notes ?? []), ...study.notes];
@@ -121,7 +132,7 @@ function summaryCard(study, points, details, summary) {
     notes.push(`${status.quality.name} at ${status.node}: ${status.quality.here}.`);
   }
 
-  const state = store.report ? h("p", { class: "rounds" }, h("b", {}, roundsText(study))) : progress(study);
+  const state = store.report ? reportedProgress(study) : progress(study);
   return h(
     "section",
     { id: "summary", class: "card", "aria-label": "Progress and result" },
@@ -134,7 +145,7 @@ function summaryCard(study, points, details, summary) {
 /** Return whom the learning curves describe. */
 export function curveScope(study) {
   const text = "On the pooled validation sets of the sites";
-  if (isMixed(summaryOf(study).value)) return `${text}, internal and external together`;
+  if (hasMixedMetrics(study)) return `${text}, internal and external together`;
   if (study.validation_only.length > 0) return `${text}, including validation-only sites`;
   return text;
 }

@@ -2,6 +2,7 @@
 
 import { h } from "./elements.js";
 import { capitalize, count, listed, percent } from "./format.js";
+import { summaryOf } from "./store.js";
 import { table } from "./tables.js";
 import { card, factList, figure, figures, note, siteName } from "./widgets.js";
 
@@ -27,9 +28,15 @@ export function separateGroups({ groups }) {
 }
 
 /** Return whether the study's pooled metrics mix external rows with other rows. */
-export function isMixed(summary) {
+function isMixed(summary) {
   const hasExternalRows = summary?.sites.some((part) => part.role === "external" && part.evaluated !== false);
   return Boolean(hasExternalRows) && summary.groups.at(-1)?.role === "mixed";
+}
+
+/** Like `isMixed`, but request the summary only of a study that can have external sites. */
+export function hasMixedMetrics(study) {
+  const canHaveExternalSites = study.only_judges || study.validation_only.length > 0;
+  return canHaveExternalSites && isMixed(summaryOf(study).value);
 }
 
 /** Return whom the study's pooled metrics describe. */
@@ -65,9 +72,12 @@ function groupFacts(group) {
   return facts.filter(Boolean).join(" · ");
 }
 
-function groupFigures(summary, group, metrics) {
-  const shownMetrics = metrics.filter((metric) => Object.hasOwn(group.estimates, metric));
-  const items = shownMetrics.map((metric) => {
+function groupFigures(summary, group, maxMetrics) {
+  const hasValue = (metric) => Object.hasOwn(group.estimates, metric);
+  let metrics = summary.main_metrics.filter(hasValue);
+  if (metrics.length === 0) metrics = Object.keys(summary.metrics).filter(hasValue); // a small site withholds most
+
+  const items = metrics.slice(0, maxMetrics).map((metric) => {
     const { text, interval_text, is_site_adjusted } = group.estimates[metric];
     const label = is_site_adjusted ? `${summary.metrics[metric]}, site-adjusted` : summary.metrics[metric];
     return figure(label, text, interval_text);
@@ -82,8 +92,7 @@ function groupFigures(summary, group, metrics) {
 
 /** Show the main metrics of each group. A number for internal and external sites together is shown only if alone. */
 export function headline(summary, maxMetrics) {
-  const metrics = summary.main_metrics.slice(0, maxMetrics);
-  return separateGroups(summary).map((group) => groupFigures(summary, group, metrics));
+  return separateGroups(summary).map((group) => groupFigures(summary, group, maxMetrics));
 }
 
 export function hasIntervals(summary) {
