@@ -108,6 +108,13 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
             for name in dict.fromkeys((*MAIN, "nine", *TABLES))
         ),
     ),
+    "monotone": _table(
+        ("Model", "Log loss", "Rows that violate a constraint, %"),
+        (
+            (model, f"{{monotone[{model} log loss]:.4f}}", f"{{monotone[{model} violating rows]:.0f}}")
+            for model in ("trees", "trees, constrained", "pooled LightGBM", "pooled LightGBM, constrained")
+        ),
+    ),
     "intervals": _table(
         ("Table", "Rows", "Events", "AUROC", "95 % interval", "Largest difference from DeLong's"),
         (

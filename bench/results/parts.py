@@ -203,6 +203,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "network": Benchmark("python -m bench.tabular --model network --splits 1 --nine", _by_case, opt_in=True),
     "data_check": Benchmark("python -m bench.data_check", _by_case),
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
+    "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
     "images": Benchmark("python -m bench.images", _by_case, opt_in=True),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
