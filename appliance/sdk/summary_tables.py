@@ -9,7 +9,8 @@ Table = dict[str, list[Cell]]
 """Lists of equal length, by the column's name."""
 
 _ROW_COLUMNS = ("name", "role", "sites", "rows", "total_rows", "events")
-_ESTIMATE_COLUMNS = ("metric", "value", "lower", "upper", "method", "noise_margin", "is_site_adjusted")
+_ESTIMATE_COLUMNS = ("metric", "value", "lower", "upper", "method", "noise_margin")
+_ADJUSTMENT_COLUMNS = ("is_site_adjusted", "omitted_sites")
 _POINT_COLUMNS = ("rows", "events", "predicted", "observed", "lower", "upper")
 _SITE_COLUMNS = ("site", "role", "trained", "training", "evaluated", "reason")
 
@@ -18,7 +19,7 @@ def summary_tables(summary: ResultSummary) -> dict[str, Table]:
     """Return the tables by name. A table without rows is omitted."""
     model_row = (summary.study, summary.version, summary.digest, summary.is_final, summary.event)
     site_rows = [[getattr(part, column) for column in _SITE_COLUMNS] for part in summary.sites]
-    performance_columns = (*_ROW_COLUMNS, *_ESTIMATE_COLUMNS)
+    performance_columns = (*_ROW_COLUMNS, *_ESTIMATE_COLUMNS, *_ADJUSTMENT_COLUMNS)
     calibration_columns = ("name", *_POINT_COLUMNS)
 
     tables = {
@@ -47,7 +48,8 @@ def _estimate_rows(summary: ResultSummary, results: Sequence[Performance]) -> It
             if estimate is None:
                 continue
             interval = (estimate.lower, estimate.upper, estimate.method)
-            yield *described, metric, estimate.value, *interval, estimate.noise_margin, estimate.is_site_adjusted
+            adjustment = (estimate.is_site_adjusted, ", ".join(estimate.omitted_sites))
+            yield *described, metric, estimate.value, *interval, estimate.noise_margin, *adjustment
 
 
 def _calibration_rows(results: Sequence[Performance]) -> Iterator[Sequence[Cell]]:

@@ -16,6 +16,7 @@ from appliance.sdk.summary_tables import Cell, Table, summary_tables
 from appliance.sdk.views.methods import Methods, Predictor
 
 _OPTIONAL_TABLES = (
+    "performance",
     "performance_by_site",
     "calibration",
     "calibration_by_site",
@@ -41,8 +42,7 @@ def write_model_result(result: ModelResult, directory: Path, now: datetime) -> N
 
 def _tables(result: ModelResult) -> dict[str, Table]:
     """Return the tables that have rows, by name."""
-    notes = [*result.summary.notes, *result.details.view.shared_notes]
-    tables = summary_tables(msgspec.structs.replace(result.summary, notes=notes))
+    tables = summary_tables(result.summary)
 
     methods = describe_methods(result.details)
     tables["methods"] = _methods_table(methods)
@@ -77,9 +77,9 @@ def _methods_table(methods: Methods) -> Table:
 
 
 def _class_table(result: ModelResult) -> Table:
-    """Return the counts of each class over all sites; empty if the sites reported none."""
+    """Return the counts of each class over all sites; empty if the sites reported none, or they are withheld."""
     by_class = result.best.metrics.by_class
-    if by_class is UNSET:
+    if by_class is UNSET or result.withholds_total:
         return {}
 
     count = len(by_class.samples)

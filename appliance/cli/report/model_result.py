@@ -39,6 +39,11 @@ class ModelResult:
     importance: Importance | None
 
     @property
+    def withholds_total(self) -> bool:
+        """Whether the pooled metrics would reveal a site's small class."""
+        return self.summary.groups[-1].is_withheld
+
+    @property
     def lacks_importance(self) -> bool:
         return self.details.study.kind.sums_histograms and self.importance is None
 

@@ -47,6 +47,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     if not result.summary.is_final:
         warning = "This study has not finished. Its best model and all results may still change."
 
+    curves = [] if result.withholds_total else result.curves
     settings = {
         "description": study.description,
         "initial": study.initial is not None,
@@ -59,7 +60,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
         "details": {"study": settings, "classes": details.classes},
         "summary": result.summary,
         "methods": describe_methods(details),
-        "curves": [_select(point, _POINT_FIELDS) for point in result.curves],
+        "curves": [_select(point, _POINT_FIELDS) for point in curves],
         "importance": result.importance,
     }
 
@@ -75,6 +76,7 @@ def _model_view(result: ModelResult) -> dict[str, object]:
         site_results = {site: _select(each, _SITE_RESULT_FIELDS) for site, each in view.site_results.items()}
     site_problems = [_select(each, ("kind", "node")) for each in view.problems if each.kind in _SITE_PROBLEMS]
     has_finished = view.state == "finished" and not view.is_archived
+    pooled_fields = ("samples",) if result.withholds_total else _METRIC_FIELDS
 
     return {
         **_select(view, _VIEW_FIELDS),
@@ -82,11 +84,11 @@ def _model_view(result: ModelResult) -> dict[str, object]:
         "guarantee": view.guarantee,
         "only_judges": study.is_evaluation_only,
         "validation_only": study.validation_sites,
-        "best": {"version": best.version, "metrics": _select(best.metrics, _METRIC_FIELDS), "margins": best.margins},
+        "best": {"version": best.version, "metrics": _select(best.metrics, pooled_fields), "margins": best.margins},
         "site_results": site_results,
         "participation": {site: _select(each, _PARTICIPATION_FIELDS) for site, each in view.participation.items()},
         "problems": site_problems,
-        "notes": view.shared_notes,
+        "notes": [],  # the summary has the notes that all members know
     }
 
 

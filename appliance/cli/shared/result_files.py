@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from appliance.analysis.display.tables import DisplayTable, display_table
+from appliance.analysis.display.tables import DisplayTable, display_tables
 from appliance.analysis.result import Cell
 from appliance.analysis.result_view import ResultView
 from appliance.cli.jobs.trainer_links import require_trusted_output
@@ -70,7 +70,7 @@ def _render_files(result: ResultView) -> tuple[dict[str, bytes], list[str]]:
     contents = {f"{name}.csv": render_csv(table.columns).encode() for name, table in valid.items()}
     contents[JSON_FILE] = render_json(result)
 
-    shown_tables = [display_table(name, table, result.sites) for name, table in valid.items()]
+    shown_tables = display_tables(valid, result.sites)
     for shown in shown_tables:
         if valid[shown.name].method:
             contents[shown.name + PRINTED_SUFFIX] = _render_printed(shown)

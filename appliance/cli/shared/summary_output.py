@@ -4,6 +4,7 @@ import textwrap
 from collections.abc import Iterable, Sequence
 
 import click
+from msgspec.structs import replace
 
 from appliance.cli.shared.disclosure import format_warning
 from appliance.common.absence_reasons import format_names
@@ -29,7 +30,9 @@ def print_best_model(api: NodeApi, view: StudyView) -> None:
         if view.best is not None:
             click.echo(f"best model: version {view.best.version}")
         return
-    print_summary(summary, is_complete=False)
+
+    notes = [note for note in summary.notes if note not in view.notes]  # the command prints the study's notes itself
+    print_summary(replace(summary, notes=notes), is_complete=False)
 
 
 def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
@@ -51,9 +54,10 @@ def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
     metrics = list(summary.metrics) if is_complete else summary.main_metrics
     separate = summary.groups[:-1]
     _print_groups(summary, separate or summary.groups, metrics)
-    if is_complete and separate:
+    lacks_main_metric = not any(set(metrics[:1]) & group.estimates.keys() for group in separate)
+    if separate and (is_complete or lacks_main_metric):
         _print_groups(summary, summary.groups[-1:], metrics)
-    if is_complete and summary.by_site:
+    if is_complete and any(site.estimates for site in summary.by_site):
         _print_sites(summary)
 
     click.echo()
@@ -132,6 +136,8 @@ def _format_events(result: Performance) -> str:
 
 def _format_estimate(result: Performance, metric: str, *, with_interval: bool = True) -> str:
     estimate = result.estimates.get(metric)
+    if result.is_withheld:
+        return "withheld"
     if estimate is None:
         return _NO_VALUE
     if estimate.interval_text and with_interval:

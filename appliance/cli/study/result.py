@@ -71,8 +71,7 @@ def _model_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, a
     if as_json:
         click.echo(msgspec.json.encode(summary))
     else:
-        notes = [*summary.notes, *details.view.shared_notes]
-        print_summary(msgspec.structs.replace(summary, notes=notes), is_complete=True)
+        print_summary(summary, is_complete=True)
 
 
 def _analysis_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, as_json: bool) -> None:

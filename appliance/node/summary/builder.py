@@ -4,6 +4,7 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
+from appliance.aggregation.site_reports import without_class_metrics
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.ids import NodeName
 from appliance.federation.studies.best_model import EvaluatedModel
@@ -15,14 +16,14 @@ from appliance.node.summary.notes import summary_notes
 from appliance.node.summary.performance import Outcome, build_performance, find_outcome
 from appliance.node.summary.site_groups import SiteGroup
 from appliance.node.summary.site_parts import describe_participation, site_parts
-from appliance.node.summary.suppression import find_complement, suppress
+from appliance.node.summary.suppression import Suppression, plan_suppression
 from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.metrics import BUILTIN_METRICS
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.study import Study
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.studies import StudyView
-from appliance.sdk.views.summary import Performance, ResultSummary, Role, SitePart
+from appliance.sdk.views.summary import Performance, ResultSummary, Role
 
 _GROUP_NAMES: dict[Role, str] = {"internal": "internal", "external": "external", "unknown": "possibly external"}
 _ALL_SITES = "all"
@@ -45,18 +46,34 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
 
     outcome = find_outcome(state.initial)
     parts = site_parts(view, state, best, history)
-    roles = {part.site: part.role for part in parts}
+    roles = {part.site: part.role for part in parts if part.evaluated is not False}
     reports = _site_metrics(state, best)
-    complement = find_complement(reports, best.metrics, roles) if outcome == "binary" else None
-    reports = suppress(reports, complement)
+
+    suppression = Suppression()
+    if outcome == "binary":
+        suppression = plan_suppression(reports, best.metrics, roles)
+    for site in suppression.complements:
+        reports[site] = without_class_metrics(reports[site])
 
     by_site = []
     for site, reported in reports.items():
         metrics, margins = with_margins(state.study, reported)
-        by_site.append(build_performance(site, metrics, outcome, role=roles[site], sites=[site], margins=margins))
+        result = build_performance(site, metrics, outcome, role=roles[site], sites=[site], margins=margins)
+        if site in suppression.sites:
+            result = _withhold(result)
+        by_site.append(result)
 
-    pooled = _pooled_performance(state, model, best.metrics, parts)
-    groups = [*_role_groups(state, by_site, reports, best.metrics), pooled]
+    groups = []
+    for group in _role_groups(state, by_site, reports, best.metrics):
+        if group.role in suppression.roles:
+            groups.append(_withhold(group))
+        else:
+            groups.append(group)
+
+    pooled = _pooled_performance(state, model, best.metrics, roles)
+    if suppression.hides_total:
+        pooled = _withhold(pooled)
+    groups.append(pooled)
 
     labels = _metric_labels([*groups, *by_site], outcome, state.study)
     summary = replace(
@@ -69,9 +86,14 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
         groups=[_with_total_rows(group, view.data) for group in groups],
         by_site=[_with_total_rows(site, view.data) for site in by_site],
         sites=parts,
-        participation=describe_participation(parts, state),
+        participation=describe_participation(parts, view, state),
     )
-    return replace(summary, notes=summary_notes(summary, state, complement))
+    notes = summary_notes(summary, state, suppression)
+    return replace(summary, notes=[*notes, *view.shared_notes])
+
+
+def _withhold(result: Performance) -> Performance:
+    return replace(result, events=None, estimates={}, calibration=[], is_withheld=True)
 
 
 def _site_metrics(state: StudyState, best: EvaluatedModel) -> dict[NodeName, Metrics]:
@@ -84,17 +106,18 @@ def _site_metrics(state: StudyState, best: EvaluatedModel) -> dict[NodeName, Met
     return by_site
 
 
-def _pooled_performance(state: StudyState, model: GlobalModel, pooled: Metrics, parts: list[SitePart]) -> Performance:
-    """Return the results on the rows of all sites that may have evaluated the model."""
-    evaluating = [part for part in parts if part.evaluated is not False]
-    roles = {part.role for part in evaluating}
+def _pooled_performance(
+    state: StudyState, model: GlobalModel, pooled: Metrics, roles: dict[NodeName, Role]
+) -> Performance:
+    """Return the results on the rows of all sites that may have evaluated the model, which are those in ``roles``."""
+    distinct_roles = set(roles.values())
     role: Role = "mixed"
-    if len(roles) == 1:
-        role = roles.pop()
+    if len(distinct_roles) == 1:
+        role = distinct_roles.pop()
 
     name = role if role in ("internal", "external") else _ALL_SITES
     metrics, margins = pooled_metrics(state, model, pooled)
-    sites = [part.site for part in evaluating]
+    sites = list(roles)
     return build_performance(name, metrics, find_outcome(state.initial), role=role, sites=sites, margins=margins)
 
 

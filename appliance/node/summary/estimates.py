@@ -27,7 +27,7 @@ BUILTIN_LABELS = {
 }
 REGRESSION_LABELS = {MAE: "Mean absolute error", RMSE: "RMSE", R2: "R2", COVERAGE: "Interval coverage"}
 
-_PERCENTAGES = frozenset({"sensitivity", "specificity", "precision", "accuracy"})
+_PERCENTAGES = frozenset({"sensitivity", "specificity", "precision", "accuracy", COVERAGE})
 _FRACTIONS = frozenset({"auroc", "f1", "average_precision", "calibration_error"})
 _SIGNIFICANT_DIGITS = 4
 _MIN_NOISE_MARGIN = 0.001

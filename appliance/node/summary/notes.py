@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import NodeName
 from appliance.config.task_types.registry import task_type
 from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.state import StudyState
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
+from appliance.node.summary.suppression import Suppression
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.study import Study
 from appliance.sdk.views.summary import Estimate, Performance, ResultSummary
@@ -17,13 +17,13 @@ FEW_EVENTS = 50
 """With fewer rows of a class, the normal interval of an AUROC can cover much less than 95 %."""
 
 
-def summary_notes(summary: ResultSummary, state: StudyState, complement: NodeName | None) -> list[str]:
-    """Return ``ResultSummary.notes``. ``complement`` is the site that ``suppression`` has chosen, if any."""
+def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppression) -> list[str]:
+    """Return the notes that concern the summary's own figures."""
     return [
         *_role_notes(summary, state),
         *_row_notes(summary, state.study),
         *_metric_notes(summary, state),
-        *_suppression_notes(summary, state, complement),
+        *_suppression_notes(suppression),
         *_interval_notes(summary, state.study),
     ]
 
@@ -64,20 +64,23 @@ def _row_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
 
 
 def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
+    if task_type(state.study.task).supports_predict:
+        yield "The figures describe the global model. A site's personalized model may predict otherwise."
+
     outcome = find_outcome(state.initial)
     if outcome == "classes" and "auroc" in summary.metrics:
         yield "AUROC and F1 are averages over the classes."
     if outcome != "binary":
         return
 
-    yield "Sensitivity and specificity are at a probability of 0.5."
-    without_events = [site.name for site in summary.by_site if site.events is None]
+    if "sensitivity" in summary.metrics:
+        yield "Sensitivity and specificity are at a probability of 0.5."
     for group in summary.groups:
         auroc = group.estimates.get("auroc")
         if auroc is None or not auroc.is_site_adjusted:
             continue
         text = f"The {group.name} AUROC is site-adjusted: the mean of the sites' AUROCs, weighted by their events."
-        if omitted := [site for site in group.sites if site in without_events]:
+        if omitted := auroc.omitted_sites:
             text += f" Like any calibration plot of these sites, it omits {format_names(omitted)}."
         yield text
 
@@ -85,18 +88,18 @@ def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
         yield 'Calibration by site needs a study with privacy.site_calibration = "shared".'
 
 
-def _suppression_notes(summary: ResultSummary, state: StudyState, complement: NodeName | None) -> Iterator[str]:
-    if find_outcome(state.initial) != "binary":
+def _suppression_notes(suppression: Suppression) -> Iterator[str]:
+    if not suppression.small:
         return
 
-    withheld = {site.name for site in summary.by_site if "auroc" not in site.estimates}
-    if small := [site for site in withheld if site != complement]:
-        yield (
-            f"At {format_names(small)}, a class has fewer than {MIN_SHARED_SAMPLES} rows, so the events and the "
-            "metrics that depend on them are withheld."
-        )
-    if complement is not None:
-        yield f"The same figures of {complement} are withheld, because the total would otherwise reveal a small count."
+    names = format_names(suppression.small)
+    yield f"At {names}, a class has fewer than {MIN_SHARED_SAMPLES} rows, so the figures are withheld."
+
+    others = sorted(suppression.complements)
+    if others:
+        yield f"The figures of {format_names(others)} are withheld too, because a sum would reveal the small count."
+    if suppression.hides_total:
+        yield "The figures of all sites together are withheld too, because they would reveal the small count."
 
 
 def _interval_notes(summary: ResultSummary, study: Study) -> Iterator[str]:

@@ -136,9 +136,12 @@ class SiteGroup:
         weighted_sum = 0.0
         weighted_variance = 0.0
         method = DELONG
-        for metrics in self._members:
+        omitted = []
+        for site in self.sites:
+            metrics = self.reports[site]
             confusion = find_confusion(metrics)
             if metrics.auroc is None or confusion is None:
+                omitted.append(site)
                 continue
             error, site_method = auroc_error(metrics.auroc, metrics, confusion)
             events += confusion.events
@@ -151,7 +154,8 @@ class SiteGroup:
             return None
         auroc = weighted_sum / events
         interval = auroc_interval(auroc, math.sqrt(weighted_variance) / events, method)
-        return replace(build_estimate("auroc", auroc, interval), is_site_adjusted=True)
+        estimate = build_estimate("auroc", auroc, interval)
+        return replace(estimate, is_site_adjusted=True, omitted_sites=omitted)
 
     def calibration(self) -> list[CalibrationPoint]:
         """Return the sites' calibration bins, merged with their neighbours into at most ten."""

@@ -34,7 +34,7 @@ def site_parts(
 
     parts = []
     for site in sorted({*view.sites, *participation, *(evaluations or ())}):
-        trained, training = _training(state, site, participation.get(site))
+        trained, training = _training(view, state, site, participation.get(site))
         evaluated: bool | None = None
         reason = ""
         if evaluations is not None:
@@ -62,10 +62,16 @@ def _find_role(view: StudyView, state: StudyState, site: NodeName) -> Role:
     return "external"
 
 
-def _training(state: StudyState, site: NodeName, past: ParticipationView | None) -> tuple[bool | None, str]:
+def _training(
+    view: StudyView, state: StudyState, site: NodeName, past: ParticipationView | None
+) -> tuple[bool | None, str]:
     """Return the fields ``trained`` and ``training`` of a ``SitePart``."""
     if state.study.is_evaluation_only:
-        return False, "evaluation only"
+        if view.data.trained_sites is None:
+            return None, "unknown"
+        if site in view.data.trained_sites:
+            return True, "trained in an earlier study"
+        return False, "did not train"
     if not state.study.trains_at(site):
         return False, "validation only"
     if past is None:
@@ -105,11 +111,17 @@ def _evaluations(
     return evaluations
 
 
-def describe_participation(parts: list[SitePart], state: StudyState) -> dict[str, str]:
+def describe_participation(parts: list[SitePart], view: StudyView, state: StudyState) -> dict[str, str]:
     """Return ``ResultSummary.participation``."""
-    lines = {}
+    training = []
     if not state.study.is_evaluation_only:
-        lines["trained"] = _describe_sites({part.site: part.trained for part in parts})
+        training.append(_describe_sites({part.site: part.trained for part in parts}))
+    if state.study.initial is not None:
+        earlier_sites = view.data.trained_sites
+        names = format_names(earlier_sites) if earlier_sites else "unknown"
+        training.append(f"before this study: {names}")
+
+    lines = {"trained": "; ".join(training)}
     lines["evaluated"] = _describe_sites({part.site: part.evaluated for part in parts})
 
     missing = _describe_missing(parts, state)

@@ -1,41 +1,90 @@
-"""Complementary suppression: a published result must not reveal a small count by subtraction from the total."""
+"""Chooses what a binary task's summary withholds, so that a published result reveals no site's small class.
 
-from collections.abc import Mapping
+A site with a small class withholds its counts by class, but its accuracy can still give them away, and so can the
+total less the other sites' figures. The remedy for the latter is complementary suppression.
+"""
 
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES, without_class_metrics
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from msgspec import UNSET
+
+from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.ids import NodeName
 from appliance.node.summary.confusion import find_confusion
 from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.summary import Role
 
 
-def find_complement(
-    reports: Mapping[NodeName, Metrics], pooled: Metrics, roles: Mapping[NodeName, Role]
-) -> NodeName | None:
-    """Return the site whose events must be withheld too, so that the withheld sites have no small class together.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Suppression:
+    """The results of which a summary shows only the number of rows.
 
-    It is the site with the fewest events, if possible with the role of a withholding site: the sum for that role then
-    stays known. None if no site needs it.
+    Attributes:
+        small: the sites that have a small class.
+        complements: the further sites that hide them within the sum of their role.
+        roles: the roles that have no such site.
+        hides_total: whether the results of all sites together are withheld too.
     """
+
+    small: frozenset[NodeName] = frozenset()
+    complements: frozenset[NodeName] = frozenset()
+    roles: frozenset[Role] = frozenset()
+    hides_total: bool = False
+
+    @property
+    def sites(self) -> frozenset[NodeName]:
+        return self.small | self.complements
+
+
+def plan_suppression(
+    reports: Mapping[NodeName, Metrics], pooled: Metrics, roles: Mapping[NodeName, Role]
+) -> Suppression:
+    """Return what to withhold. ``roles`` has the sites that may have evaluated, also if they share no reports."""
+    shows_one_sites_counts = len(roles) == 1 and find_confusion(pooled) is not None
+    if shows_one_sites_counts and _is_small_without(pooled, others=()):
+        return Suppression(small=frozenset(roles), roles=frozenset(roles.values()), hides_total=True)
+
+    small = frozenset(site for site, metrics in reports.items() if metrics.sensitivity is UNSET)
+    large = {site: metrics for site, metrics in reports.items() if site not in small}
+    affected_roles = {roles[site] for site in small}
+    if len(affected_roles) == 1 and not _is_small_without(pooled, large.values()):
+        return Suppression(small=small)  # the small sites hide each other
+
+    complements = set()
+    withheld_roles = set()
+    for role in affected_roles:
+        candidates = [site for site in large if roles[site] == role]
+        if candidates:
+            complements.add(min(candidates, key=lambda site: (_count_events(large[site]), site)))
+        else:
+            withheld_roles.add(role)
+
+    return Suppression(
+        small=small,
+        complements=frozenset(complements),
+        roles=frozenset(withheld_roles),
+        hides_total=bool(withheld_roles and large),
+    )
+
+
+def _is_small_without(pooled: Metrics, others: Collection[Metrics]) -> bool:
+    """Return whether the pooled rows less those of other sites have a small class, or may have one."""
     total = find_confusion(pooled)
-    confusions = {site: find_confusion(metrics) for site, metrics in reports.items()}
-    known = {site: confusion for site, confusion in confusions.items() if confusion is not None}
-    withholding = reports.keys() - known.keys()
-    if total is None or not known or not withholding:
-        return None
+    if total is None:
+        return True
 
-    events = total.events - sum(confusion.events for confusion in known.values())
-    non_events = total.non_events - sum(confusion.non_events for confusion in known.values())
-    if min(events, non_events) >= MIN_SHARED_SAMPLES:
-        return None
-
-    withholding_roles = {roles[site] for site in withholding}
-    candidates = [site for site in known if roles[site] in withholding_roles] or list(known)
-    return min(candidates, key=lambda site: (known[site].events, site))
+    events = total.events
+    non_events = total.non_events
+    for metrics in others:
+        confusion = find_confusion(metrics)
+        if confusion is None:
+            return True
+        events -= confusion.events
+        non_events -= confusion.non_events
+    return min(events, non_events) < MIN_SHARED_SAMPLES
 
 
-def suppress(reports: Mapping[NodeName, Metrics], site: NodeName | None) -> dict[NodeName, Metrics]:
-    """Return the reports as if this site had a small class."""
-    if site is None:
-        return dict(reports)
-    return {**reports, site: without_class_metrics(reports[site])}
+def _count_events(metrics: Metrics) -> int:
+    confusion = find_confusion(metrics)
+    return 0 if confusion is None else confusion.events

@@ -18,6 +18,7 @@ class Estimate(Struct, frozen=True, kw_only=True):
         method: the method of the interval, such as "DeLong"; empty without an interval.
         noise_margin: the 99 % margin of the noise of differential privacy; None without that noise.
         is_site_adjusted: whether an AUROC compares only rows of the same site.
+        omitted_sites: the sites of the result that a site-adjusted AUROC leaves out.
         text, interval_text: for display, such as "0.687" and "0.631 to 0.743". The latter may be empty.
     """
 
@@ -27,6 +28,7 @@ class Estimate(Struct, frozen=True, kw_only=True):
     method: str = ""
     noise_margin: float | None = None
     is_site_adjusted: bool = False
+    omitted_sites: list[NodeName] = []
     text: str = ""
     interval_text: str = ""
 
@@ -59,6 +61,7 @@ class Performance(Struct, frozen=True, kw_only=True):
         rows_text: for display, such as "151 of 800".
         estimates: by the keys of ``ResultSummary.metrics``. A metric without a value is omitted.
         calibration: the points of the calibration plot, by ascending prediction; empty if there is no plot.
+        is_withheld: whether all but the rows are withheld, because the figures would reveal a site's small class.
     """
 
     name: str
@@ -70,13 +73,15 @@ class Performance(Struct, frozen=True, kw_only=True):
     rows_text: str = ""
     estimates: dict[str, Estimate] = {}
     calibration: list[CalibrationPoint] = []
+    is_withheld: bool = False
 
 
 class SitePart(Struct, frozen=True, kw_only=True):
     """A site's part in a result.
 
     Attributes:
-        trained: whether the site's updates are in this study's model; None if that is unknown.
+        trained: whether the site has trained the model in this study or, in an evaluation, before it. None if that
+            is unknown.
         training: for display, such as "trained in 3 of 4 rounds", or "validation only".
         evaluated: whether the site took part in the model's evaluation; None if that is unknown.
         reason: why the site did not evaluate the model; otherwise empty.
@@ -105,7 +110,7 @@ class ResultSummary(Struct, frozen=True, kw_only=True):
         by_site: each site's results; empty unless the study shares site metrics.
         sites: every site of the study, including the missing ones.
         participation: for display, the sites that "trained", "evaluated" and are "missing", under these headings.
-        notes: sentences that a reader needs to interpret the figures. They don't repeat ``StudyView.notes``.
+        notes: sentences that a reader needs to interpret the figures. They end with ``StudyView.shared_notes``.
     """
 
     study: str

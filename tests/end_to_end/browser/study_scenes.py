@@ -287,3 +287,16 @@ NODES: dict[str, Callable[[], StudiesNode]] = {
     "validated": validated,
     "analyses": analyses,
 }
+
+
+def withhold_total(node: StudiesNode, name: StudyName) -> None:
+    """Withhold all figures but the internal ones, as for an external site with few events."""
+
+    def withheld(result):
+        if result.role == "internal":
+            return result
+        return replace(result, events=None, estimates={}, calibration=[], is_withheld=True)
+
+    summary = node.summaries[name]
+    groups = [withheld(group) for group in summary.groups]
+    node.summaries[name] = replace(summary, groups=groups, by_site=[withheld(site) for site in summary.by_site])

@@ -33,12 +33,21 @@ A4_CONTENT_WIDTH = 680
 async def write_reports(folder: Path) -> None:
     """Write each study's files into a directory with its name."""
     [config] = create_cluster(folder / "cluster", ClusterPlan(nodes=1, base_port=free_ports(3)))
+
+    async def write(name, directory):
+        words = ["study", "result", name, "--out", str(directory), "--config", str(config)]
+        result = await asyncio.to_thread(CliRunner().invoke, main, words, catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+
     for scene, names in STUDIES.items():
         async with served(study_scenes.NODES[scene](), config.parent / "state"):
             for name in names:
-                words = ["study", "result", name, "--out", str(folder / name), "--config", str(config)]
-                result = await asyncio.to_thread(CliRunner().invoke, main, words, catch_exceptions=False)
-                assert result.exit_code == 0, result.output
+                await write(name, folder / name)
+
+    node = study_scenes.validated()
+    study_scenes.withhold_total(node, "mortality")
+    async with served(node, config.parent / "state"):
+        await write("mortality", folder / "withheld")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -98,9 +107,16 @@ async def test_report_is_the_same_at_another_time_and_place(browser: Browser, re
 async def test_report_embeds_nothing_of_this_site_or_of_other_studies(reports: Path) -> None:
     content = (reports / "mortality" / "report.html").read_text()
     snapshot = re.search('id="snapshot">(.*?)</script>', content)[1]
-    assert "The data of east changed" in json.dumps(json.loads(snapshot)["study"]["notes"])
+    assert "The data of east changed" in json.dumps(json.loads(snapshot)["summary"]["notes"])
     for secret in ("/srv/", "/home/", "98765", "10.0.0.", "node0", "hostile", "leader", "committed_at", 'norm"'):
         assert secret not in snapshot
+
+
+async def test_report_with_a_withheld_total_has_no_pooled_cards(browser, reports):
+    async with open_report(browser, reports / "withheld") as view:
+        assert await view.page.locator("#performance").count() == 1
+        assert await view.page.locator("#roc, #by-class, #curves").count() == 0
+        assert not re.search("NaN|Infinity|undefined|null", await view.page.inner_html("main"))
 
 
 async def test_hostile_text_stays_text(browser: Browser, reports: Path) -> None:

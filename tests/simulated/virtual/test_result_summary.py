@@ -6,6 +6,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
+from appliance.sdk.summary_tables import summary_tables
 from bench.intervals import count, delong, draw
 from tests.simulated.virtual import site_faults
 from tests.simulated.virtual.cluster import TOY, running
@@ -73,6 +74,32 @@ async def test_summary_keeps_the_external_site_apart_and_names_the_missing_ones(
     # Without site metrics, all rows select the model.
     assert [(group.role, "node3" in group.sites) for group in hidden.groups] == [("internal", True)]
     assert hidden.by_site == []
+
+
+@on_virtual_time
+async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_path):
+    few_events = np.full(48, -2.0), np.arange(48) < 5
+    async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        claim_rows(cluster)
+        site_faults.claim_metrics(cluster, "node2", lambda _: count(*few_events))
+        await start(cluster, "node0", binary_study("s", "node3", site_calibration="shared"))
+        await wait_until_finished(cluster, "s")
+        for name in ("a", "b"):
+            sites = ("node2", "node3") if name == "a" else ("node2",)
+            study = binary_study(name, sites=sites, trusted_sites=True)
+            await start(cluster, "node2", replace(study, initial="study:s", rounds=replace(study.rounds, last=0)))
+        await wait_until_finished(cluster, "a", "b")
+        trained, with_external, alone = (cluster["node0"].summary(name) for name in ("s", "a", "b"))
+
+    assert [site.name for site in trained.by_site if not site.estimates] == ["node1", "node2"]
+    assert trained.groups[0].events == ROWS["node0"][1].sum() + ROWS["node1"][1].sum() + 5
+    assert trained.groups[0].estimates["auroc"].omitted_sites == ["node1", "node2"]
+
+    assert [group.name for group in with_external.groups if group.estimates] == ["external"]
+    assert [(part.site, part.trained) for part in with_external.sites] == [("node2", True), ("node3", False)]
+    assert any("Only a part" in note for note in summary_tables(with_external)["notes"]["note"])
+    assert (alone.metrics, alone.groups[0].events, alone.groups[0].rows) == ({}, None, 48)
 
 
 @on_virtual_time

@@ -29,6 +29,7 @@ function body({ study, details, methods }) {
   if (study.is_analysis) return [analysisCards(study), digestCard(methods)];
 
   const sections = trainingSections(study, details);
+  const showsPooledMetrics = !snapshot.summary.groups.at(-1).is_withheld;
   return [
     sections.summary,
     sections.methods,
@@ -37,7 +38,7 @@ function body({ study, details, methods }) {
     sections.sites,
     sections.evaluation,
     sections.importance,
-    sections.curves,
+    showsPooledMetrics && sections.curves,
     sections.digests,
   ];
 }

@@ -127,7 +127,7 @@ function reportedProgress(study) {
 
 function summaryCard(study, points, details, summary) {
   const { status } = store;
-  const notes = [...(summary?.notes ?? []), ...study.notes];
+  const notes = [...new Set([...(summary?.notes ?? []), ...study.notes])];
   if (status.study === study.name && status.quality?.here) {
     notes.push(`${status.quality.name} at ${status.node}: ${status.quality.here}.`);
   }

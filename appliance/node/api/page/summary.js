@@ -69,13 +69,14 @@ function groupFacts(group) {
   const sites = group.sites.length > MAX_LISTED_SITES ? `${group.sites.length} sites` : listed(group.sites);
   const facts = [sites, `${group.rows_text} rows`];
   if (group.events !== null) facts.push(`${count(group.events)} with the event`);
+  if (group.is_withheld) facts.push("figures withheld");
   return facts.filter(Boolean).join(" · ");
 }
 
 function groupFigures(summary, group, maxMetrics) {
   const hasValue = (metric) => Object.hasOwn(group.estimates, metric);
   let metrics = summary.main_metrics.filter(hasValue);
-  if (metrics.length === 0) metrics = Object.keys(summary.metrics).filter(hasValue); // a small site withholds most
+  if (metrics.length === 0) metrics = Object.keys(summary.metrics).filter(hasValue);
 
   const items = metrics.slice(0, maxMetrics).map((metric) => {
     const { text, interval_text, is_site_adjusted } = group.estimates[metric];
@@ -86,7 +87,7 @@ function groupFigures(summary, group, maxMetrics) {
     "div",
     { key: group.name, class: `group ${roleClass(group)}` },
     note(h("b", {}, groupName(group)), ` · ${groupFacts(group)}`),
-    figures(items),
+    items.length > 0 && figures(items),
   );
 }
 

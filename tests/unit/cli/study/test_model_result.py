@@ -63,6 +63,17 @@ async def test_files_have_the_shared_notes_but_no_path(command, tmp_path):
         assert not re.search("/srv/|/home/", path.read_text()), path
 
 
+async def test_withheld_total_is_in_no_file(command, node, tmp_path):
+    study_scenes.withhold_total(node, "mortality")
+    assert (await command("mortality", "--out", tmp_path)).exit_code == 0
+
+    report = (tmp_path / "report.html").read_text()
+    snapshot = json.loads(re.findall("<script[^>]*>(.*?)</script>", report, re.DOTALL)[0])
+    assert (list(snapshot["study"]["best"]["metrics"]), snapshot["curves"]) == (["samples"], [])
+    assert not (tmp_path / "classes.csv").exists()
+    assert {row["name"] for row in read_rows(tmp_path / "performance.csv")} == {"internal"}
+
+
 async def test_names_are_no_formulas_in_csv(command, tmp_path):
     await command("hostile", "--out", tmp_path)
     assert read_rows(tmp_path / "predictors.csv")[0]["name"] == "'@SUM(A1)"

@@ -87,7 +87,7 @@ def summary_of(view: StudyView, groups: dict[str, Metrics] | None = None, event:
         by_site=by_site,
         sites=parts,
         participation={"evaluated": format_names(list(roles))},
-        notes=["The internal rows selected the model, so their metrics are optimistic."],
+        notes=["The internal rows selected the model, so their metrics are optimistic.", *view.shared_notes],
     )
 
 

@@ -14,7 +14,7 @@ from appliance.node.summary.confusion import find_confusion
 from appliance.node.summary.intervals import absolute_error_interval, hanley_mcneil_error, proportion_interval
 from appliance.node.summary.performance import build_performance
 from appliance.node.summary.site_groups import SiteGroup
-from appliance.node.summary.suppression import find_complement, suppress
+from appliance.node.summary.suppression import plan_suppression
 from appliance.protocol.model_metadata import MAX_SAMPLES, Metrics, Norms, ScoreStatistics
 from bench.intervals import count, coverage, delong, draw
 
@@ -110,26 +110,28 @@ def test_group_of_small_sites_withholds_its_few_events():
 
 
 @pytest.mark.parametrize(
-    ("events", "expected"),
+    ("events", "sites", "roles", "hides_total"),
     [
-        ({"a": 40, "b": 20, "c": 3, "x": 12}, "b"),
-        ({"a": 40, "b": 20, "c": 15, "x": 3}, "c"),
-        ({"a": 40, "b": 4, "c": 3, "x": 12}, "a"),
-        ({"a": 40, "b": 6, "c": 6, "x": 12}, None),
-        ({"a": 40, "b": 20, "c": 97, "x": 12}, "b"),
-        ({"a": 40, "b": 20, "c": 15, "x": 12}, None),
+        ({"a": 40, "b": 20, "c": 15, "x": 12}, "", [], False),
+        ({"a": 40, "b": 20, "c": 3, "x": 12}, "bc", [], False),
+        ({"a": 40, "b": 20, "c": 97, "x": 12}, "bc", [], False),
+        ({"a": 40, "b": 4, "c": 3, "x": 12}, "abc", [], False),
+        ({"a": 40, "b": 6, "c": 6, "x": 12}, "bc", [], False),
+        ({"a": 40, "b": 20, "c": 15, "x": 3}, "x", ["external"], True),
+        ({"a": 5, "x": 40}, "a", ["internal"], True),
+        ({"a": 40, "b": 20, "c": 6, "x": 6}, "bcx", ["external"], True),
+        ({"a": 3, "b": 3, "c": 3}, "abc", ["internal"], False),
+        ({"x": 5}, "x", ["external"], True),
+        ({"x": 15}, "", [], False),
     ],
 )
-def test_second_site_is_withheld_if_the_total_would_reveal_a_small_count(events, expected):
+def test_suppression_leaves_no_small_count_to_subtraction(events, sites, roles, hides_total):
     rng = np.random.default_rng(3)
-    group = group_of({site: (rng.normal(size=100), np.arange(100) < n) for site, n in events.items()}, "abc")
-    roles = {"a": "internal", "b": "internal", "c": "internal", "x": "external"}
-    assert find_complement(group.reports, group.pooled, roles) == expected
+    group = group_of({site: (rng.normal(size=100), np.arange(100) < n) for site, n in events.items()}, "")
+    site_roles = {site: "external" if site == "x" else "internal" for site in events}
 
-    shown = [performance(metrics).events for metrics in suppress(group.reports, expected).values()]
-    hidden_events = sum(events.values()) - sum(filter(None, shown))
-    hidden_rows = 100 * shown.count(None)
-    assert not hidden_rows or min(hidden_events, hidden_rows - hidden_events) >= 10
+    plan = plan_suppression(group.reports, group.pooled, site_roles)
+    assert (plan.sites, plan.roles, plan.hides_total) == (set(sites), set(roles), hides_total)
 
 
 def test_group_has_only_the_custom_metrics_that_are_means_over_all_rows():
