@@ -13,6 +13,8 @@ LOCAL_TIME_VERSION = 3
 """The first version that compares a date in its column's time zone instead of UTC."""
 DIAGNOSTICS_VERSION = 3
 """The first version with the score test of proportional hazards, and with the dispersion of a Poisson regression."""
+TIED_TIMES_VERSION = 3
+"""The first version in which a Cox model ties times that differ only by rounding errors."""
 WITHHOLDING_VERSION = 3
 """The first version that withholds a small group, instead of failing the study."""
 

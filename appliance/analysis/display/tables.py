@@ -27,6 +27,7 @@ from appliance.analysis.display.charts import (
 from appliance.analysis.display.numbers import format_cell, format_estimate, format_p, format_percent, format_spread
 from appliance.analysis.result import Cell, Layout, ResultTable, TermTest
 from appliance.analysis.result_view import ResultView
+from appliance.analysis.statistics.model_tests import PROPORTIONAL_HAZARDS
 from appliance.analysis.statistics.subgroups import HETEROGENEITY
 
 MAX_ROWS = 200
@@ -206,7 +207,10 @@ def _describe_test(table: ResultTable, test: TermTest) -> str:
         text += f", I\N{SUPERSCRIPT TWO} = {i_squared:.0f} %"
 
     capitalized_kind = test.kind[:1].upper() + test.kind[1:]
-    return f"{capitalized_kind} test, {_label(table, test.term)}: {text}"
+    name = f"{capitalized_kind} test"
+    if test.kind == PROPORTIONAL_HAZARDS and "ph_time_transform" not in table.details:  # before the score test
+        name += " (approximation)"
+    return f"{name}, {_label(table, test.term)}: {text}"
 
 
 def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row], overall: ResultTable | None) -> DisplayTable:

@@ -17,6 +17,7 @@ from appliance.analysis.statistics.differencing import Plan, RowSet, count_overl
 from appliance.analysis.statistics.methods import Cox, Glm, Method, Regression, Summary
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.plans import plan_table
+from appliance.analysis.statistics.remainders import PlannedTable, protect_remainders
 from appliance.analysis.statistics.site_differences import comparison_sets
 from appliance.analysis.statistics.subgroups import list_sites, plan_sites, plan_subgroups
 from appliance.analysis.statistics.withholding import GroupedPlan, Groups
@@ -74,15 +75,23 @@ def choose_cohorts(columns: Columns, own_site: str) -> Sums[Cohorts]:
         if any(isinstance(plan, str) for plan in plans.values()):
             return Cohorts(rows=rows, required=required, plans=plans, compared={})
 
+        tables = list(_planned_tables(options.analyses, rows, plans_by_analysis))
+        yield from protect_remainders(tables)
+
         summed_sets = {name: _planned_sets(analysis_plans) for name, analysis_plans in plans_by_analysis.items()}
         compared = comparison_sets(options, rows)
         for row_set in compared.values():
             summed_sets[row_set.scope].append(row_set)
 
         groups = [plan.groups for plan in plans.values() if isinstance(plan, GroupedPlan)]
+        shown_before = [table_groups.shown for table_groups in groups]
         has_added_columns = yield from _resolve_conflicts(required, summed_sets, groups)
-        if not has_added_columns:
-            return Cohorts(rows=rows, required=required, plans=plans, compared=compared)
+        if has_added_columns:
+            continue
+
+        if shown_before != [table_groups.shown for table_groups in groups]:
+            yield from protect_remainders(tables)
+        return Cohorts(rows=rows, required=required, plans=plans, compared=compared)
 
 
 def _select(columns: Columns, analysis: Method, required: frozenset[str]) -> Columns:
@@ -108,6 +117,15 @@ def _plan_tables(analysis: Method, rows: Columns, sites: list[str], own_site: st
             parts[analysis.site_table] = plan_sites(analysis, rows, sites, own_site)
 
     return together({name: with_error(part) for name, part in parts.items()})
+
+
+def _planned_tables(
+    analyses: Sequence[Method], rows: Mapping[str, Columns], plans: Mapping[str, Mapping[str, Plan | str]]
+) -> Iterator[PlannedTable]:
+    for analysis in analyses:
+        for plan in plans[analysis.name].values():
+            if isinstance(plan, Plan):
+                yield PlannedTable(analysis=analysis, rows=rows[analysis.name], plan=plan)
 
 
 def _planned_sets(plans: Mapping[str, Plan | str]) -> list[RowSet]:

@@ -52,11 +52,14 @@ class RowSet:
 
     @property
     def label(self) -> str:
-        level_labels = [self._level_label(column, code) for column, code in self.levels]
-        parts = [" with ".join(level_labels), self.scope]
+        parts = [self.level_label, self.scope]
         return " in ".join(part for part in parts if part)
 
-    def _level_label(self, column: str, code: int) -> str:
+    @property
+    def level_label(self) -> str:
+        return " with ".join(self._label_of(column, code) for column, code in self.levels)
+
+    def _label_of(self, column: str, code: int) -> str:
         options = self.columns.options
         if column not in options.categories:
             return f"{column}={code}"

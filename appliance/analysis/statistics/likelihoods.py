@@ -14,6 +14,8 @@ _MIN_RATE = float(np.finfo(np.float64).eps)
 """Keeps Pearson's statistic finite if a fitted count underflows. R has the same limit."""
 _SCALE_STEP = 200.0
 """Cox weights are relative to a multiple of this logarithm, so that no risk set overflows or underflows."""
+_TIE_TOLERANCE = 2.0**-26
+"""The square root of the machine epsilon, as in R."""
 
 
 def center(values: Floats, weights: Floats | None = None) -> Floats:
@@ -156,6 +158,21 @@ def poisson_approximation(
     log_rates = np.log(counts) - offset
     residuals = weights * (counts * log_rates - 0.5)
     return _evaluate(likelihood=0.0, design=design, residuals=residuals, weights=weights * counts, by_site=by_site)
+
+
+def merge_near_ties(times: Floats) -> Floats:
+    """Give times that differ only by rounding errors, such as differences of ages, the smallest of their values.
+
+    The tolerance is relative to the median, so that neither the unit of time nor an outlier decides what is tied.
+    """
+    distinct, indices = np.unique(times, return_inverse=True)
+    if len(distinct) < 2:
+        return times
+
+    tolerance = _TIE_TOLERANCE * np.median(abs(distinct))
+    is_new_time = np.diff(distinct, prepend=-np.inf) > tolerance
+    merged: Floats = distinct[is_new_time][is_new_time.cumsum() - 1]
+    return merged[indices]
 
 
 def cox(design: Floats, times: Floats, is_event: NDArray[np.bool_], weights: Floats) -> Likelihood:

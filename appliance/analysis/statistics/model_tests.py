@@ -87,13 +87,16 @@ def _score_tests(trend: Floats, information: Floats, slices: Mapping[str, slice]
             yield TermTest(kind=PROPORTIONAL_HAZARDS, term=term, statistic=statistic, df=len(score))
 
 
-def poisson_dispersion(likelihood: Likelihood, fit: Fit, residual_df: int) -> Sums[dict[str, Cell]]:
-    """Return the details of a Poisson fit: its residual deviance, and Pearson's estimate of the dispersion."""
+def poisson_dispersion(likelihood: Likelihood, fit: Fit, residual_df: int, mean_weight: float) -> Sums[dict[str, Cell]]:
+    """Return the details of a Poisson fit: its residual deviance, and Pearson's estimate of the dispersion.
+
+    Both are for weights with a mean of 1, because the scale of sampling weights says nothing about the variance.
+    """
     deviance, pearson = yield likelihood(fit.estimates).goodness_of_fit()
     return {
-        "deviance": max(float(deviance), 0.0),
+        "deviance": max(float(deviance), 0.0) / mean_weight,
         "residual_df": residual_df,
-        "dispersion": float(pearson) / residual_df,
+        "dispersion": float(pearson) / mean_weight / residual_df,
     }
 
 

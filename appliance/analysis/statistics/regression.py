@@ -42,7 +42,7 @@ from appliance.analysis.statistics.newton import (
 )
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.suppression import HIDDEN
-from appliance.analysis.versions import DIAGNOSTICS_VERSION
+from appliance.analysis.versions import DIAGNOSTICS_VERSION, TIED_TIMES_VERSION, WITHHOLDING_VERSION
 
 _LOG_2 = 0.6931471805599453
 _LARGE_MEAN_COUNT = 2
@@ -113,6 +113,13 @@ def _summed_sets(
         event_level = (analysis.event, 1)
         yield RowSet(columns=columns, families=time_families, scope=scope, levels=(event_level,), present=present)
 
+    if isinstance(analysis, Poisson) and options.version >= WITHHOLDING_VERSION:
+        # The gradient sums each column times the outcome, to which the other rows add nothing.
+        positive_rows = columns.subset(columns[analysis.outcome] > 0)
+        products = tuple((options.sources(analysis.outcome), family) for family in table_families)
+        positive_scope = f"{analysis.outcome} above 0 in {scope}"
+        yield RowSet(columns=positive_rows, families=products, scope=positive_scope, present=present)
+
     yield RowSet(columns=columns, families=table_families, scope=scope, levels=(), present=present)
     for term in terms:
         levels_by_factor = [_levels(column, options, coded) for column in options.factors(term)]
@@ -139,18 +146,27 @@ def _weights(analysis: Regression, columns: Columns) -> Floats:
     return columns[analysis.weights] if analysis.weights else np.ones(len(columns))
 
 
+def _total_weight(analysis: Regression, columns: Columns, rows: int) -> Sums[float]:
+    """Return the sum of all sites' weights. A linear model does not need it, and gets the number of rows."""
+    if not analysis.weights or isinstance(analysis, Linear):
+        return float(rows)
+    (total,) = yield [columns[analysis.weights].sum()]
+    return float(total)
+
+
 def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[ResultTable]:
     options = columns.options
     weights = _weights(analysis, columns)
     names = options.coefficients(analysis.terms)
     design = _design(columns, analysis.terms)
     is_event = columns[analysis.event] == 1
-    likelihood = likelihoods.cox(design, times=columns[analysis.time], is_event=is_event, weights=weights)
+    times = columns[analysis.time]
+    if options.version >= TIED_TIMES_VERSION:
+        times = likelihoods.merge_near_ties(times)
+    likelihood = likelihoods.cox(design, times=times, is_event=is_event, weights=weights)
 
-    mean_weight = 1.0
-    if analysis.weights:
-        (total_weight,) = yield [weights.sum()]
-        mean_weight = float(total_weight) / rows
+    total_weight = yield from _total_weight(analysis, columns, rows)
+    mean_weight = total_weight / rows
 
     fitting = maximize(likelihood, start=np.zeros(len(names)), weight=events * mean_weight)
     fit = yield from _explain_errors(fitting, names, options, has_intercept=False)
@@ -209,7 +225,10 @@ def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int, *, is_gr
         design = np.column_stack([np.ones(len(design)), design - column_means])
     outcome_mean = float(outcome_total) / rows
 
-    likelihood, fitting = yield from _prepare_glm(analysis, columns, design, rows, mean=outcome_mean)
+    total_weight = yield from _total_weight(analysis, columns, rows)
+    likelihood, fitting = yield from _prepare_glm(
+        analysis, columns, design, rows, mean=outcome_mean, total_weight=total_weight
+    )
     fit = yield from _explain_errors(fitting, names, options, has_intercept=not by_site)
     estimates = fit.estimates.copy()
     covariance = fit.covariance.copy()
@@ -241,7 +260,7 @@ def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int, *, is_gr
 
     has_dispersion = isinstance(analysis, Poisson) and options.version >= DIAGNOSTICS_VERSION and not is_group
     if has_dispersion and residual_df > 0:
-        details |= yield from poisson_dispersion(likelihood, fit, residual_df)
+        details |= yield from poisson_dispersion(likelihood, fit, residual_df, mean_weight=total_weight / rows)
     return _table(analysis, options, estimates, covariance, details)
 
 
@@ -257,11 +276,11 @@ def _uncenter_intercept(estimates: Floats, covariance: Floats, column_means: Flo
 
 
 def _prepare_glm(
-    analysis: Glm, columns: Columns, design: Floats, rows: int, mean: float
+    analysis: Glm, columns: Columns, design: Floats, rows: int, *, mean: float, total_weight: float
 ) -> Sums[tuple[Likelihood, Sums[Fit]]]:
     """Return this site's share of the likelihood, and the generator that maximizes the total.
 
-    ``rows`` is the number of rows, and ``mean`` the mean outcome, over all sites.
+    ``rows``, the ``mean`` outcome and ``total_weight`` are those of all sites.
     """
     by_site = analysis.by_site
     start = np.zeros(design.shape[1])
@@ -275,11 +294,6 @@ def _prepare_glm(
             centered_outcome = outcome - mean
         likelihood = likelihoods.linear(design, centered_outcome, weights)
         return likelihood, least_squares(likelihood, size=len(start))
-
-    total_weight = float(rows)
-    if analysis.weights:
-        (summed_weights,) = yield [weights.sum()]
-        total_weight = float(summed_weights)
 
     if isinstance(analysis, Logistic):
         if not by_site:

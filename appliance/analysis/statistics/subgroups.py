@@ -91,7 +91,7 @@ def plan_subgroups(analysis: Glm | Cox, columns: Columns) -> Sums[Plan]:
     if counted.overall is None and counted.errors:
         label, error = next(iter(counted.errors.items()))
         raise AnalysisError(f"in {label}, {error}")
-    return _combine(analysis, columns.options, counted, by=by)
+    return _combine(analysis, columns, rows_by_group, counted, by=by)
 
 
 def plan_sites(analysis: Glm | Cox, columns: Columns, sites: list[str], own_site: str) -> Sums[Plan]:
@@ -105,7 +105,7 @@ def plan_sites(analysis: Glm | Cox, columns: Columns, sites: list[str], own_site
     if counted.overall is None and not counted.plans:
         first_site = sites[0]
         raise AnalysisError(f"no site has enough rows for its own fit. At {first_site}, {counted.errors[first_site]}")
-    return _combine(analysis, columns.options, counted, by=None)
+    return _combine(analysis, columns, rows_by_site, counted, by=None)
 
 
 def _count_each(
@@ -145,8 +145,11 @@ def _count_sizes(rows_by_group: Mapping[str, Columns]) -> Sums[dict[str, int]]:
     return dict(zip(rows_by_group, total_sizes.tolist(), strict=True))
 
 
-def _combine(analysis: Glm | Cox, options: Options, counted: _Counted, by: str | None) -> Plan:
+def _combine(
+    analysis: Glm | Cox, columns: Columns, rows_by_group: Mapping[str, Columns], counted: _Counted, by: str | None
+) -> Plan:
     """Return the plan of one table with the fits of the subgroups of ``by``, or for None, of the sites."""
+    options = columns.options
     if counted.overall is None:
         sets = [row_set for plan in counted.plans.values() for row_set in plan.sets]
         reasons = dict.fromkeys(counted.errors, TOO_FEW_ROWS)
@@ -154,7 +157,9 @@ def _combine(analysis: Glm | Cox, options: Options, counted: _Counted, by: str |
 
     groups = _choose_groups(analysis, options, counted, counted.overall, by)
     compute = partial(_fit_each, analysis, options, counted, groups.reasons, by)
-    return GroupedPlan(sets=groups.summed_sets, compute=compute, groups=groups)
+    return GroupedPlan(
+        sets=groups.summed_sets, compute=compute, groups=groups, by=by, rows=columns, rows_by_group=rows_by_group
+    )
 
 
 def _choose_groups(

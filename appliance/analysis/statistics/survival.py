@@ -68,7 +68,16 @@ def plan_survival(analysis: Survival, columns: Columns) -> Sums[Plan]:
     hidden = hidden_groups(options, by, sizes_by_name)
     groups = Groups(sizes_by_name, sets, is_remainder_safe, reason=TOO_FEW_ROWS, hidden=hidden)
     compute = partial(_shown_curves, analysis, columns, groups, sizes, findings)
-    return GroupedPlan(sets=groups.summed_sets, compute=compute, findings=findings, groups=groups)
+    rows_by_group = {name: columns.subset(columns[by] == code) for code, name in enumerate(names)}
+    return GroupedPlan(
+        sets=groups.summed_sets,
+        compute=compute,
+        findings=findings,
+        groups=groups,
+        by=by,
+        rows=columns,
+        rows_by_group=rows_by_group,
+    )
 
 
 def _shown_curves(

@@ -2,11 +2,13 @@
 
 The total of all rows minus the shown groups is a sum over the remaining rows. So if any group is withheld, further
 groups are withheld until this remainder has several parts, and would pass the rules for a single group.
+``remainders`` protects it from the study's other tables.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan, RowSet
 from appliance.analysis.statistics.methods import Count, Summary
 from appliance.analysis.statistics.options import MIN_ROWS, Options
@@ -16,6 +18,7 @@ from appliance.analysis.statistics.suppression import HIDDEN, suppress_margin
 TOO_FEW_ROWS = "too few rows"
 TOO_FEW_FOR_MODEL = "too few rows or events, in all or with some value of a term"
 COMPLEMENT = "withheld, so that subtraction does not reveal a small group"
+DIVIDED = "withheld, because other groups or conditions of the study could reveal a small group"
 CONFLICT = f"withheld, because its sums would differ from others by fewer than {MIN_ROWS} rows"
 
 
@@ -34,7 +37,7 @@ class Groups:
         *,
         reason: str,
         ungrouped_rows: int = 0,
-        hidden: Iterable[str] = (),
+        hidden: Collection[str] = (),
     ) -> None:
         """Withhold the groups that are too small, and enough others to protect them.
 
@@ -44,23 +47,28 @@ class Groups:
             is_remainder_safe: tells whether the rows outside the given groups may be summed.
             reason: why a group has no entry in ``sets``.
             ungrouped_rows: the number of rows that are in no group.
-            hidden: the groups whose size must stay hidden if any group is too small.
+            hidden: the groups whose size must stay hidden if any group is withheld.
         """
         self._sizes = sizes
         self._sets = sets
         self._is_remainder_safe = is_remainder_safe
         self._ungrouped_rows = ungrouped_rows
+        self._hidden = hidden
         self.reasons = {label: reason for label in sizes if label not in sets}
-
-        if self.reasons:
-            for label in hidden:
-                if label not in self.reasons:
-                    self._withhold(label, COMPLEMENT)
         self._protect_withheld()
 
     @property
     def shown(self) -> list[str]:
         return [label for label in self._sizes if label not in self.reasons]
+
+    @property
+    def is_partly_shown(self) -> bool:
+        return bool(self.reasons and self.shown)
+
+    @property
+    def countable(self) -> list[str]:
+        """The groups that have enough rows to be counted in more detail."""
+        return [label for label, size in self._sizes.items() if size >= MIN_ROWS]
 
     @property
     def summed_sets(self) -> list[RowSet]:
@@ -73,12 +81,24 @@ class Groups:
         if not involved:
             return False
 
-        self._withhold(self._smallest(involved), CONFLICT)
-        self._protect_withheld()
+        self.withhold([self._smallest(involved)], CONFLICT)
         return True
 
+    def withhold(self, labels: Collection[str], reason: str) -> None:
+        """Withhold those of the groups that this table shows, and enough others to protect them."""
+        for label in self.shown:
+            if label in labels:
+                self._withhold(label, reason)
+        self._protect_withheld()
+
     def _protect_withheld(self) -> None:
-        while self.reasons and self.shown and not self._are_withheld_protected():
+        if not self.reasons:
+            return
+
+        for label in self.shown:
+            if label in self._hidden:
+                self._withhold(label, COMPLEMENT)
+        while self.shown and not self._are_withheld_protected():
             self._withhold(self._smallest(self.shown), COMPLEMENT)
 
     def _are_withheld_protected(self) -> bool:
@@ -96,9 +116,17 @@ class Groups:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupedPlan(Plan):
-    """The plan of a table that can do without any of its groups."""
+    """The plan of a table that can do without any of its groups.
+
+    Attributes:
+        by: the category whose values are the groups; None if the groups are the sites.
+        rows, rows_by_group: this site's rows of the table, and of each group.
+    """
 
     groups: Groups
+    by: str | None
+    rows: Columns
+    rows_by_group: Mapping[str, Columns]
 
 
 def hidden_groups(options: Options, by: str, sizes: Mapping[str, int], ungrouped_rows: int = 0) -> list[str]:

@@ -89,6 +89,26 @@ def test_undefined_test_of_proportional_hazards_is_reported(time):
     assert any("proportional hazards" in warning for warning in outcome.tables["cox"].warnings)
 
 
+@pytest.mark.parametrize("unit", [1, 1e-12, 1e12])
+def test_times_that_differ_only_by_rounding_are_tied(unit):
+    frame = patients()
+    years = np.ceil(frame.time / 10) / 10 * unit
+    entry = np.random.default_rng(0).uniform(40, 80, len(frame)).round(1) * unit
+    exact, rounded = (
+        analyze(frame.assign(time=time), model("cox", ph_test=True), **DECLARED)
+        for time in (years, (entry + years) - entry)
+    )
+    assert list(rounded.frame("cox").estimate) == pytest.approx(list(exact.frame("cox").estimate), rel=1e-8)
+    assert statistics_of(rounded) == pytest.approx(statistics_of(exact), rel=1e-6)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_only_the_approximate_test_of_proportional_hazards_is_shown_as_such(version):
+    outcome = analyze(patients(), model("cox", ["x"], ph_test=True), **DECLARED, version=version)
+    shown = display_table("cox", with_inference(outcome.tables["cox"]), ())
+    assert any("approximation" in note for note in shown.notes) == (version == 2)
+
+
 def visits(**more):
     analysis = {"method": "poisson", "outcome": "visits", "terms": ["age", "health"], **more}
     categories = {"health": ["average", "excellent", "poor"], "gender": ["female", "male"]}
@@ -108,7 +128,8 @@ def advises_robust(table):
     [
         ({}, [7.447179659, 25705.43686, 4402]),
         ({"by_site": True}, [7.454240511, 25700.76326, 4400]),  # with + factor(site)
-        ({"terms": ["health"], "weights": "age"}, [54.72834472, 189456.3951, 4403]),  # visits ~ health, weights = age
+        # visits ~ health, weights = age / mean(age)
+        ({"terms": ["health"], "weights": "age"}, [54.72834472 / 7.402405810, 189456.3951 / 7.402405810, 4403]),
     ],
 )
 def test_dispersion_and_deviance_equal_r(options, expected):
@@ -133,6 +154,14 @@ def test_rates_without_overdispersion_get_no_advice():
     table = analyze(frame, analysis, numbers=["Claims", "Holders"], categories=categories).tables["poisson"]
     assert goodness_of_fit(table) == pytest.approx([0.9005432458, 51.42003275, 54], rel=1e-7)
     assert not advises_robust(table)
+
+
+@pytest.mark.parametrize("weight", [0.02, 100])
+def test_dispersion_does_not_depend_on_the_scale_of_the_weights(weight):
+    frame = patients().assign(y=weight)
+    plain = analyze(frame, model("poisson"), **DECLARED).tables["poisson"]
+    weighted = analyze(frame, model("poisson", weights="y", robust=False), **DECLARED).tables["poisson"]
+    assert goodness_of_fit(weighted) == pytest.approx(goodness_of_fit(plain))
 
 
 def test_dispersion_is_finite_if_a_fitted_count_underflows():

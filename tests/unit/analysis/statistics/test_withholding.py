@@ -128,6 +128,76 @@ def test_subgroup_that_nearly_equals_another_tables_rows_is_withheld():
     assert shown_groups(outcome, "linear-subgroups") == ["g=2", "g=3"]
 
 
+def one_visit_in_group_0(column="g"):
+    """Group 0 is too small for any Poisson or Cox model, and group 2 for one with the term arm."""
+    frame = grouped(30, 80, 150, 340, column=column)
+    frame.loc[:29, ["visits", "dead"]] = 0
+    frame.loc[0, ["visits", "dead"]] = 1
+    frame.loc[110:259, "arm"] = 0
+    return frame
+
+
+@pytest.mark.parametrize("method", ["poisson", "logistic", "cox"])
+@pytest.mark.parametrize(("column", "table", "shown"), [("g", "subgroups", "g=3"), ("site", "sites", "site-3")])
+def test_tables_with_the_same_groups_withhold_the_same(method, column, table, shown):
+    grouping = {"by": "g"} if column == "g" else {"site_estimates": True}
+    crude = model(method, ["x"], name="crude", **grouping)
+    adjusted = model(method, ["x", "arm"], name="adjusted", **grouping)
+    outcome = analyze(one_visit_in_group_0(column), crude, adjusted, **COLUMNS)
+    assert shown_groups(outcome, f"crude-{table}") == shown_groups(outcome, f"adjusted-{table}") == [shown]
+
+
+def test_curves_and_a_model_do_not_publish_a_small_groups_size_together():
+    frame = grouped(3, 80, 150, 367)
+    frame.loc[83:232, "dead"] = (np.arange(150) < 8) * 1
+    outcome = analyze(frame, CURVES | {"by": "g"}, model("cox", ["x"], by="g"), **COLUMNS)
+    assert shown_groups(outcome, "survival") == shown_groups(outcome, "cox-subgroups") == ["g=3"]
+
+
+def test_summary_has_no_mean_within_a_models_remainder():
+    summary = {"method": "summary", "by": "g", "variables": ["visits", "y"]}
+    outcome = analyze(one_visit_in_group_0(), summary, model("poisson", ["x"], by="g"), **COLUMNS)
+    assert shown_groups(outcome, "poisson-subgroups") == ["g=2", "g=3"]
+    means = outcome.frame("summary").dropna(subset="mean").groupby("variable").group.agg(list)
+    assert means.to_dict() == {"visits": ["all", "g=2"], "y": ["all", "g=0", "g=1", "g=2", "g=3"]}
+
+
+@pytest.mark.parametrize(
+    ("other", "shown"),
+    [
+        (model("poisson", ["x"], where={"g": [1]}), []),
+        (model("poisson", ["x"], where={"g": [0, 2, 3]}), []),
+        (model("poisson", ["x"], where={"y": {"from": 1, "to": 1}}), []),
+        (model("poisson", ["x"], by="merged"), []),
+        (model("poisson", ["x"], by="region"), []),
+        (model("poisson", ["x", "region", "x:region"]), []),
+        ({"method": "count", "by": "region"}, []),
+        ({"method": "summary", "variables": ["region"]}, []),
+        (model("poisson", ["x"], by="stage"), ["g=2", "g=3"]),
+        (model("poisson", ["x"], where={"stage": [1]}), ["g=2", "g=3"]),
+        (model("poisson", ["x"], site_estimates=True), ["g=2", "g=3"]),
+    ],
+)
+def test_all_groups_are_withheld_if_another_entry_divides_the_remainder(other, shown):
+    frame = one_visit_in_group_0().eval("y = g").eval("region = g % 2")
+    columns = COLUMNS | {"categories": COLUMNS["categories"] | {"region": [0, 1]}}
+    if other.get("by") == "merged":
+        columns["derived"] = {"merged": {"of": "g", "merge": [[0, 2], [1, 3]]}}
+    outcome = analyze(frame, model("poisson", ["x"], name="first", by="g"), other, **columns)
+    assert shown_groups(outcome, "first-subgroups") == shown
+
+
+def test_poisson_models_do_not_differ_by_one_row_with_an_outcome():
+    frame = one_visit_in_group_0()
+    frame.loc[:29, "z"] = np.nan
+    outcome = analyze(frame, model("poisson", ["x"], name="crude"), model("poisson", ["x", "z"]), **COLUMNS)
+    assert [table.rows for table in outcome.tables.values()] == [570, 570]
+
+    others = model("poisson", ["x"], where={"g": [1, 2, 3]})
+    outcome = analyze(frame, model("poisson", ["x"], name="crude"), others, **COLUMNS)
+    assert all(table.error for table in outcome.tables.values())
+
+
 def in_span(vector, sets):
     solution, *_ = np.linalg.lstsq(sets.T, vector, rcond=None)
     return np.allclose(sets.T @ solution, vector)
@@ -167,6 +237,33 @@ def test_no_combination_of_all_tables_gives_a_small_group_or_site(seed, monkeypa
         for value, size in frame[column].value_counts().items():
             if size < MIN_ROWS:
                 assert not in_span((frame[column] == value).to_numpy(float), sets), (column, value)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_combination_of_several_tables_gives_a_group_that_is_too_small_for_them(seed):
+    """Each group has a random defect. Test by linear algebra what follows from the rows behind all shown fits."""
+    random = np.random.default_rng(seed)
+    codes = np.sort(random.choice(6, 600, p=random.dirichlet([6] * 6)))
+    frame = PATIENTS.assign(g=codes, site=codes, region=random.integers(2, size=6)[codes])
+    rare = random.integers(6)
+    frame.loc[codes == rare, "visits"] = (np.arange(sum(codes == rare)) == 0) * 1
+    for column in ("arm", "stage"):
+        frame.loc[codes == random.integers(6), column] = 0
+
+    others = random.permutation([code for code in range(6) if code != rare]).tolist()
+    groupings = [{"by": "g"}] * 3 + [{"site_estimates": True}, {"by": "region"}, {"where": {"g": others[:1]}}]
+    analyses = [model("poisson", ["x"], name="crude", by="g")]
+    for term in ("arm", "stage"):
+        grouping = groupings[random.integers(len(groupings))]
+        analyses.append(model("poisson", ["x"] if "where" in grouping else ["x", term], name=term, **grouping))
+    categories = COLUMNS["categories"] | {"g": list(range(6)), "region": [0, 1]}
+    outcome = analyze(frame, *analyses, **COLUMNS | {"categories": categories})
+
+    sets = [frame.g.isin(analysis.get("where", {"g": codes})["g"]) for analysis in analyses]
+    for name in outcome.tables.keys() - {analysis["name"] for analysis in analyses}:
+        for label in shown_groups(outcome, name):
+            sets.append(frame.eval(label.replace("site-", "site=").replace("=", "==")))
+    assert not in_span((codes == rare) * 1.0, np.array(sets, float))
 
 
 def test_health_insurance_keeps_its_paper_despite_a_small_subgroup():
