@@ -7,6 +7,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName, compute_digest
 from appliance.config.base_model import BaseModel, KnownStudy, Producer, find_producer, resolve_reference
 from appliance.config.config import Config
+from appliance.config.initial_constraints import validate_origin_constraints
 from appliance.config.initial_schema import validate_initial_schema
 from appliance.config.start_rules import (
     ClusterFacts,
@@ -98,6 +99,7 @@ class StartCheck:
             return None
 
         validate_initial_schema(study, model, origin)
+        validate_origin_constraints(study, origin, [details.study for details in self.studies or ()])
         if origin is None:
             return BaseModel(content=model)
         producer = Producer(study=origin, origins=api.study(origin.name).view.data.origins)

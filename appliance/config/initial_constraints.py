@@ -1,0 +1,67 @@
+"""The rule that a study which adds trees to a model keeps the model's monotone constraints."""
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import Digest, compute_digest
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.protocol.tree_settings import Direction
+from appliance.tables.value_matching import normalize_value
+
+
+class _ExportMetadata(Struct):
+    file_digest: Digest
+    monotone: dict[str, Direction]
+
+
+def validate_origin_constraints(study: Study, origin: Study | None, studies: Iterable[Study]) -> None:
+    """Raise OperatorError if a study drops a constraint of ``origin``, the study that ``initial`` refers to."""
+    by_reference = {STUDY_REF_PREFIX + known.name: known for known in studies}
+    while origin is not None:
+        _validate(study, _constraints(origin))
+        if not origin.is_evaluation_only:
+            return
+        # An evaluation passes its model on unchanged, and need not state the constraints.
+        origin = by_reference.pop(origin.initial or "", None)
+
+
+def validate_exported_constraints(study: Study, model: bytes, path: Path) -> None:
+    """Raise OperatorError if a study drops a constraint that a model file's export metadata (FILE.json) lists."""
+    try:
+        content = path.with_name(f"{path.name}.json").read_bytes()
+        metadata = msgspec.json.decode(content, type=_ExportMetadata)
+    except (OSError, msgspec.MsgspecError):
+        return  # no constraints are recorded
+    if metadata.file_digest == compute_digest(model):
+        _validate(study, metadata.monotone)
+
+
+def _constraints(study: Study) -> Mapping[str, Direction]:
+    if not study.kind.sums_histograms:
+        return {}
+    try:
+        return study.tree_settings.monotone or {}
+    except msgspec.ValidationError:
+        return {}  # the check of the study's options reports this
+
+
+def _validate(study: Study, required: Mapping[str, Direction]) -> None:
+    if study.is_evaluation_only or not study.kind.sums_histograms:
+        return
+
+    kept = {normalize_value(name): direction for name, direction in _constraints(study).items()}
+    dropped = []
+    for name, direction in required.items():
+        if kept.get(normalize_value(name)) != direction:
+            dropped.append(f'{escape_unprintable(name)} = "{direction}"')
+
+    if dropped:
+        raise OperatorError(
+            "initial: its trees have monotone constraints, which this study's trees would break; add "
+            f"{', '.join(dropped)} to [task.options.trees.monotone], or remove initial"
+        )
