@@ -22,6 +22,7 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 
 _ROWS_VERSION = FEATURE_VERSIONS["rounds.rows"]
+_CALIBRATION_VERSION = FEATURE_VERSIONS["privacy.site_calibration"]
 _UNSEEN_ROWS = "every row that is known not to have trained the model, except those of trained groups"
 
 
@@ -49,7 +50,7 @@ def draft_evaluation(
         task=replace(trained.task, data=_validate_dataset(dataset or trained.task.data)),
         training=Training(batch_size=trained.training.batch_size, seed=trained.training.seed),
         rounds=_rounds(trained.rounds, uses_unseen_rows=not obstacle),
-        privacy=_privacy(trained.privacy, sites, cluster),
+        privacy=_privacy(details, sites, cluster),
     )
 
     rows = "each site's validation split" if obstacle else _UNSEEN_ROWS
@@ -60,8 +61,13 @@ def draft_evaluation(
         ("rows", rows),
         ("sites", format_names(study.privacy.sites) if study.privacy.sites else "all members"),
     ]
+    text = head + render_study(study)
+    if study.privacy.shares_site_calibration and not trained.privacy.shares_site_calibration:
+        report.append(("privacy", f"as in {trained.name}, but each site also shares its calibration"))
+        text = _explain_calibration(text, trained.name)
+
     warnings = list(_warnings(study, trained, obstacle))
-    draft = Draft(text=head + render_study(study), report=report, warnings=warnings)
+    draft = Draft(text=text, report=report, warnings=warnings)
     if not study.task.bundle:
         return draft
 
@@ -111,20 +117,41 @@ def _rounds(trained: Rounds, *, uses_unseen_rows: bool) -> Rounds:
     )
 
 
-def _privacy(trained: Privacy, sites: Sequence[NodeName], cluster: StartCheck) -> Privacy:
-    """Return the finished study's privacy settings, for the sites of the evaluation."""
+def _privacy(details: StudyDetails, sites: Sequence[NodeName], cluster: StartCheck) -> Privacy:
+    """Return the finished study's privacy settings, for the sites of the evaluation and with their calibration."""
+    trained = details.study.privacy
+
     # An evaluation has a single round, so it must wait for approvals before it begins.
     waits_for_approvals = cluster.config.studies.accept == "ask" and cluster.protocol >= STUDY_SITES_VERSION
     if not sites and waits_for_approvals:
         sites = sorted(cluster.members)
 
-    privacy = replace(trained, sites=tuple(sites) or UNSET, lying=0, trusted_sites=False)
+    privacy = replace(trained, sites=tuple(sites) or UNSET, lying=0, trusted_sites=False, site_calibration=UNSET)
     has_exact_site_metrics = trained.shares_site_metrics and trained.epsilon is None
-    if has_exact_site_metrics and cluster.protocol >= FEATURE_VERSIONS["privacy.site_calibration"]:
+    if has_exact_site_metrics and cluster.protocol >= _CALIBRATION_VERSION and _is_binary(details):
         privacy = replace(privacy, site_calibration="shared")
 
     site_count = len(sites or cluster.members)
     return replace(privacy, trusted_sites=site_count < privacy.min_updates)
+
+
+def _is_binary(details: StudyDetails) -> bool:
+    """Return whether a study's metrics or settings show that it is binary classification."""
+    if details.classes:
+        return len(details.classes) == 2
+
+    best = details.view.best  # only the task's code knows the classes
+    return best is not None and best.metrics.sensitivity is not UNSET
+
+
+def _explain_calibration(text: str, source: StudyName) -> str:
+    """Return a rendered study with a comment on ``privacy.site_calibration``."""
+    key = "site_calibration = "
+    note = comment(
+        f"Unlike in {source}, each site also shares its calibration. To share only what {source} did, remove this key."
+    )
+    before, _, after = text.rpartition(f"\n{key}")  # [privacy] is the last table
+    return f"{before}\n{note}{key}{after}"
 
 
 def _warnings(study: Study, trained: Study, obstacle: str) -> Iterator[str]:

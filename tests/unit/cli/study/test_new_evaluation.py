@@ -14,7 +14,9 @@ from appliance.config.bundle_files import read_study_bundle
 from appliance.config.key_notices import find_key_notices
 from appliance.config.start_rules import validate_start
 from appliance.config.study_file import load_study, study_from_mapping
+from appliance.node.status.study_details import class_names
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.client import NodeApi
 
 MEMBERS = ["node0", "node1", "node2", "node3"]
@@ -36,8 +38,16 @@ class Cluster:
     def __init__(self):
         self.protocol = 4
         self.accept = "all"
-        self.view = SimpleNamespace(state="finished", model=object(), best=object(), trained_rounds=9)
+        self.view = SimpleNamespace(state="finished", model=object(), best=None, trained_rounds=9)
+        self.report(sensitivity=0.5)
         self.study = study_from_mapping(TRAINED)
+
+    @property
+    def classes(self):
+        return class_names(self.study)
+
+    def report(self, **metrics):
+        self.view.best = SimpleNamespace(metrics=Metrics(accuracy=0.5, loss=1.0, samples=100, **metrics))
 
     def observe(self, config):
         config = replace(config, studies=replace(config.studies, accept=self.accept))
@@ -52,6 +62,7 @@ class Cluster:
         self.study = study_from_mapping(TRAINED | changes)
         result = self.new(*arguments)
         assert result.exit_code == 0, result.output
+        self.output = result.output
 
         study = load_study(Path("exam.toml"))
         validate_start(study, self.check.facts)
@@ -103,6 +114,27 @@ def test_draft_waits_for_all_members_if_approvals_are_required(cluster):
 def test_draft_shares_no_site_metrics_unless_the_finished_study_did(cluster):
     privacy = cluster.draft(privacy={"exchange": "sum"}).privacy
     assert (privacy.site_metrics, privacy.site_calibration) == (UNSET, UNSET)
+
+
+@pytest.mark.parametrize("privacy", [SHARED, SHARED | {"site_calibration": "shared"}])
+@pytest.mark.parametrize(
+    ("options", "is_binary"),
+    [
+        ({"label": "y", "classes": ["0", "1"]}, True),
+        ({"label": "y", "classes": ["0", "1", "2"]}, False),
+        ({"label": "y"}, False),
+    ],
+    ids=["binary", "three classes", "regression"],
+)
+def test_draft_shares_calibration_only_for_two_classes_and_says_if_that_is_new(cluster, options, is_binary, privacy):
+    cluster.report()
+    study = cluster.draft(task=TASK | {"options": options | {"numbers": ["x"]}}, privacy=privacy)
+    assert study.privacy.shares_site_calibration == is_binary
+
+    is_new = is_binary and "site_calibration" not in privacy
+    comments = [line for line in Path("exam.toml").read_text().splitlines() if line.startswith("#")]
+    assert ("calibration" in str(comments)) == is_new
+    assert ("calibration" in cluster.output) == is_new
 
 
 @pytest.mark.parametrize(
