@@ -1,40 +1,54 @@
-"""Derives from the replicated state which studies a model descends from, and which sites took part in them."""
+"""Finds the studies from which a model descends, and the sites that took part in them.
+
+From protocol 4, the results enter the replicated state when a study starts, so other rules need a new protocol.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise, takewhile
-from typing import NamedTuple
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.federation.studies.lineage import Lineage
-from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.state import Ancestor, Ancestry, StudyState
 from appliance.protocol.model_metadata import GlobalModel
 
-
-class Ancestry(NamedTuple):
-    """The studies from which a model descends, newest first. It is incomplete if the oldest has an unknown origin."""
-
-    studies: tuple[StudyState, ...] = ()
-    is_complete: bool = True
-
+MAX_ANCESTORS = 500
+"""Bounds the replicated state, in which ancestors outlast their studies. Older ancestors count as unknown."""
 
 UNKNOWN_ANCESTRY = Ancestry(is_complete=False)
 
 
+def record_ancestry(studies: Mapping[StudyName, StudyState], state: StudyState) -> None:
+    """Record a starting study's ancestry, so that no later change or deletion of an ancestor alters its results."""
+    origin = state.progress.origin
+    if origin is None or state.study.initial is None:
+        return
+
+    origin = replace(origin, ancestry=find_ancestry(studies, state))
+    state.progress = replace(state.progress, origin=origin)
+
+
 def find_ancestry(studies: Mapping[StudyName, StudyState], state: StudyState) -> Ancestry:
-    """Return the ancestry of a study's initial model. ``studies`` is in the order of their starts."""
+    """Return the recorded ancestry of a study's initial model, or else derive it from ``studies``.
+
+    ``studies`` is in the order of their starts.
+    """
     if state.study.initial is None:
         return Ancestry()
-    if state.progress.origin is None:  # it began before protocol 3, and must keep its validation set
+
+    origin = state.progress.origin
+    if origin is None:  # it began before protocol 3, and must keep its validation set
         return UNKNOWN_ANCESTRY
+    if origin.ancestry is not UNSET:
+        return origin.ancestry
 
     earlier = takewhile(lambda other: other is not state, studies.values())
-    parent_digest = state.progress.origin.study_digest
-    if parent_digest is None:
+    if origin.study_digest is None:
         return find_model_ancestry(studies, earlier, state.initial.source or None)
 
-    parent = next((other for other in earlier if other.digest == parent_digest), None)
+    parent = next((other for other in earlier if other.digest == origin.study_digest), None)
     return _ancestry_from(studies, parent)
 
 
@@ -53,7 +67,21 @@ def _ancestry_from(studies: Mapping[StudyName, StudyState], parent: StudyState |
         return UNKNOWN_ANCESTRY
 
     older = find_ancestry(studies, parent)
-    return Ancestry(studies=(parent, *older.studies), is_complete=older.is_complete)
+    ancestors = (as_ancestor(parent), *older.studies)
+    if len(ancestors) > MAX_ANCESTORS:
+        return Ancestry(studies=ancestors[:MAX_ANCESTORS], is_complete=False)
+    return Ancestry(studies=ancestors, is_complete=older.is_complete)
+
+
+def as_ancestor(state: StudyState) -> Ancestor:
+    """Return a study with the sites that have taken part in it so far."""
+    sites = sorted(state.approvals)
+    return Ancestor(
+        digest=state.digest,
+        started_at=state.started_at,
+        trained_sites=tuple(site for site in sites if may_have_trained(state, site)),
+        selecting_sites=tuple(site for site in sites if may_have_selected(state, site)),
+    )
 
 
 def may_have_trained(state: StudyState, site: NodeName) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import InitVar, dataclass, field
 from typing import Literal
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from appliance.common.ids import Digest, NodeName, Round, StudyName, Version
@@ -58,18 +58,43 @@ class AnalysisProgress(Struct, frozen=True, forbid_unknown_fields=True, omit_def
     has_failed: bool = False
 
 
+class Ancestor(Struct, frozen=True, forbid_unknown_fields=True):
+    """A study from which a model descends.
+
+    Attributes:
+        digest, started_at: the digest of the study's settings, and the time of its start.
+        trained_sites: the sites whose updates may be in the study's models, sorted.
+        selecting_sites: the sites whose validation rows may have selected the study's best model, sorted.
+    """
+
+    digest: Digest
+    started_at: WallTime
+    trained_sites: tuple[NodeName, ...]
+    selecting_sites: tuple[NodeName, ...]
+
+
+class Ancestry(Struct, frozen=True, forbid_unknown_fields=True):
+    """The studies from which a model descends, newest first. It is incomplete if the oldest has an unknown origin."""
+
+    studies: tuple[Ancestor, ...] = ()
+    is_complete: bool = True
+
+
 class Origin(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Where a study's initial model came from; see ``appliance.federation.studies.provenance``.
 
     Attributes:
         guarantee: the privacy guarantee of the initial model, over all earlier studies.
         study, study_digest, version: the study that had the model, and its version there; None if there is none.
+        ancestry: the model's ancestry when the study started. It is recorded only if the study starts under protocol 4,
+            and has ``initial``; read it with ``find_ancestry``.
     """
 
     guarantee: Guarantee
     study: StudyName | None = None
     study_digest: Digest | None = None
     version: Version | None = None
+    ancestry: Ancestry | UnsetType = UNSET
 
 
 class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

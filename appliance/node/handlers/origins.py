@@ -7,8 +7,8 @@ from appliance.aggregation.serialization import STATE_PREFIX, read_layout
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.federation.storage.models import ModelStore
-from appliance.federation.studies.ancestry import Ancestry, find_ancestry, find_model_ancestry, may_have_trained
-from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.ancestry import find_ancestry, find_model_ancestry
+from appliance.federation.studies.state import Ancestry, StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.versioning import PROVENANCE_VERSION
@@ -38,7 +38,7 @@ def find_new_origins(studies: Studies, study: Study, source: Digest | None, site
 
 
 def _site_origins(ancestry: Ancestry, site: NodeName) -> dict[str, bool]:
-    origins = {start_id(state.digest, state.started_at): may_have_trained(state, site) for state in ancestry.studies}
+    origins = {start_id(study.digest, study.started_at): site in study.trained_sites for study in ancestry.studies}
     if not ancestry.is_complete:
         origins[UNKNOWN_ORIGIN] = True
     return origins

@@ -1,11 +1,11 @@
 """Says which rows the sites of an evaluation have used, and which sites are external to its model."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
-from appliance.federation.studies.ancestry import Ancestry, may_have_trained
-from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.ancestry import as_ancestor
+from appliance.federation.studies.state import Ancestor, Ancestry, StudyState
 from appliance.site.work_orders import UNKNOWN_ORIGIN, start_id
 
 _SPLIT_NOTE = "Only a part of the rows was used: each site's validation split."
@@ -65,23 +65,22 @@ def _has_evaluated(state: StudyState, site: NodeName) -> bool:
     return state.approvals[site] and state.study.includes(site)
 
 
-def ancestor_sites(ancestry: Ancestry, took_part: Callable[[StudyState, NodeName], bool]) -> list[NodeName] | None:
+def ancestor_sites(ancestry: Ancestry, sites_of: Callable[[Ancestor], Iterable[NodeName]]) -> list[NodeName] | None:
     """Return the sites that took part in any of the studies; None if some studies are unknown, or there are none."""
     if not ancestry.is_complete or not ancestry.studies:
         return None
 
     sites: set[NodeName] = set()
-    for state in ancestry.studies:
-        sites.update(site for site in state.approvals if took_part(state, site))
+    for ancestor in ancestry.studies:
+        sites.update(sites_of(ancestor))
     return sorted(sites)
 
 
 def training_sites_by_start(state: StudyState, ancestry: Ancestry) -> dict[str, list[NodeName]]:
     """Return the value of ``DataView.origins``."""
     origins = {}
-    for origin in (state, *ancestry.studies):
-        sites = [site for site in sorted(origin.approvals) if may_have_trained(origin, site)]
-        origins[start_id(origin.digest, origin.started_at)] = sites
+    for origin in (as_ancestor(state), *ancestry.studies):
+        origins[start_id(origin.digest, origin.started_at)] = list(origin.trained_sites)
 
     if not ancestry.is_complete:
         origins[UNKNOWN_ORIGIN] = []

@@ -10,7 +10,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.task_types.registry import task_type
-from appliance.federation.studies.ancestry import find_ancestry, may_have_selected, may_have_trained
+from appliance.federation.studies.ancestry import find_ancestry
 from appliance.federation.studies.best_model import MAX_VALIDATION_SET_DIFFERENCE, EvaluatedModel
 from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES, SiteData
 from appliance.federation.studies.state import StudyState
@@ -56,8 +56,8 @@ def with_data(
         known_from=_known_from(state, protocol),
         changed_at=_changed_at(state, own, protocol),
         selection_warning=warning,
-        trained_sites=ancestor_sites(ancestry, may_have_trained),
-        selecting_sites=ancestor_sites(ancestry, may_have_selected),
+        trained_sites=ancestor_sites(ancestry, lambda ancestor: ancestor.trained_sites),
+        selecting_sites=ancestor_sites(ancestry, lambda ancestor: ancestor.selecting_sites),
         origins=training_sites_by_start(state, ancestry),
     )
     data = replace(data, validation_set=_validation_set(state, data))

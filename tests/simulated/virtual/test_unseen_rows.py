@@ -4,14 +4,18 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from appliance.federation.studies.archival import find_archivable
+from appliance.federation.studies.state_machine import Studies
+from appliance.node.status.data_views import with_data
 from appliance.protocol.data_reports import DataState
-from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import Study
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, submit_request
 from tests.simulated.virtual.test_data_checks import plan
+from tests.simulated.virtual.test_members import configure_as_joining
 from tests.simulated.virtual.test_studies import wait_until_finished
 
 pytestmark = pytest.mark.slow
@@ -33,6 +37,25 @@ async def evaluate(cluster, name, initial, privacy, rows="unseen"):
     return views[0]
 
 
+def evaluated_rows(view):
+    return {site: data.evaluated_rows for site, data in view.data.sites.items()}
+
+
+def notes_on_others(view):
+    """Return a view's notes, without those that only this site has."""
+    own = set(view.data.notes) - set(view.shared_notes)
+    return [note for note in view.notes if note not in own]
+
+
+def results(cluster, *names):
+    """Return what each node says about these studies' results."""
+    found = []
+    for node in cluster.up.values():
+        views = [details.view for details in node.studies() if details.study.name in names]
+        found.extend((node.summary(view.name), view.data, view.notes, view.shared_notes) for view in views)
+    return found
+
+
 @on_virtual_time
 async def test_evaluation_uses_unseen_rows_and_says_which(tmp_path):
     settings = plan(tmp_path, "sum", 2, {}, {}, {}, {}, {})
@@ -49,7 +72,7 @@ async def test_evaluation_uses_unseen_rows_and_says_which(tmp_path):
 
         exam = await evaluate(cluster, "exam", "split", SHARED)
         expected = {site: split.data.sites[site].evaluated_rows for site in TRAINERS} | {"node3": ROWS, "node4": ROWS}
-        assert {site: data.evaluated_rows for site, data in exam.data.sites.items()} == expected
+        assert evaluated_rows(exam) == expected
         assert {data.total_rows for data in exam.data.sites.values()} == {ROWS}
         assert exam.data.trained_sites == exam.data.selecting_sites == TRAINERS
         assert not exam.shared_notes
@@ -63,8 +86,81 @@ async def test_evaluation_uses_unseen_rows_and_says_which(tmp_path):
         study = cluster["node0"]._core.studies.by_name["rounded"].study
         assert DataState(rows="unseen", total_rows=ROWS).find_error(study)
 
+        tuning = Study("tuning", initial=f"study:{first}", task=study.task, rounds=Rounds(last=1, interval_s=0.0))
+        await start(cluster, "node0", replace(tuning, privacy=SHARED))
+        await wait_until_finished(cluster, "tuning")
+        await cluster.run(2)
+        published = results(cluster, "exam", "tuning")
+
         await submit_request(cluster, "node0", SetStudyState(first, "delete"))
+        await submit_request(cluster, "node0", SetStudyState("split", "delete"))
+        await cluster.run(10)
+        assert results(cluster, "exam", "tuning") == published
+
         orphan = await evaluate(cluster, "orphan", "exam", SHARED)
-        assert orphan.best.metrics.samples == split.best.metrics.samples
-        assert orphan.data.trained_sites is None
-        assert "node4" in str(orphan.shared_notes)
+        assert evaluated_rows(orphan) == expected
+        assert orphan.data.trained_sites == orphan.data.selecting_sites == TRAINERS
+        assert not notes_on_others(orphan)
+
+        archive = find_archivable(cluster["node0"]._core.studies, Studies(), index=1, by=None)
+        [archived] = [record.saved.to_state() for record in archive if record.saved.study.name == "exam"]
+        data = with_data(exam, archived, protocol=1).data
+        assert data.trained_sites == data.selecting_sites == TRAINERS
+
+
+@pytest.mark.release
+@on_virtual_time
+async def test_rollback_of_the_parent_makes_no_trained_row_unseen(tmp_path):
+    settings = plan(tmp_path, "sum", 6, {}, {}, {}, {})
+    settings["rounds"] = Rounds(last=6, interval_s=5.0, validation_only=("node3",))
+    settings["privacy"] = SHARED
+    async with running(tmp_path, **settings) as cluster:
+        await cluster.wait_for_round(4)
+        first = cluster.lineage[0].study
+        await submit_request(cluster, "node0", RollBack(2))
+        await wait_until_finished(cluster, first)
+        assert 2 in [model.rolled_back_to for model in cluster.lineage]
+
+        split = await evaluate(cluster, "split", first, SHARED, rows=UNSET)
+        exam = await evaluate(cluster, "exam", first, SHARED)
+        assert evaluated_rows(exam) == evaluated_rows(split) | {"node3": ROWS}
+        assert exam.data.trained_sites == TRAINERS
+        assert not notes_on_others(exam)
+
+
+@on_virtual_time
+async def test_member_that_joined_after_the_parent_finished_is_external(tmp_path):
+    settings = plan(tmp_path, "sum", 2, {}, {}, {}, {})
+    settings["rounds"] = Rounds(last=2, interval_s=0.0)
+    settings["privacy"] = SHARED
+    async with running(tmp_path, start=False, **settings) as cluster:
+        addition = configure_as_joining(cluster, "node3")
+        cluster.start(*TRAINERS)
+        await cluster.wait_for_round(0)
+        first = cluster.lineage[0].study
+        await wait_until_finished(cluster, first)
+
+        cluster.start("node3")
+        await submit_request(cluster, "node0", addition)
+        await cluster.until(lambda: "node3" in cluster["node0"].members().voters)
+
+        exam = await evaluate(cluster, "exam", first, SHARED)
+        assert [site for site, rows in evaluated_rows(exam).items() if rows == ROWS] == ["node3"]
+        roles = {part.site: part.role for part in cluster["node3"].summary("exam").sites}
+        assert roles == dict.fromkeys(TRAINERS, "internal") | {"node3": "external"}
+        assert not notes_on_others(exam)
+
+
+@on_virtual_time
+async def test_evaluation_of_a_regression_has_no_note_on_a_vote(tmp_path):
+    settings = plan(tmp_path, "sum", 1, {}, {}, {})
+    settings["task"] = replace(settings["task"], options={"label": "income", "numbers": ["debt"], "held_out": 0.5})
+    settings["privacy"] = SHARED
+    async with running(tmp_path, **settings) as cluster:
+        await cluster.wait_for_round(0)
+        first = cluster.lineage[0].study
+        await wait_until_finished(cluster, first)
+
+        exam = await evaluate(cluster, "exam", first, SHARED)
+        assert exam.best is not None
+        assert not notes_on_others(exam)

@@ -3,8 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from appliance.federation.studies.ancestry import may_have_trained
+from appliance.federation.studies import ancestry
+from appliance.federation.studies.ancestry import find_ancestry, may_have_trained
 from appliance.federation.studies.lineage import Lineage
+from appliance.federation.studies.state_machine import Studies
 from appliance.node.handlers.origins import find_new_origins, find_site_origins
 from appliance.node.handlers.overlap_reports import OverlapStore, overlap_notes
 from appliance.protocol.settings import Rounds
@@ -19,14 +21,18 @@ def origins(log, name, site="node0"):
     return {names.get(key, key): value for key, value in find_site_origins(studies, studies[name], site).items()}
 
 
-@pytest.fixture
-def log():
-    log = History()
+def chain(protocol):
+    log = History(protocol)
     log.run("a", None)
     assert log.studies.apply_model(replace(log.next_proposal("a"), updates=3))
     log.run("b", None, "study:a", last=0)
     log.run("c", None, "study:b")
     return log
+
+
+@pytest.fixture
+def log():
+    return chain(protocol=3)
 
 
 def test_origins_cover_the_chain_and_say_where_the_site_trained(log):
@@ -50,6 +56,37 @@ def test_deleted_origin_and_foreign_file_are_unknown(log):
     log.run("d", None, "foreign.safetensors")
     assert origins(log, "c") == {"b": False, UNKNOWN_ORIGIN: True}
     assert origins(log, "d") == {UNKNOWN_ORIGIN: True}
+
+
+@pytest.mark.parametrize("protocol", [3, 4])
+def test_snapshot_has_the_ancestry_only_from_protocol_4(protocol):
+    studies = chain(protocol).studies
+    assert (b"ancestry" in studies.encode()) == (protocol == 4)
+    assert Studies.decode(studies.encode()).encode() == studies.encode()
+
+
+@pytest.mark.parametrize("protocol", [3, 4])
+def test_recorded_ancestry_outlasts_its_studies_and_passes_to_later_ones(protocol):
+    log = chain(protocol)
+    log.studies.protocol = 4
+    log.run("d", None, "study:c")
+    before = find_site_origins(log.studies.by_name, log.studies.by_name["d"], "node0")
+    assert list(before.values()) == [False, False, True]
+
+    for name in "abc":
+        log.set_state(name, "delete")
+    log.studies = Studies.decode(log.studies.encode())
+    log.run("e", None, "study:d")
+    assert origins(log, "d") == before
+    assert origins(log, "e") == {"d": False} | before
+
+
+def test_ancestors_beyond_the_limit_are_unknown(monkeypatch):
+    monkeypatch.setattr(ancestry, "MAX_ANCESTORS", 2)
+    log = chain(protocol=4)
+    log.run("d", None, "study:c")
+    assert find_ancestry({}, log.studies.by_name["c"]).is_complete
+    assert origins(log, "d") == {"c": False, "b": False, UNKNOWN_ORIGIN: True}
 
 
 def test_study_from_before_the_upgrade_gets_no_origin_to_remove_rows_for():
