@@ -39,10 +39,14 @@ def _table(columns: Sequence[str], rows: Sequence[Sequence[Cell]]) -> Table:
 
 
 def _estimate_rows(summary: ResultSummary, results: Sequence[Performance]) -> Iterator[Sequence[Cell]]:
-    """Yield a row for each result and each metric that has a value there."""
+    """Yield a row for each metric of each result. A withheld result has one row, without a metric."""
     for result in results:
         sites = ", ".join(result.sites)
         described = (result.name, result.role, sites, result.rows, result.total_rows, result.events)
+        if result.is_withheld:
+            empty_cells = [None] * (len(_ESTIMATE_COLUMNS) + len(_ADJUSTMENT_COLUMNS))
+            yield *described, *empty_cells
+
         for metric in summary.metrics:
             estimate = result.estimates.get(metric)
             if estimate is None:

@@ -9,7 +9,7 @@ import msgspec
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import Version
 from appliance.sdk.client import LONG_TIMEOUT_S, NodeApi
-from appliance.sdk.views.models import EvaluationView
+from appliance.sdk.views.models import EvaluationView, LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.sdk.views.summary import ResultSummary
 
@@ -21,6 +21,7 @@ class Importance(msgspec.Struct, frozen=True):
 
     version: Version | None
     features: list[tuple[str, float]]
+    trees: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +30,7 @@ class ModelResult:
 
     Attributes:
         curves: the response of ``/v1/curves``.
+        other_versions: the versions that were evaluated on other rows than the best model.
         importance: None unless the model consists of trees, and this node stores it.
     """
 
@@ -36,6 +38,7 @@ class ModelResult:
     summary: ResultSummary
     best: EvaluationView
     curves: list[dict[str, Any]]
+    other_versions: frozenset[Version]
     importance: Importance | None
 
     @property
@@ -73,13 +76,35 @@ def fetch_model_result(api: NodeApi, name: str) -> ModelResult:
         if best is None or best.version != summary.version:
             continue  # the best model changed between the requests
 
+        lineage = api.lineage(name)
         curves = msgspec.json.decode(api.get(f"/v1/curves?{query}", LONG_TIMEOUT_S))
         importance = None
         if details.study.kind.sums_histograms:
             importance = _fetch_importance(api, query)
-        return ModelResult(details=details, summary=summary, best=best, curves=curves, importance=importance)
+
+        other_versions = _find_other_versions(curves, lineage, best)
+        return ModelResult(
+            details=details,
+            summary=summary,
+            best=best,
+            curves=curves,
+            other_versions=other_versions,
+            importance=importance,
+        )
 
     raise OperatorError(f"the best model of {name} keeps changing; run p2pfl-node study wait {name}, and try again")
+
+
+def _find_other_versions(
+    curves: list[dict[str, Any]], lineage: list[LineageEntry], best: EvaluationView
+) -> frozenset[Version]:
+    """Return the plotted versions that are not known to have the best model's number of validation rows."""
+    if best.margins:
+        return frozenset()  # noisy counts don't identify a validation set, and noisy metrics reveal no count
+
+    plotted = {point["version"] for point in curves if point.get("metrics")}
+    comparable = {entry.version for entry in lineage if entry.metrics and entry.metrics.samples == best.metrics.samples}
+    return frozenset(plotted - comparable)
 
 
 def _fetch_importance(api: NodeApi, query: str) -> Importance | None:

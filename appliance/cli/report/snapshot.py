@@ -35,6 +35,10 @@ _POINT_FIELDS = ("version", "study_round", "metrics", "margins", "rolled_back_to
 _SITE_RESULT_FIELDS = ("samples", "share", "limited")
 _PARTICIPATION_FIELDS = ("rounds", "present", "text")
 _SITE_PROBLEMS = (problems.UPDATE_LIMITED.kind, problems.METRICS_OUTLIER.kind)
+_OTHER_VERSIONS_NOTE = (
+    "The learning curves omit the versions that were evaluated on other rows than the best model, as when a site was "
+    "absent."
+)
 
 Snapshot = dict[str, object]
 
@@ -47,7 +51,6 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     if not result.summary.is_final:
         warning = "This study has not finished. Its best model and all results may still change."
 
-    curves = [] if result.withholds_total else result.curves
     settings = {
         "description": study.description,
         "initial": study.initial is not None,
@@ -60,9 +63,23 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
         "details": {"study": settings, "classes": details.classes},
         "summary": result.summary,
         "methods": describe_methods(details),
-        "curves": [_select(point, _POINT_FIELDS) for point in curves],
+        "curves": _curves(result),
         "importance": result.importance,
     }
+
+
+def _curves(result: ModelResult) -> list[dict[str, Any]]:
+    """Return the points of the learning curves. Metrics with and without a site would reveal that site's counts."""
+    if result.withholds_total:
+        return []
+
+    points = []
+    for point in result.curves:
+        selected = _select(point, _POINT_FIELDS)
+        if point["version"] in result.other_versions:
+            del selected["metrics"]
+        points.append(selected)
+    return points
 
 
 def _model_view(result: ModelResult) -> dict[str, object]:
@@ -88,7 +105,7 @@ def _model_view(result: ModelResult) -> dict[str, object]:
         "site_results": site_results,
         "participation": {site: _select(each, _PARTICIPATION_FIELDS) for site, each in view.participation.items()},
         "problems": site_problems,
-        "notes": [],  # the summary has the notes that all members know
+        "notes": [_OTHER_VERSIONS_NOTE] if result.other_versions else [],  # the summary has the study's own notes
     }
 
 

@@ -285,6 +285,16 @@ class Lineage:
         successor = self.get_successor(version)
         return None if successor is None else successor.judged
 
+    def contributing_versions(self, version: Version) -> set[Version]:
+        """Return a version and those that it was trained from, back to the last gap. Rollbacks discard the others."""
+        versions = set()
+        model = self.get(version)
+        while model is not None:
+            versions.add(model.version)
+            base = model.version - 1 if model.rolled_back_to is None else model.rolled_back_to
+            model = self.get(base) if base >= 0 else None
+        return versions
+
     def evaluating_sites(self, model: GlobalModel) -> int:
         """Return an upper bound on the number of sites that evaluated a model."""
         successor = self.get_successor(model.version)

@@ -22,7 +22,7 @@ async def encode_importance(node: NodeBackend, name: StudyName) -> bytes:
 
     digest, content = model
     try:
-        shares = await asyncio.to_thread(_gain_shares, content)
+        shares, trees = await asyncio.to_thread(_gain_shares, content)
     except RemoteError as error:
         raise OperatorError(error.reason) from None
 
@@ -33,7 +33,7 @@ async def encode_importance(node: NodeBackend, name: StudyName) -> bytes:
     features = [(column, by_column[column]) for column in largest_first]
 
     version = _find_version(node, name, digest)
-    return msgspec.json.encode({"version": version, "features": features})
+    return msgspec.json.encode({"version": version, "features": features, "trees": trees})
 
 
 def _feature_columns(node: NodeBackend, name: StudyName) -> list[str]:
@@ -47,10 +47,10 @@ def _feature_columns(node: NodeBackend, name: StudyName) -> list[str]:
     raise OperatorError("name a study with trees")
 
 
-def _gain_shares(content: Buffer) -> list[float]:
-    """Return each feature's fraction of the gain in an encoded forest. Raises RemoteError."""
+def _gain_shares(content: Buffer) -> tuple[list[float], int]:
+    """Return each feature's fraction of the gain in an encoded forest, and the number of trees. Raises RemoteError."""
     forest = parse_forest(bytes(content[:]))
-    return forest.importance()
+    return forest.importance(), forest.finished_trees
 
 
 def _find_version(node: NodeBackend, name: StudyName, digest: Digest) -> Version | None:

@@ -53,11 +53,12 @@ def site_participation(
     return views
 
 
-def participation_until(
+def participation_in_model(
     state: StudyState, version: Version, history: VoterHistory | None
 ) -> dict[NodeName, ParticipationView]:
-    """Return each site's participation in the training rounds up to a version; empty if the lineage lacks them all."""
-    return _participation_views(state, frozenset(), PastMembers(history), last_version=version)
+    """Return each site's participation in the rounds that a version results from; empty if the lineage lacks them."""
+    versions = state.lineage.contributing_versions(version)
+    return _participation_views(state, frozenset(), PastMembers(history), versions)
 
 
 def missing_updates(state: StudyState) -> int:
@@ -105,13 +106,13 @@ def _training_rounds(state: StudyState) -> Iterator[tuple[GlobalModel, int]]:
 
 
 def _participation_views(
-    state: StudyState, members: frozenset[NodeName], past: PastMembers, last_version: Version | None = None
+    state: StudyState, members: frozenset[NodeName], past: PastMembers, versions: Collection[Version] | None = None
 ) -> dict[NodeName, ParticipationView]:
     # Group the rounds that must have the same outcomes. A long study has few groups, and each is evaluated once.
     groups: dict[object, list[GlobalModel]] = {}
     first_round = 1
     for model, number in _training_rounds(state):
-        if last_version is not None and model.version > last_version:
+        if versions is not None and model.version not in versions:
             continue
 
         joined = sum(1 for since in state.progress.joined.values() if since <= model.round)

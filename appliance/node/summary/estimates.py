@@ -71,8 +71,8 @@ def _format_number(metric: str, value: float) -> str:
         return f"{100 * value:.1f}"
     if metric in _FRACTIONS:
         return f"{value:.3f}"
-    if metric == OBSERVED_EXPECTED and 0.1 <= value < 1000:
-        return f"{value:.2f}"
+    if metric == OBSERVED_EXPECTED and value < 1000:
+        return f"{value:.2f}" if value >= 0.1 else f"{value:#.2g}"
     if 1000 <= abs(value) < 1e15:
         return f"{value:,.0f}"
     return f"{value:#.{_SIGNIFICANT_DIGITS}g}".removesuffix(".")

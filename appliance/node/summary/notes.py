@@ -21,6 +21,7 @@ def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppre
     """Return the notes that concern the summary's own figures."""
     return [
         *_role_notes(summary, state),
+        *_rollback_notes(summary, state),
         *_row_notes(summary, state.study),
         *_metric_notes(summary, state),
         *_suppression_notes(suppression),
@@ -51,6 +52,20 @@ def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
             f"The metrics mix the external rows of {format_names(external)} with other rows, because there are no "
             "results by site."
         )
+
+
+def _rollback_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
+    best = summary.version or 0
+    kept = state.lineage.contributing_versions(best)
+    oldest = min(kept, default=best)
+
+    discarded = 0
+    for version, study_round in state.study_rounds():
+        if study_round is not None and oldest < version < best and version not in kept:
+            discarded += 1
+    if discarded:
+        noun = "round" if discarded == 1 else "rounds"
+        yield f"The model lacks {discarded} earlier {noun} of training, which a rollback discarded."
 
 
 def _row_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
@@ -93,7 +108,7 @@ def _suppression_notes(suppression: Suppression) -> Iterator[str]:
         return
 
     names = format_names(suppression.small)
-    yield f"At {names}, a class has fewer than {MIN_SHARED_SAMPLES} rows, so the figures are withheld."
+    yield f"A site's figures are withheld if a class has fewer than {MIN_SHARED_SAMPLES} rows there, as at {names}."
 
     others = sorted(suppression.complements)
     if others:

@@ -10,7 +10,7 @@ from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.best_model import EvaluatedModel
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.past_members import PastMembers
-from appliance.node.status.site_participation import participation_until, round_outcomes
+from appliance.node.status.site_participation import participation_in_model, round_outcomes
 from appliance.sdk.views.studies import ParticipationView, StudyView
 from appliance.sdk.views.summary import Role, SitePart
 
@@ -25,7 +25,7 @@ def site_parts(
     view: StudyView, state: StudyState, best: EvaluatedModel, history: VoterHistory | None
 ) -> list[SitePart]:
     """Return the part of each site that belongs to the study, or has ever taken part in it."""
-    participation = participation_until(state, best.version, history)
+    participation = participation_in_model(state, best.version, history)
     is_initial_model = best.digest == state.initial.digest or best.version <= state.untrained_versions
     if not participation and not is_initial_model:
         participation = view.participation  # a long lineage has dropped the best model's rounds

@@ -70,7 +70,7 @@ def _digests(details: StudyDetails) -> Iterator[Fact]:
     if details.initial_model is not None and details.study.kind.has_model:
         yield "Initial model", details.initial_model
     if details.source_model is not None:
-        yield "Source of the initial model", details.source_model
+        yield "Model of the earlier study, from which the initial model was made", details.source_model
 
     if task.code_digest:
         yield "Code", task.code_digest

@@ -10,6 +10,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.config.cohort_options import CohortOptions, describe_derived
 from appliance.config.image_options import ImageOptions
 from appliance.config.tabular_options import Options, Split
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.study import Study
 from appliance.sdk.views.methods import Fact, Predictor
@@ -150,7 +151,12 @@ def evaluation_facts(study: Study) -> Iterator[Fact]:
 def site_split_facts(study: Study) -> Iterator[Fact]:
     """Yield the sites that never train."""
     if study.validation_sites:
-        yield "Validation-only sites", format_names(study.validation_sites)
+        rows = "the rows that the task offers for validation"
+        if task_type(study.task).source in ("table", "images"):
+            rows = "all their rows without a split, or their separate validation data"
+        if study.initial is not None:
+            rows += ", except rows that trained the initial model"
+        yield "Validation-only sites", f"{format_names(study.validation_sites)}, which evaluate {rows}"
 
 
 def _percent(fraction: float) -> str:

@@ -63,6 +63,8 @@ def training_facts(study: Study) -> Iterator[Fact]:
     if not study.kind.sums_histograms:
         if not task_type(study.task).runs_program:
             yield "Local training", _describe_local_training(study)
+            if study.privacy.epsilon is not None:
+                yield "Private training", "DP-SGD: each site clips the gradient of each row, and adds Gaussian noise"
         strategy = study.aggregation.strategy
         yield "Aggregation", "weighted mean (FedAvg)" if strategy == "mean" else strategy
     yield "Selection", _describe_selection(study)

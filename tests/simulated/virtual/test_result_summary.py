@@ -5,6 +5,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
 from appliance.sdk.summary_tables import summary_tables
 from bench.intervals import count, delong, draw
@@ -100,6 +101,28 @@ async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_pat
     assert [(part.site, part.trained) for part in with_external.sites] == [("node2", True), ("node3", False)]
     assert any("Only a part" in note for note in summary_tables(with_external)["notes"]["note"])
     assert (alone.metrics, alone.groups[0].events, alone.groups[0].rows) == ({}, None, 48)
+
+
+@on_virtual_time
+async def test_rounds_that_a_rollback_discarded_did_not_train_the_model(tmp_path):
+    """Round 3 ruins the model. The sites vote for a rollback, and all later models improve."""
+
+    def counts(order):
+        if order.study_round == 4 and not any(model.because for model in lineage(cluster, "s")):
+            return Counts.of(1000, 100, 9.0)
+        return Counts.of(1000, 800 + len(lineage(cluster, "s")), 0.5)
+
+    async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        for name in ROWS:
+            site_faults.claim_metrics(cluster, name, counts)
+        await start(cluster, "node0", make_study("s", last=5))
+        await wait_until_finished(cluster, "s")
+        assert [model.rolled_back_to for model in lineage(cluster, "s") if model.because] == [3]
+        summary = cluster["node0"].summary("s")
+
+    assert {part.training for part in summary.sites} == {"trained in 4 of 4 rounds"}
+    assert any("rollback" in note for note in summary.notes)
 
 
 @on_virtual_time

@@ -30,7 +30,7 @@ def counts(*class_sizes: int, loss: float = 0.5) -> Counts:
 )
 def test_metrics_that_depend_on_a_small_class_are_omitted(class_sizes, omitted) -> None:
     statistics = counts(*class_sizes)
-    unset = dict.fromkeys(["by_class", "roc", *(["sensitivity", "specificity"] if omitted else [])], UNSET)
+    unset = dict.fromkeys(["by_class", "roc", "scores", *(["sensitivity", "specificity"] if omitted else [])], UNSET)
     expected = replace(statistics.metrics(by_class=True), **dict.fromkeys(omitted), **unset)
     assert build_report(1, statistics, Norms()).metrics == expected
 

@@ -93,6 +93,7 @@ function noCalibrationReason(summary, details) {
   if (details.study.privacy.epsilon) {
     return "With differential privacy, the sites send no histograms of their predictions, so there is no plot.";
   }
+  if (summary.groups.at(-1).is_withheld) return "The plot is withheld, because it would reveal a site's small class.";
   if (details.classes.length > 2) return "A calibration plot needs two classes, and this study has more.";
   return (
     "There is no plot for this model: it needs two classes, enough rows and events, " +

@@ -260,7 +260,7 @@ export function importanceCard(study, details) {
   }
 
   const rows = features.map((feature) => importanceRow(feature, largestShare));
-  const subtitle = `${modelName(study, importance.version)}, on all sites' training rows`;
+  const subtitle = `${modelName(study, importance.version)}: ${plural(importance.trees, "tree")}, on their training rows`;
   return card(
     { ...header, subtitle },
     table("Feature importance", ["Feature", "Share of the gain"], rows),

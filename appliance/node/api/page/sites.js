@@ -129,7 +129,7 @@ export function siteCard(study, summary, details) {
   return card(
     { ...header, subtitle: summary.version !== null && `Version ${summary.version}` },
     table("Metrics of each site", headings, rows),
-    hasGaps && note("A dash marks a value that the site does not share, or for which it has too few rows or events."),
+    hasGaps && note("A dash marks a value that is not shared, can't be computed, or is withheld to protect a small count."),
   );
 }
 

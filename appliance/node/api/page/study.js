@@ -150,6 +150,10 @@ export function curveScope(study) {
   return text;
 }
 
+function hasMissedRounds({ participation }) {
+  return Object.values(participation ?? {}).some(({ present, rounds }) => present < rounds);
+}
+
 function curveCard(study, curves) {
   const header = { id: "curves", title: "Learning curves" };
   if (study.only_judges) return null;
@@ -168,6 +172,7 @@ function curveCard(study, curves) {
     curves.error && pending(curves),
     largeCurve,
     smallCurves.length > 0 && h("div", { class: "multiples" }, smallCurves),
+    !store.report && hasMissedRounds(study) && note("A site that misses a round is missing from its metrics too."),
     !store.report && valueTable(study, points, metrics),
   );
 }

@@ -91,9 +91,13 @@ function groupFigures(summary, group, maxMetrics) {
   );
 }
 
-/** Show the main metrics of each group. A number for internal and external sites together is shown only if alone. */
+/** Show the main metrics of each group. Internal and external sites are mixed only if neither has the first metric. */
 export function headline(summary, maxMetrics) {
-  return separateGroups(summary).map((group) => groupFigures(summary, group, maxMetrics));
+  const [firstMetric] = summary.main_metrics;
+  const separate = separateGroups(summary);
+  const hasFirstMetric = separate.some((group) => Object.hasOwn(group.estimates, firstMetric));
+  const groups = hasFirstMetric ? separate : summary.groups;
+  return groups.map((group) => groupFigures(summary, group, maxMetrics));
 }
 
 export function hasIntervals(summary) {

@@ -71,7 +71,21 @@ async def test_withheld_total_is_in_no_file(command, node, tmp_path):
     snapshot = json.loads(re.findall("<script[^>]*>(.*?)</script>", report, re.DOTALL)[0])
     assert (list(snapshot["study"]["best"]["metrics"]), snapshot["curves"]) == (["samples"], [])
     assert not (tmp_path / "classes.csv").exists()
-    assert {row["name"] for row in read_rows(tmp_path / "performance.csv")} == {"internal"}
+    assert {row["name"] for row in read_rows(tmp_path / "performance.csv") if row["value"]} == {"internal"}
+
+
+async def test_curves_omit_versions_with_other_validation_rows(command, node, tmp_path):
+    index, other = next(
+        (i, each) for i, each in enumerate(node.entries) if (each.study, each.version) == ("mortality", 3)
+    )
+    node.entries[index] = replace(other, metrics=replace(other.metrics, samples=other.metrics.samples - 170))
+    await command("mortality", "--out", tmp_path)
+
+    report = (tmp_path / "report.html").read_text()
+    snapshot = json.loads(re.findall("<script[^>]*>(.*?)</script>", report, re.DOTALL)[0])
+    plotted = {point["version"] for point in snapshot["curves"] if "metrics" in point}
+    assert plotted & {2, 3, 4} == {2, 4}
+    assert snapshot["study"]["notes"]
 
 
 async def test_names_are_no_formulas_in_csv(command, tmp_path):
