@@ -13,6 +13,7 @@ from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Po
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.shares import value_findings
 from appliance.analysis.statistics.suppression import MERGE, is_few
+from appliance.analysis.versions import WITHHOLDING_VERSION
 
 _CHUNK_ROWS = 2**14
 _CODINGS = (0, 1), (1, 2)
@@ -74,6 +75,7 @@ def find_count_error(analysis: Glm | Cox, options: Options, counts: ModelCounts)
         _size_errors(analysis, options, values, counts.rows, counts=counts.pairs.diagonal().tolist()),
         _pair_errors(analysis, options, used_values, counts.rows, counts.pairs),
         _interaction_errors(analysis, options, values, counts.pairs),
+        _slope_errors(analysis, options, used_values, counts),
     )
     return next(problems, "")
 
@@ -251,6 +253,53 @@ def _interaction_errors(
             if pairs[first.index, second.index] < MIN_ROWS:
                 combination = f"{first.label} with {second.label}"
                 yield f"{combination} has fewer than {MIN_ROWS} complete rows; remove {term}, or {MERGE}"
+
+
+def _slope_errors(analysis: Glm | Cox, options: Options, values: list[_Value], counts: ModelCounts) -> Iterator[str]:
+    """Yield an error for each level that has too few events in an interaction of a category with a number.
+
+    The gradient sums the number over the events of each level, as a fit in that subgroup would.
+    """
+    if isinstance(analysis, Linear) or options.version < WITHHOLDING_VERSION:
+        return
+
+    for term in analysis.terms:
+        levels_by_factor = [_levels_of(column, values, counts) for column in options.factors(term)]
+        is_slope_by_level = any(levels_by_factor) and not all(levels_by_factor)
+        if not is_slope_by_level:
+            continue
+
+        for level in itertools.chain.from_iterable(levels_by_factor):
+            if rare := _rare_outcome(analysis, level, counts.pairs):
+                remedy = f"remove {term}"
+                if level.column in options.categories:
+                    remedy += f", or {MERGE}"
+                yield f"{level.label} has fewer than {MIN_ROWS} {rare}, which the term {term} would disclose; {remedy}"
+
+
+def _levels_of(column: str, values: list[_Value], counts: ModelCounts) -> list[_Value]:
+    """Return the values that occur in a category, or in a number that is always 0 or 1. Other numbers have none."""
+    sizes = counts.pairs.diagonal()
+    levels = [value for value in values if value.column == column and sizes[value.index] > 0]
+    covered_rows = sum(sizes[level.index] for level in levels)
+    return levels if covered_rows == counts.rows else []
+
+
+def _rare_outcome(analysis: Glm | Cox, level: _Value, pairs: NDArray[np.int64]) -> str:
+    """Return the kind of rows of which a level has too few for a subgroup; "" if it has enough of each."""
+    rows = int(pairs[level.index, level.index])
+    not_zero = rows - int(pairs[_OUTCOME_0, level.index])
+    not_one = rows - int(pairs[_OUTCOME_1, level.index])
+
+    if isinstance(analysis, Poisson):
+        if not_zero < MIN_ROWS:
+            return f"rows with {analysis.outcome} above 0"
+        return f"rows with {analysis.outcome} other than 1" if is_few(not_one) else ""
+    if not_zero < MIN_ROWS:
+        return "events"
+    if isinstance(analysis, Logistic) and not_one < MIN_ROWS:
+        return "rows without an event"
+    return ""
 
 
 def _rare_value_remedy(options: Options) -> str:

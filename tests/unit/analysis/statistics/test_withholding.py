@@ -147,6 +147,27 @@ def test_tables_with_the_same_groups_withhold_the_same(method, column, table, sh
     assert shown_groups(outcome, f"crude-{table}") == shown_groups(outcome, f"adjusted-{table}") == [shown]
 
 
+@pytest.mark.parametrize("events", [1, 9, 10])
+@pytest.mark.parametrize(
+    ("method", "rare"), [("poisson", 1), ("poisson", 0), ("logistic", 1), ("logistic", 0), ("cox", 1)]
+)
+@pytest.mark.parametrize("factor", ["g", "y"])
+def test_interaction_with_a_number_needs_a_subgroups_events_in_each_level(factor, method, rare, events):
+    frame = grouped(30, 80, 150, 340).eval("y = (g == 0) * 1")
+    frame.loc[:29, ["visits", "dead"]] = 1 - rare
+    frame.loc[: events - 1, ["visits", "dead"]] = rare
+    analysis = model(method, ["x", factor, f"x:{factor}"])
+
+    outcome = analyze(frame, analysis, **COLUMNS)
+    if events < MIN_ROWS:
+        assert f"x:{factor}" in outcome.tables[method].error
+        assert outcome.floats.size == 0
+    else:
+        assert not outcome.tables[method].error
+    if events == 9:
+        assert not analyze(frame, analysis, **COLUMNS, version=2).tables[method].error
+
+
 def test_curves_and_a_model_do_not_publish_a_small_groups_size_together():
     frame = grouped(3, 80, 150, 367)
     frame.loc[83:232, "dead"] = (np.arange(150) < 8) * 1
