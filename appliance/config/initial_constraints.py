@@ -1,6 +1,6 @@
-"""The rule that a study which adds trees to a model keeps the model's monotone constraints."""
+"""The rule that a study keeps its initial model's monotone constraints."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -9,7 +9,7 @@ from msgspec import Struct
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
 from appliance.tables.value_matching import normalize_value
 
@@ -19,15 +19,10 @@ class _ExportMetadata(Struct):
     monotone: dict[str, Direction]
 
 
-def validate_origin_constraints(study: Study, origin: Study | None, studies: Iterable[Study]) -> None:
+def validate_origin_constraints(study: Study, origin: Study | None) -> None:
     """Raise OperatorError if a study drops a constraint of ``origin``, the study that ``initial`` refers to."""
-    by_reference = {STUDY_REF_PREFIX + known.name: known for known in studies}
-    while origin is not None:
+    if origin is not None:
         _validate(study, _constraints(origin))
-        if not origin.is_evaluation_only:
-            return
-        # An evaluation passes its model on unchanged, and need not state the constraints.
-        origin = by_reference.pop(origin.initial or "", None)
 
 
 def validate_exported_constraints(study: Study, model: bytes, path: Path) -> None:
@@ -51,7 +46,8 @@ def _constraints(study: Study) -> Mapping[str, Direction]:
 
 
 def _validate(study: Study, required: Mapping[str, Direction]) -> None:
-    if study.is_evaluation_only or not study.kind.sums_histograms:
+    # An evaluation must state them too, because its exports and later studies take the constraints from it.
+    if not study.kind.sums_histograms:
         return
 
     kept = {normalize_value(name): direction for name, direction in _constraints(study).items()}
@@ -62,6 +58,6 @@ def _validate(study: Study, required: Mapping[str, Direction]) -> None:
 
     if dropped:
         raise OperatorError(
-            "initial: its trees have monotone constraints, which this study's trees would break; add "
+            "initial: its trees have monotone constraints, which this study must repeat; add "
             f"{', '.join(dropped)} to [task.options.trees.monotone], or remove initial"
         )

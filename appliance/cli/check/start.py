@@ -99,7 +99,7 @@ class StartCheck:
             return None
 
         validate_initial_schema(study, model, origin)
-        validate_origin_constraints(study, origin, [details.study for details in self.studies or ()])
+        validate_origin_constraints(study, origin)
         if origin is None:
             return BaseModel(content=model)
         producer = Producer(study=origin, origins=api.study(origin.name).view.data.origins)

@@ -1,4 +1,4 @@
-"""A study that adds trees to a model must keep the model's monotone constraints."""
+"""A study that continues or evaluates a model must keep the model's monotone constraints."""
 
 import json
 
@@ -24,37 +24,34 @@ def study(name, monotone=None, initial="study:m", last=20):
 
 
 TRAINED = study("m", MONOTONE, initial=None)
-EVALUATION = study("e", last=0)
+EVALUATION = study("e", MONOTONE, last=0)
 
 
+@pytest.mark.parametrize("last", [0, 20])
 @pytest.mark.parametrize("origin", [TRAINED, EVALUATION])
 @pytest.mark.parametrize("monotone", [None, {"income": "increasing"}, MONOTONE | {"debt": "increasing"}])
-def test_dropped_or_reversed_constraint_is_rejected_and_named(origin, monotone):
+def test_dropped_or_reversed_constraint_is_rejected_and_named(origin, monotone, last):
     with pytest.raises(OperatorError, match='debt = "decreasing"'):
-        validate_origin_constraints(study("next", monotone), origin, [TRAINED, EVALUATION])
+        validate_origin_constraints(study("next", monotone, last=last), origin)
 
 
 @pytest.mark.parametrize(
     "later", [study("next", MONOTONE), study("next", MONOTONE | {"age": "increasing"}), EVALUATION]
 )
-def test_repeated_constraints_and_evaluations_are_accepted(later):
-    validate_origin_constraints(later, TRAINED, [TRAINED])
+def test_repeated_constraints_are_accepted(later):
+    validate_origin_constraints(later, TRAINED)
 
 
-def test_evaluation_that_refers_to_its_own_name_ends_the_search():
-    reused_name = study("m", last=0)
-    validate_origin_constraints(study("next"), reused_name, [reused_name])
-
-
-def test_export_metadata_supplies_the_constraints_of_its_own_file_only(tmp_path):
+@pytest.mark.parametrize("last", [0, 20])
+def test_export_metadata_supplies_the_constraints_of_its_own_file_only(tmp_path, last):
     model = serialize_arrays({"w": np.ones(2, np.float32)})
     (tmp_path / "model").write_bytes(model)
     metadata = tmp_path / "model.json"
 
     metadata.write_text(json.dumps({"file_digest": compute_digest(model), "monotone": MONOTONE}))
-    assert read_initial_model(study("next", MONOTONE, initial="model"), tmp_path)
+    assert read_initial_model(study("next", MONOTONE, initial="model", last=last), tmp_path)
     with pytest.raises(OperatorError, match='income = "increasing"'):
-        read_initial_model(study("next", initial="model"), tmp_path)
+        read_initial_model(study("next", initial="model", last=last), tmp_path)
 
     metadata.write_text(json.dumps({"file_digest": compute_digest(b"other"), "monotone": MONOTONE}))
-    assert read_initial_model(study("next", initial="model"), tmp_path)
+    assert read_initial_model(study("next", initial="model", last=last), tmp_path)
