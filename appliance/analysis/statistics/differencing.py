@@ -85,11 +85,13 @@ class Plan:
 
     Attributes:
         findings: how this site's counts differ from the totals; ``compute`` may add more. They stay at the site.
+        hidden_levels: the labels of the levels whose size this table hides, to protect a small count.
     """
 
     sets: list[RowSet]
     compute: Callable[[], Sums[ResultTable]]
     findings: list[str] = field(default_factory=list)
+    hidden_levels: list[str] = field(default_factory=list)
 
 
 def column_families(columns: Columns, names: Iterable[str]) -> tuple[Hashable, ...]:

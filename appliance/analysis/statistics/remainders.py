@@ -32,9 +32,11 @@ class PlannedTable:
 
 def protect_remainders(tables: Sequence[PlannedTable]) -> Sums[None]:
     """Withhold further groups and means, until no table divides another table's remainder."""
+    hidden = {label for table in tables for label in table.plan.hidden_levels}
     plans_by_column: dict[str | None, list[GroupedPlan]] = {}
     for table in tables:
         if isinstance(table.plan, GroupedPlan):
+            table.plan.groups.protect(hidden)
             plans_by_column.setdefault(table.plan.by, []).append(table.plan)
 
     for plans in plans_by_column.values():

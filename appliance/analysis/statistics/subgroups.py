@@ -24,7 +24,6 @@ from appliance.analysis.statistics.withholding import (
     TOO_FEW_ROWS,
     GroupedPlan,
     Groups,
-    hidden_groups,
     repetition_warning,
 )
 from appliance.analysis.versions import WITHHOLDING_VERSION
@@ -178,10 +177,7 @@ def _choose_groups(
         return Groups(sizes, sets, is_remainder_safe, reason=TOO_FEW_FOR_MODEL)
 
     ungrouped_rows = overall.rows - sum(counted.sizes.values())
-    hidden = hidden_groups(options, by, counted.sizes, ungrouped_rows)
-    return Groups(
-        counted.sizes, sets, is_remainder_safe, reason=TOO_FEW_FOR_MODEL, ungrouped_rows=ungrouped_rows, hidden=hidden
-    )
+    return Groups(counted.sizes, sets, is_remainder_safe, reason=TOO_FEW_FOR_MODEL, ungrouped_rows=ungrouped_rows)
 
 
 def _fit_each(

@@ -16,7 +16,7 @@ from appliance.analysis.statistics.methods import Count, Summary
 from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.statistics.quartiles import quartiles
 from appliance.analysis.statistics.shares import category_findings, missing_findings, value_findings
-from appliance.analysis.statistics.suppression import Shown, is_few, show_count, suppress_margin, suppress_table
+from appliance.analysis.statistics.suppression import HIDDEN, Shown, is_few, show_count, suppress_margin, suppress_table
 
 _STATISTICS = ("mean", "sd", "q1", "median", "q3")
 _COLUMNS = ("variable", "level", "group", "count", "missing", "percent", *_STATISTICS)
@@ -37,7 +37,8 @@ def plan_count(analysis: Count, columns: Columns) -> Sums[Plan]:
         return ResultTable(columns=_to_columns(rows, keys=("group", "count")), details={"by": analysis.by})
 
     findings = list(category_findings(columns, analysis.by, sizes))
-    return Plan(sets=[], compute=compute, findings=findings)
+    hidden = _hidden_levels(columns.options, analysis.by, sizes[:-1], total_rows=int(sizes.sum()))
+    return Plan(sets=[], compute=compute, findings=findings, hidden_levels=hidden)
 
 
 def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
@@ -59,9 +60,26 @@ def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
 
     compute = partial(_summary_table, analysis, columns, sizes, counts, sets)
     findings = list(category_findings(columns, by, sizes))
+    total_rows = int(sizes.sum())
+    hidden = _hidden_levels(options, by, sizes[:-1], total_rows)
     for name in variables:
-        findings += _variable_findings(columns, name, counts[name].sum(axis=1), total_rows=int(sizes.sum()))
-    return Plan(sets=list(sets.values()), compute=compute, findings=findings)
+        totals = counts[name].sum(axis=1)
+        findings += _variable_findings(columns, name, totals, total_rows)
+        if name in options.categories:
+            hidden += _hidden_levels(options, name, totals, total_rows)
+    return Plan(sets=list(sets.values()), compute=compute, findings=findings, hidden_levels=hidden)
+
+
+def _hidden_levels(options: Options, name: str | None, level_sizes: NDArray[np.int64], total_rows: int) -> list[str]:
+    """Return the levels that a category's margin hides. The margin ends with any rows that have no level."""
+    if name is None:
+        return []
+
+    margin = level_sizes.tolist()
+    if rows_without_level := total_rows - sum(margin):
+        margin.append(rows_without_level)
+    shown = suppress_margin(margin)
+    return [label for label, size in zip(options.labels(name), shown, strict=False) if size == HIDDEN]
 
 
 def _variable_findings(columns: Columns, name: str, totals: NDArray[np.int64], total_rows: int) -> Iterator[str]:

@@ -17,13 +17,7 @@ from appliance.analysis.statistics.newton import SingularError, dot, invert, mul
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.shares import value_findings
 from appliance.analysis.statistics.suppression import HIDDEN, MERGE, SMALL, Shown, show_count
-from appliance.analysis.statistics.withholding import (
-    TOO_FEW_ROWS,
-    GroupedPlan,
-    Groups,
-    hidden_groups,
-    repetition_warning,
-)
+from appliance.analysis.statistics.withholding import TOO_FEW_ROWS, GroupedPlan, Groups, repetition_warning
 from appliance.analysis.versions import WITHHOLDING_VERSION
 
 _COLUMNS = ("group", "time", "at_risk", "events", "censored", "survival", "std_error")
@@ -65,8 +59,7 @@ def plan_survival(analysis: Survival, columns: Columns) -> Sums[Plan]:
     def is_remainder_safe(shown: list[str]) -> bool:
         return sum(size for name, size in sizes_by_name.items() if name not in shown) >= MIN_ROWS
 
-    hidden = hidden_groups(options, by, sizes_by_name)
-    groups = Groups(sizes_by_name, sets, is_remainder_safe, reason=TOO_FEW_ROWS, hidden=hidden)
+    groups = Groups(sizes_by_name, sets, is_remainder_safe, reason=TOO_FEW_ROWS)
     compute = partial(_shown_curves, analysis, columns, groups, sizes, findings)
     rows_by_group = {name: columns.subset(columns[by] == code) for code, name in enumerate(names)}
     return GroupedPlan(

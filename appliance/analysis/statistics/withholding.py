@@ -10,9 +10,7 @@ from dataclasses import dataclass
 
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan, RowSet
-from appliance.analysis.statistics.methods import Count, Summary
-from appliance.analysis.statistics.options import MIN_ROWS, Options
-from appliance.analysis.statistics.suppression import HIDDEN, suppress_margin
+from appliance.analysis.statistics.options import MIN_ROWS
 
 # The reasons are published, so they name no count, and no value of another column.
 TOO_FEW_ROWS = "too few rows"
@@ -37,9 +35,8 @@ class Groups:
         *,
         reason: str,
         ungrouped_rows: int = 0,
-        hidden: Collection[str] = (),
     ) -> None:
-        """Withhold the groups that are too small, and enough others to protect them.
+        """Withhold the groups that are too small. ``protect`` must follow before any value is summed.
 
         Args:
             sizes: the number of rows in each group.
@@ -47,15 +44,13 @@ class Groups:
             is_remainder_safe: tells whether the rows outside the given groups may be summed.
             reason: why a group has no entry in ``sets``.
             ungrouped_rows: the number of rows that are in no group.
-            hidden: the groups whose size must stay hidden if any group is withheld.
         """
         self._sizes = sizes
         self._sets = sets
         self._is_remainder_safe = is_remainder_safe
         self._ungrouped_rows = ungrouped_rows
-        self._hidden = hidden
+        self._hidden: Collection[str] = ()
         self.reasons = {label: reason for label in sizes if label not in sets}
-        self._protect_withheld()
 
     @property
     def shown(self) -> list[str]:
@@ -73,6 +68,11 @@ class Groups:
     @property
     def summed_sets(self) -> list[RowSet]:
         return [row_set for label in self.shown for row_set in self._sets[label]]
+
+    def protect(self, hidden: Collection[str]) -> None:
+        """If any group is withheld, withhold those whose size is ``hidden``, and enough others to protect them."""
+        self._hidden = hidden
+        self._protect_withheld()
 
     def resolve(self, conflict: Sequence[RowSet]) -> bool:
         """Withhold the smallest group that is part of a conflict. Return False if no group is."""
@@ -127,19 +127,6 @@ class GroupedPlan(Plan):
     by: str | None
     rows: Columns
     rows_by_group: Mapping[str, Columns]
-
-
-def hidden_groups(options: Options, by: str, sizes: Mapping[str, int], ungrouped_rows: int = 0) -> list[str]:
-    """Return the groups whose size a count or a summary of the study hides, to protect a small count."""
-    counting = [analysis for analysis in options.analyses if isinstance(analysis, Count | Summary)]
-    if not any(by in options.used_columns(analysis) for analysis in counting):
-        return []
-
-    margin = list(sizes.values())
-    if ungrouped_rows:
-        margin.append(ungrouped_rows)
-    shown_sizes = suppress_margin(margin)
-    return [label for label, size in zip(sizes, shown_sizes, strict=False) if size == HIDDEN]
 
 
 def repetition_warning(by: str) -> str:

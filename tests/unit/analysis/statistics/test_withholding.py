@@ -106,6 +106,16 @@ def test_group_whose_size_another_table_hides_is_withheld(counting):
     assert shown_groups(outcome, "linear-subgroups") == shown_groups(outcome, "survival") == ["g=0", "g=2"]
 
 
+@pytest.mark.parametrize("counting", [{"method": "count", "by": "g"}, {"method": "summary", "variables": ["g"]}])
+@pytest.mark.parametrize("analysis", [CURVES | {"by": "g"}, model("cox", ["x"], by="g")])
+def test_largest_group_is_shown_if_another_table_hides_the_ungrouped_rows_instead(counting, analysis):
+    frame = grouped(3, 80, 150, 300)
+    frame.loc[frame.g.isna(), "x"] = np.nan
+    outcome = analyze(frame, counting, analysis, **COLUMNS)
+    assert outcome.frame(counting["method"])["count"].tolist().count(300) == 1
+    assert shown_groups(outcome, list(outcome.tables)[-1]) == ["g=2", "g=3"]
+
+
 def test_curves_of_the_shown_groups_equal_those_of_a_study_without_the_others():
     frame = grouped(200, 5, 100, 295)
     table = analyze(frame, CURVES | {"by": "g"}, **COLUMNS).tables["survival"]
