@@ -5,6 +5,7 @@ the same ones. If anything else in the study could divide a remainder, these tab
 leaves the sums of a study without them.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
@@ -15,7 +16,7 @@ from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import GROUP_MEAN, Integers, Plan, RowSet, count_overlaps
 from appliance.analysis.statistics.methods import Count, Method, Summary, Survival
 from appliance.analysis.statistics.options import Options
-from appliance.analysis.statistics.withholding import COMPLEMENT, DIVIDED, GroupedPlan
+from appliance.analysis.statistics.withholding import COMPLEMENT, GroupedPlan, divided_reason
 
 _FAMILIES = ("remainder",)
 _PRIME = 2**31 - 1
@@ -43,10 +44,10 @@ def protect_remainders(tables: Sequence[PlannedTable]) -> Sums[None]:
         _withhold_same_groups(plans)
 
     for by, plans in plans_by_column.items():
-        is_divided = yield from _is_any_divided(by, tables)
-        if is_divided:
+        cause = yield from _find_division(by, tables)
+        if cause:
             for plan in plans:
-                plan.groups.withhold(plan.groups.shown, DIVIDED)
+                plan.groups.withhold(plan.groups.shown, divided_reason(cause))
 
     for plans in plans_by_column.values():
         for plan in plans:
@@ -81,20 +82,22 @@ def _withhold_means(plan: GroupedPlan, tables: Sequence[PlannedTable]) -> None:
                 row_set.is_withheld = True
 
 
-def _is_any_divided(by: str | None, tables: Sequence[PlannedTable]) -> Sums[bool]:
-    """Return whether the study could divide the remainder of a table by a column, or for None, by site."""
+def _find_division(by: str | None, tables: Sequence[PlannedTable]) -> Sums[str]:
+    """Return what in the study could divide the remainder of a table by a column, or for None, by site; else ""."""
     plans = []
     for table in tables:
         plan = table.plan
         if isinstance(plan, GroupedPlan) and plan.by == by and plan.groups.is_partly_shown:
             plans.append(plan)
-            if by and any(_regroups(by, table.analysis, other.analysis, table.rows.options) for other in tables):
-                return True
+            for other in tables:
+                if by and (cause := _find_regrouping(by, table.analysis, other.analysis, table.rows.options)):
+                    return cause
     if not plans:
-        return False
+        return ""
 
     # Unrelated columns can coincide too, such as a region and the sites in it. Only their counts show that.
-    known = [row_set for table in tables for row_set in _known_sets(table, by)]
+    causes = _known_causes(tables, by)
+    known = list(causes)
     divisions = [_divide(plan) for plan in plans]
     parts = [row_set for allowed, hidden in divisions for row_set in (*allowed, *hidden)]
     overlaps = yield from count_overlaps([*known, *parts])
@@ -105,37 +108,82 @@ def _is_any_divided(by: str | None, tables: Sequence[PlannedTable]) -> Sums[bool
         indices = [positions[row_set] for row_set in sets]
         return _rank(gram[np.ix_(indices, indices)])
 
-    for allowed, hidden in divisions:
-        # The hidden sets add fewer dimensions to the known sets if a combination of them is known.
-        added_to_table = rank(*allowed, *hidden) - rank(*allowed)
-        added_to_study = rank(*known, *allowed, *hidden) - rank(*known, *allowed)
-        if added_to_study < added_to_table:
-            return True
-    return False
+    def is_divided_up_to(last: int) -> bool:
+        first_known = known[: last + 1]
+        for allowed, hidden in divisions:
+            # The hidden sets add fewer dimensions to the known sets if a combination of them is known.
+            added_to_table = rank(*allowed, *hidden) - rank(*allowed)
+            added_to_study = rank(*first_known, *allowed, *hidden) - rank(*first_known, *allowed)
+            if added_to_study < added_to_table:
+                return True
+        return False
+
+    if not is_divided_up_to(len(known) - 1):
+        return ""
+    decisive = bisect_left(range(len(known)), True, key=is_divided_up_to)
+    return causes[known[decisive]]
 
 
-def _regroups(by: str, own: Method, other: Method, options: Options) -> bool:
-    """Return whether an entry selects or groups rows by the sources of ``by``, in another way than ``own``."""
-    conditions = own.where.keys() | other.where.keys()
-    columns = [name for name in conditions if own.where.get(name) != other.where.get(name)]
-    columns += [name for name in options.used_columns(other) if name in options.categories and name != by]
+def _find_regrouping(by: str, own: Method, other: Method, options: Options) -> str:
+    """Return what in two entries selects or groups rows by the sources of ``by`` in different ways; else ""."""
+    causes = []
+    for entry in (other, own):
+        for name in entry.where:
+            if own.where.get(name) != other.where.get(name):
+                causes.append((name, f"the condition on {name} in the entry {entry.name}"))
+    for name in options.used_columns(other):
+        if name in options.categories and name != by:
+            causes.append((name, _describe_column(name, other)))
 
     sources = set(options.sources(by))
-    return any(sources.intersection(options.sources(name)) for name in columns)
+    for name, cause in causes:
+        if sources.intersection(options.sources(name)):
+            return cause
+    return ""
+
+
+def _known_causes(tables: Sequence[PlannedTable], by: str | None) -> dict[RowSet, str]:
+    """Return the known sets, each with the part of the study that makes it known.
+
+    The sets that most studies have come first. So a later set completes a division, and is named as its cause.
+    """
+    common = {}
+    specific = {}
+    for table in tables:
+        analysis = table.analysis
+        plan = table.plan
+        if isinstance(plan, GroupedPlan):
+            cause = _describe_column(plan.by, analysis) if plan.by else f"site_estimates in the entry {analysis.name}"
+            shown = {_row_set(plan.rows_by_group[label]): cause for label in plan.groups.shown}
+            if plan.by == by:
+                common.update(shown)
+            else:
+                specific.update(shown)
+
+        for row_set in _known_sets(table, by):
+            if row_set.levels:
+                names = " with ".join(name for name, _ in row_set.levels)
+                specific[row_set] = _describe_column(names, analysis)
+            elif analysis.where:
+                specific[row_set] = f"the condition on {', '.join(analysis.where)} in the entry {analysis.name}"
+            else:
+                common[row_set] = f"the rows of the entry {analysis.name}"
+    return common | specific
+
+
+def _describe_column(name: str, analysis: Method) -> str:
+    return f"the column {name} in the entry {analysis.name}"
 
 
 def _known_sets(table: PlannedTable, by: str | None) -> Iterator[RowSet]:
-    """Yield the sets of rows whose values a table sums, or whose size it shows.
+    """Yield the sets of rows whose values a table sums, or whose size it shows, besides its subgroups or sites.
 
     The levels of ``by`` in a summary or a term are left out: that table has all of them, under its own minimum counts.
     """
     plan = table.plan
     rows = table.rows
-    if isinstance(plan, GroupedPlan):
-        for label in plan.groups.shown:
-            yield _row_set(plan.rows_by_group[label])
-        if isinstance(table.analysis, Survival):  # curves have no total
-            return
+    if isinstance(plan, GroupedPlan) and isinstance(table.analysis, Survival):  # curves have no total
+        return
 
     yield _row_set(rows)
     if isinstance(table.analysis, Count | Summary):

@@ -203,8 +203,9 @@ def _fit_each(
     warnings = []
     for label in sizes:
         if label not in fits:
-            error = errors.get(label) or withheld.get(label, TOO_FEW_FOR_MODEL)  # a site without rows is in neither
-            reason, _, _ = error.partition(":")
+            reason = withheld.get(label, TOO_FEW_FOR_MODEL)  # a site without rows is not listed as withheld
+            if label in errors:
+                reason, _, _ = errors[label].partition(":")
             warnings.append(f"No estimate for {label}: {reason}.")
     if by and withheld:
         warnings.append(repetition_warning(by))

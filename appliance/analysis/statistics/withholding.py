@@ -16,7 +16,6 @@ from appliance.analysis.statistics.options import MIN_ROWS
 TOO_FEW_ROWS = "too few rows"
 TOO_FEW_FOR_MODEL = "too few rows or events, in all or with some value of a term"
 COMPLEMENT = "withheld, so that subtraction does not reveal a small group"
-DIVIDED = "withheld, because other groups or conditions of the study could reveal a small group"
 CONFLICT = f"withheld, because its sums would differ from others by fewer than {MIN_ROWS} rows"
 
 
@@ -127,6 +126,11 @@ class GroupedPlan(Plan):
     by: str | None
     rows: Columns
     rows_by_group: Mapping[str, Columns]
+
+
+def divided_reason(cause: str) -> str:
+    """Return why groups are withheld whose remainder ``cause``, a part of the study, could divide."""
+    return f"withheld, because {cause} could reveal a small group"
 
 
 def repetition_warning(by: str) -> str:

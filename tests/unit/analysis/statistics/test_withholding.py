@@ -217,6 +217,11 @@ def test_all_groups_are_withheld_if_another_entry_divides_the_remainder(other, s
     outcome = analyze(frame, model("poisson", ["x"], name="first", by="g"), other, **columns)
     assert shown_groups(outcome, "first-subgroups") == shown
 
+    if not shown:
+        column = next(iter(other.get("where", [other.get("by", "region")])))
+        (warning,) = [text for text in outcome.tables["first-subgroups"].warnings if "g=3" in text]
+        assert {other["method"], column} <= set(warning.split())
+
 
 def test_poisson_models_do_not_differ_by_one_row_with_an_outcome():
     frame = one_visit_in_group_0()
