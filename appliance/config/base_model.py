@@ -14,7 +14,7 @@ from appliance.protocol.study import STUDY_REF_PREFIX, Study
 
 
 class Producer(Struct, frozen=True, kw_only=True):
-    """The study that produced a model, and its ``DataView.origins``."""
+    """The study that produced a model, and its ``StudyDetails.origins``."""
 
     study: Study
     origins: dict[str, list[NodeName]]

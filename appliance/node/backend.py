@@ -19,6 +19,7 @@ from appliance.evidence.export import ExportRequest, export_evidence, report_mem
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import ArchiveItem
+from appliance.federation.studies.ancestry import find_ancestry
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.provenance import qualified_archived_origin, qualified_origins
 from appliance.federation.studies.state import Origin, StudyState
@@ -143,7 +144,8 @@ class Backend:
         for name, item in self._archived().items():
             origin = self._archived_origin(item)
             view = archived_view(name, item, origin, wall_now=now, history=self._services.consensus.voter_history)
-            details.append(study_details(view, item.state, residuals={}))
+            ancestry = find_ancestry({}, item.state)
+            details.append(study_details(view, item.state, residuals={}, ancestry=ancestry))
         return details
 
     async def remove_archived(self, study: str) -> None:
@@ -179,7 +181,12 @@ class Backend:
         views = {view.name: view for view in self._monitor.study_views()}
         residuals = self._services.participant_jobs.evaluations.residuals
         states = self._core.studies.by_name
-        return [study_details(views[name], state, residuals.get(name)) for name, state in states.items()]
+
+        details = []
+        for name, state in states.items():
+            ancestry = find_ancestry(states, state)
+            details.append(study_details(views[name], state, residuals.get(name), ancestry))
+        return details
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""

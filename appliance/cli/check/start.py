@@ -102,7 +102,7 @@ class StartCheck:
         validate_origin_constraints(study, origin)
         if origin is None:
             return BaseModel(content=model)
-        producer = Producer(study=origin, origins=api.study(origin.name).view.data.origins)
+        producer = Producer(study=origin, origins=api.study(origin.name).origins)
         return BaseModel(content=model, producer=producer)
 
     def validate_model(self, study: Study, model: InitialModel) -> None:

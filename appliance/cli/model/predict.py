@@ -114,7 +114,7 @@ def predict(
         config=config,
         study=details.study,
         started_at=details.at,
-        origins=origins_at(config.node, details.view.data.origins),
+        origins=origins_at(config.node, details.origins),
         entry=entry,
         model=model,
         source=table,

@@ -77,7 +77,7 @@ def ancestor_sites(ancestry: Ancestry, sites_of: Callable[[Ancestor], Iterable[N
 
 
 def training_sites_by_start(state: StudyState, ancestry: Ancestry) -> dict[str, list[NodeName]]:
-    """Return the value of ``DataView.origins``."""
+    """Return the value of ``StudyDetails.origins``."""
     origins = {}
     for origin in (as_ancestor(state), *ancestry.studies):
         origins[start_id(origin.digest, origin.started_at)] = list(origin.trained_sites)

@@ -14,7 +14,7 @@ from appliance.federation.studies.ancestry import find_ancestry
 from appliance.federation.studies.best_model import MAX_VALIDATION_SET_DIFFERENCE, EvaluatedModel
 from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES, SiteData
 from appliance.federation.studies.state import StudyState
-from appliance.node.status.data_rows import ancestor_sites, evaluated_rows, row_notes, training_sites_by_start
+from appliance.node.status.data_rows import ancestor_sites, evaluated_rows, row_notes
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.metrics import LOSS
 from appliance.protocol.model_metadata import Metrics
@@ -58,7 +58,6 @@ def with_data(
         selection_warning=warning,
         trained_sites=ancestor_sites(ancestry, lambda ancestor: ancestor.trained_sites),
         selecting_sites=ancestor_sites(ancestry, lambda ancestor: ancestor.selecting_sites),
-        origins=training_sites_by_start(state, ancestry),
     )
     data = replace(data, validation_set=_validation_set(state, data))
     return replace(view, data=data, notes=[*view.notes, *notes], shared_notes=shared_notes)

@@ -5,13 +5,14 @@ from appliance.config.study_file import render_study
 from appliance.config.task_types.registry import task_type
 from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
-from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.state import Ancestry, StudyState
+from appliance.node.status.data_rows import training_sites_by_start
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import ResidualsView, StudyDetails, StudyView
 
 
-def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) -> StudyDetails:
-    """Return a study's state and settings."""
+def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, ancestry: Ancestry) -> StudyDetails:
+    """Return a study's state and settings. ``ancestry`` is that of its initial model."""
     return StudyDetails(
         view=view,
         study=state.study,
@@ -22,6 +23,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel) ->
         file=render_study(state.study),
         classes=class_names(state.study),
         residuals=_residuals_view(state.lineage, residuals) if residuals else None,
+        origins=training_sites_by_start(state, ancestry),
         fingerprint=state.initial.task,
         initial_model=state.initial.digest,
         source_model=state.initial.source or None,

@@ -46,8 +46,6 @@ class DataView(Struct, frozen=True, kw_only=True):
         trained_sites: the sites whose updates may be in the initial model or its ancestors; None if that is unknown,
             or if the study has no initial model.
         selecting_sites: the sites whose validation rows took part in selecting the initial model; None likewise.
-        origins: for this start of the study and for each study from which it descends, the sites that may have trained
-            in it. The keys are those of ``WorkOrder.origins``. Empty if the node does not say.
     """
 
     sites: dict[NodeName, SiteDataView] = {}
@@ -59,7 +57,6 @@ class DataView(Struct, frozen=True, kw_only=True):
     selection_warning: str = ""
     trained_sites: list[NodeName] | None = None
     selecting_sites: list[NodeName] | None = None
-    origins: dict[str, list[NodeName]] = {}
 
     def last_validation_change(self, version: Version) -> Version | None:
         """Return the first version that was evaluated on the same data as ``version``; None if that is unknown."""

@@ -72,7 +72,7 @@ def test_api_page_python_example_runs(shared_cluster) -> None:
 
 def _run_example(commands: str, node: NodeProcess, folder: Path) -> None:
     commands = commands.replace(":7002/", f":{node.config.operator.port}/")
-    for study in ("study=digits", '"study": "digits"'):
+    for study in ("study=digits", "studies/digits", '"study": "digits"'):
         commands = commands.replace(study, study.replace("digits", "ann"))
     result = subprocess.run(
         ["bash", "-euc", commands],
