@@ -6,23 +6,20 @@ leaves the sums of a study without them.
 """
 
 from bisect import bisect_left
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
-from appliance.analysis.interface import Sums, together
+from appliance.analysis.interface import Sums
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import GROUP_MEAN, Integers, Plan, RowSet, count_overlaps
 from appliance.analysis.statistics.methods import Count, Method, Summary, Survival
 from appliance.analysis.statistics.options import Options
-from appliance.analysis.statistics.site_columns import match_sites
 from appliance.analysis.statistics.withholding import COMPLEMENT, GroupedPlan, divided_reason
 
 _FAMILIES = ("remainder",)
 _PRIME = 2**31 - 1
-_Variables = Collection[tuple[str, str]]
-"""Pairs of the name of a summary and one of its variables."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +34,6 @@ class PlannedTable:
 def protect_remainders(tables: Sequence[PlannedTable]) -> Sums[None]:
     """Withhold further groups and means, until no table divides another table's remainder."""
     hidden = {label for table in tables for label in table.plan.hidden_levels}
-    site_columns = yield from _find_site_columns(tables)
-    for level_by_site in site_columns.values():
-        hidden.update([site for site, level in level_by_site.items() if level in hidden])
-
     plans_by_column: dict[str | None, list[GroupedPlan]] = {}
     for table in tables:
         if isinstance(table.plan, GroupedPlan):
@@ -51,7 +44,7 @@ def protect_remainders(tables: Sequence[PlannedTable]) -> Sums[None]:
         _withhold_same_groups(plans)
 
     for by, plans in plans_by_column.items():
-        cause = yield from _find_division(by, tables, site_columns if by is None else ())
+        cause = yield from _find_division(by, tables)
         if cause:
             for plan in plans:
                 plan.groups.withhold(plan.groups.shown, divided_reason(cause))
@@ -59,24 +52,6 @@ def protect_remainders(tables: Sequence[PlannedTable]) -> Sums[None]:
     for plans in plans_by_column.values():
         for plan in plans:
             _withhold_means(plan, tables)
-
-
-def _find_site_columns(tables: Sequence[PlannedTable]) -> Sums[dict[tuple[str, str], dict[str, str]]]:
-    """Return the level of each site, by summary and variable, for the variables whose levels are the sites."""
-    plans = [table.plan for table in tables if isinstance(table.plan, GroupedPlan) and table.plan.by is None]
-    if not any(plan.groups.is_partly_shown for plan in plans):
-        return {}
-
-    parts = {}
-    for table in tables:
-        analysis = table.analysis
-        options = table.rows.options
-        if isinstance(analysis, Summary):
-            for name in options.variables(analysis):
-                if name in options.categories and name != analysis.by:  # the groups of by have means too
-                    parts[analysis.name, name] = match_sites(name, table.rows, plans)
-    matches = yield from together(parts)
-    return {key: level_by_site for key, level_by_site in matches.items() if level_by_site}
 
 
 def _withhold_same_groups(plans: Sequence[GroupedPlan]) -> None:
@@ -107,7 +82,7 @@ def _withhold_means(plan: GroupedPlan, tables: Sequence[PlannedTable]) -> None:
                 row_set.is_withheld = True
 
 
-def _find_division(by: str | None, tables: Sequence[PlannedTable], like_by: _Variables) -> Sums[str]:
+def _find_division(by: str | None, tables: Sequence[PlannedTable]) -> Sums[str]:
     """Return what in the study could divide the remainder of a table by a column, or for None, by site; else ""."""
     plans = []
     for table in tables:
@@ -121,7 +96,7 @@ def _find_division(by: str | None, tables: Sequence[PlannedTable], like_by: _Var
         return ""
 
     # Unrelated columns can coincide too, such as a region and the sites in it. Only their counts show that.
-    causes = _known_causes(tables, by, like_by)
+    causes = _known_causes(tables, by)
     known = list(causes)
     divisions = [_divide(plan) for plan in plans]
     parts = [row_set for allowed, hidden in divisions for row_set in (*allowed, *hidden)]
@@ -167,7 +142,7 @@ def _find_regrouping(by: str, own: Method, other: Method, options: Options) -> s
     return ""
 
 
-def _known_causes(tables: Sequence[PlannedTable], by: str | None, like_by: _Variables) -> dict[RowSet, str]:
+def _known_causes(tables: Sequence[PlannedTable], by: str | None) -> dict[RowSet, str]:
     """Return the known sets, each with the part of the study that makes it known.
 
     The sets that most studies have come first. So a later set completes a division, and is named as its cause.
@@ -185,7 +160,7 @@ def _known_causes(tables: Sequence[PlannedTable], by: str | None, like_by: _Vari
             else:
                 specific.update(shown)
 
-        for row_set in _known_sets(table, by, like_by):
+        for row_set in _known_sets(table, by):
             if row_set.levels:
                 names = " with ".join(name for name, _ in row_set.levels)
                 specific[row_set] = _describe_column(names, analysis)
@@ -200,11 +175,10 @@ def _describe_column(name: str, analysis: Method) -> str:
     return f"the column {name} in the entry {analysis.name}"
 
 
-def _known_sets(table: PlannedTable, by: str | None, like_by: _Variables) -> Iterator[RowSet]:
+def _known_sets(table: PlannedTable, by: str | None) -> Iterator[RowSet]:
     """Yield the sets of rows whose values a table sums, or whose size it shows, besides its subgroups or sites.
 
     The levels of ``by`` in a summary or a term are left out: that table has all of them, under its own minimum counts.
-    So are the levels of the variables in ``like_by``, which are the same groups under another name.
     """
     plan = table.plan
     rows = table.rows
@@ -214,8 +188,7 @@ def _known_sets(table: PlannedTable, by: str | None, like_by: _Variables) -> Ite
     yield _row_set(rows)
     if isinstance(table.analysis, Count | Summary):
         for name in rows.options.used_columns(table.analysis):
-            has_same_groups = name == by or (table.analysis.name, name) in like_by
-            if name in rows.options.categories and not has_same_groups:
+            if name in rows.options.categories and name != by:
                 for code in rows.options.codes(name):
                     yield _row_set(rows, levels=((name, code),))
     elif not isinstance(plan, GroupedPlan):

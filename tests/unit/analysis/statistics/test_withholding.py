@@ -223,22 +223,6 @@ def test_all_groups_are_withheld_if_another_entry_divides_the_remainder(other, s
         assert {other["method"], column} <= set(warning.split())
 
 
-@pytest.mark.parametrize(
-    ("sizes", "counting", "shown"),
-    [
-        ((200, 20, 100, 280), {"variables": ["g"]}, ["site-0", "site-3"]),
-        ((200, 20, 100, 280), {"variables": ["g", "x"], "by": "arm"}, ["site-0", "site-3"]),
-        ((200, 5, 100, 295), {"variables": ["g"]}, ["site-0", "site-2"]),  # the summary hides the last site's size
-        ((200, 20, 100, 280), {"variables": ["x"], "by": "g"}, []),
-        ((200, 20, 100, 280), {"variables": ["stage"]}, []),
-    ],
-)
-def test_summary_that_only_counts_the_sites_keeps_their_estimates(sizes, counting, shown):
-    frame = grouped(*sizes).eval("site = g").eval("stage = g % 2")
-    outcome = analyze(frame, {"method": "summary", **counting}, model("linear", site_estimates=True), **COLUMNS)
-    assert shown_groups(outcome, "linear-sites") == shown
-
-
 def test_poisson_models_do_not_differ_by_one_row_with_an_outcome():
     frame = one_visit_in_group_0()
     frame.loc[:29, "z"] = np.nan
