@@ -250,10 +250,11 @@ def _tree_errors(study: Study) -> Iterator[str]:
     try:
         _ = study.tree_settings  # reading the property validates the table
     except msgspec.ValidationError:
-        yield (
-            "task.options.trees: may have learning_rate (up to 0.25), max_depth (1 to 6), l2 (1 or more) and monotone "
-            '(such as { age = "increasing", income = "decreasing" })'
-        )
+        message = "task.options.trees: may have learning_rate (up to 0.25), max_depth (1 to 6) and l2 (1 or more)"
+        table = study.task.options.get("trees")
+        if isinstance(table, dict) and "monotone" in table:  # otherwise the text must be that of release 0.4
+            message += ', and monotone, such as { age = "increasing", income = "decreasing" }'
+        yield message
 
 
 def _bundle_errors(study: Study) -> Iterator[str]:
