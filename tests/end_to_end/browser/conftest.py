@@ -117,9 +117,12 @@ def open_console(
     return open_node(browser, node_with(status, models), **context)
 
 
-@pytest_asyncio.fixture(scope="session", loop_scope="session")
+@pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def console(browser: Browser) -> AsyncIterator[ConsolePage]:
-    """A page shared by all tests that only read it."""
+    """A page shared by a module's tests that only read it.
+
+    It must close before other tests run: their loops don't serve its node, so its requests would time out.
+    """
     async with open_console(browser, scenes.healthy()) as view:
         yield view
         assert view.errors == []
