@@ -55,7 +55,7 @@ def estimate(log_odds, is_event, sites=1):
 def predictions(name, rng):
     """Return the log-odds of boosted trees on a table's rows, from three-fold cross-validation, and the labels."""
     from sklearn.ensemble import HistGradientBoostingClassifier  # noqa: PLC0415 - the tests need only the simulation
-    from sklearn.model_selection import cross_val_predict  # noqa: PLC0415
+    from sklearn.model_selection import cross_val_predict  # noqa: PLC0415 - the tests need only the simulation
 
     source, label, _ = public_tables.TABLES[name]
     frame = public_tables.load(source).sample(frac=1, random_state=rng)

@@ -1,6 +1,6 @@
 """Boosted trees with and without monotone constraints, beside LightGBM on the pooled rows with the same constraints.
 
-The default is the public table "credit", split anew in each run. Another table needs a label with two classes.
+The default is the public table "credit", with a new split in each run. Another table needs a label with two classes.
 """
 
 import argparse

@@ -44,7 +44,7 @@ def _estimate_rows(summary: ResultSummary, results: Sequence[Performance]) -> It
         sites = ", ".join(result.sites)
         described = (result.name, result.role, sites, result.rows, result.total_rows, result.events)
         if result.is_withheld:
-            empty_cells = [None] * (len(_ESTIMATE_COLUMNS) + len(_ADJUSTMENT_COLUMNS))
+            empty_cells = [None for _ in (*_ESTIMATE_COLUMNS, *_ADJUSTMENT_COLUMNS)]
             yield *described, *empty_cells
 
         for metric in summary.metrics:

@@ -43,7 +43,10 @@ def leaf_order(forest: Forest, tree: int, directions: Directions) -> _Mask:
         has_values = is_reachable & bins[feature][:, 1:].any(axis=1)  # bin 0 holds the missing values
         is_pair = differ_in_one_feature & is_disjoint[feature] & np.outer(has_values, has_values)
         left_to_right = np.triu(is_pair)  # lower values go left
-        order |= left_to_right if directions[feature] > 0 else left_to_right.T
+        if directions[feature] > 0:
+            order |= left_to_right
+        else:
+            order |= left_to_right.T
     return order
 
 

@@ -2,8 +2,9 @@
 
 import math
 
+from appliance.node.status.formatting import format_metric_value
 from appliance.node.summary.intervals import Interval
-from appliance.protocol.metric_noise import format_interval
+from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.sdk.views.summary import Estimate
 
 OBSERVED_EXPECTED = "observed_expected"
@@ -30,8 +31,6 @@ REGRESSION_LABELS = {MAE: "Mean absolute error", RMSE: "RMSE", R2: "R2", COVERAG
 _PERCENTAGES = frozenset({"sensitivity", "specificity", "precision", "accuracy", COVERAGE})
 _FRACTIONS = frozenset({"auroc", "f1", "average_precision", "calibration_error"})
 _SIGNIFICANT_DIGITS = 4
-_MIN_NOISE_MARGIN = 0.001
-"""The smallest margin that a percentage with one decimal can show."""
 
 
 def build_estimate(
@@ -39,7 +38,8 @@ def build_estimate(
 ) -> Estimate:
     """Return a metric's value with its interval, or with the margin of its noise, and their texts."""
     if noise_margin:
-        text = _format_noisy(metric, value, noise_margin)
+        spec = MetricSpec(name=metric, better=BUILTIN_METRICS[metric])  # only the accuracy and the loss have noise
+        text = format_metric_value(spec, value, {metric: noise_margin})
         return Estimate(value=value, noise_margin=noise_margin, text=text)
 
     text = _format_number(metric, value)
@@ -57,13 +57,6 @@ def build_estimate(
         text=text + unit,
         interval_text=f"{lower} to {upper}",
     )
-
-
-def _format_noisy(metric: str, value: float, margin: float) -> str:
-    if metric not in _PERCENTAGES:
-        return format_interval(value, margin)
-    displayed_margin = max(margin, _MIN_NOISE_MARGIN)
-    return f"{100 * value:.1f} ± {100 * displayed_margin:.1f} %"
 
 
 def _format_number(metric: str, value: float) -> str:

@@ -49,7 +49,11 @@ def _describe_left_out(options: Options) -> str:
 
 def _describe_bounds(options: Options) -> str:
     low, high = options.bounds
-    bounds = Expectation(low=UNSET if low is None else low, high=UNSET if high is None else high)
+    bounds = Expectation()
+    if low is not None:
+        bounds = replace(bounds, low=low)
+    if high is not None:
+        bounds = replace(bounds, high=high)
     return bounds.describe()
 
 
