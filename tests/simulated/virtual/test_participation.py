@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from appliance.cli import status as status_command
 from appliance.cli.shared.rendering import console
-from appliance.cli.study.command import _review_rows
+from appliance.cli.study.show import _review_rows
 from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.evidence import check
 from appliance.node.api.metrics import render_metrics
