@@ -1,0 +1,79 @@
+"""Runs a command of ``p2pfl-node`` for ``Node``.
+
+A separate process has the node's libraries, so a notebook needs neither PyTorch nor the same version of Python.
+"""
+
+import importlib.util
+import logging
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from appliance.common.errors import OperatorError
+from appliance.config.config import DEFAULT_PATH
+from appliance.system.installation import PACKAGED_COMMAND, is_packaged_code
+
+_ERROR_PREFIX = "\nError: "
+
+log = logging.getLogger(__name__)
+
+
+def run_command(config: Path, command: str, arguments: Sequence[object], options: Mapping[str, object]) -> str:
+    """Run a command such as ``model export``, and return its standard output. Its notes are logged as a warning.
+
+    Args:
+        options: values by name, with underscores for hyphens. True is a flag, a list repeats the option, and None and
+            False omit it.
+
+    Raises:
+        OperatorError: the command has failed.
+    """
+    words = [*_find_program(config), *command.split(), f"--config={config}"]
+    for name, value in options.items():
+        words += _format_option(name, value)
+    words += ["--", *map(str, arguments)]
+
+    process = subprocess.run(  # noqa: S603 - this product's own command, without a shell
+        words, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
+    )
+    if process.returncode == 0:
+        _log_notes(process.stderr)
+        return process.stdout
+
+    notes, _, error = f"\n{process.stderr}".rpartition(_ERROR_PREFIX)
+    if not notes.startswith("\nUsage: "):
+        _log_notes(notes)
+    raise OperatorError(error.strip() or f"p2pfl-node {command} ended with the status {process.returncode}")
+
+
+def _find_program(config: Path) -> list[str]:
+    belongs_to_packages = is_packaged_code() or config.resolve() == DEFAULT_PATH
+    if belongs_to_packages and PACKAGED_COMMAND.exists():
+        return [str(PACKAGED_COMMAND)]
+
+    # The standalone client has no commands. With -P, a notebook's files can't shadow a library.
+    if importlib.util.find_spec("appliance.cli") is not None:
+        return [sys.executable, "-P", "-m", "p2pfl_node"]
+
+    program = shutil.which("p2pfl-node")
+    if program is None:
+        raise OperatorError("this method needs the command p2pfl-node; add its directory to PATH")
+    return [program]
+
+
+def _format_option(name: str, value: object) -> list[str]:
+    option = "--" + name.replace("_", "-")
+    if value is None or value is False:
+        return []
+    if value is True:
+        return [option]
+    if isinstance(value, list | tuple):
+        return [f"{option}={item}" for item in value]
+    return [f"{option}={value}"]
+
+
+def _log_notes(text: str) -> None:
+    if text.strip():
+        log.warning("%s", text.strip())
