@@ -6,6 +6,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from appliance.common.ids import Digest, NodeName, RequestId, Round, StudyName, Term, Version
+from appliance.protocol.approval_terms import Note, Original, VariantCount
 from appliance.protocol.base import decode_with
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.members import MemberRecord
@@ -24,11 +25,13 @@ class StartStudy(_Request, frozen=True, tag="StartStudy"):
     Attributes:
         first: the metadata of the study's initial model.
         members: the voters and demoted members, sorted, if the study names no sites. From protocol 3.
+        variant_of: set if the site approves the study only as a variant. From protocol 4.
     """
 
     study: Study
     first: InitialModel
     members: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
+    variant_of: Original | UnsetType = UNSET
 
 
 class SetApproval(_Request, frozen=True, tag="Decide"):
@@ -36,11 +39,18 @@ class SetApproval(_Request, frozen=True, tag="Decide"):
 
     Attributes:
         digest: the digest of the study as the operator reviewed it. The request is rejected if the study differs.
+        note: the operator's comment, which all members read. From protocol 4, like the next two.
+        variants: the total number of variants that the approval covers; unchanged if unset.
+        variant_of: set if the node decides by itself, because the site has approved this study's variants, or has
+            withdrawn that approval.
     """
 
     study: StudyName
     digest: Digest
     approves: bool
+    note: Note | UnsetType = UNSET
+    variants: VariantCount | UnsetType = UNSET
+    variant_of: Original | UnsetType = UNSET
 
 
 class SetStudyState(_Request, frozen=True, tag="Steer"):

@@ -112,19 +112,23 @@ class Study(Section, frozen=True):
         """Return a mapping without the entries of validation-only sites."""
         return {site: value for site, value in by_site.items() if self.trains_at(site)}
 
-    def updates_needed(self, members: int) -> int:
+    def updates_needed(self, members: int, *, is_variant: bool = False) -> int:
         """Return the number of training sites that a round needs: ``rounds.quorum``, or a majority of ``members``.
 
         It is never below the minimum for the strategy and for privacy.
 
         Args:
             members: the number of the study's sites, without the validation-only ones.
+            is_variant: whether the study runs as a variant. A sum that lacks a site of the original would reveal that
+                site's update, so a variant needs all of them.
         """
         if self.kind.needs_all_sites:
             return self.privacy.min_updates  # all of its sites must take part: see ``RoundPlan.required_cohort``
 
         majority = members // 2 + 1
         quorum = self.rounds.quorum or majority
+        if is_variant:
+            quorum = max(quorum, members)
         return max(quorum, self.aggregation.min_updates, self.privacy.min_updates)
 
 

@@ -17,6 +17,7 @@ from appliance.federation.studies.lineage import RETAINED_ENTRIES, Lineage, Save
 from appliance.federation.studies.rollback_reasons import TIMEOUT_REASONS
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.site_metrics import MIN_RETAINED_ROUNDS, SiteHistory, Vote
+from appliance.protocol.approval_terms import ApprovalTerms
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.metric_noise import MetricNoise, metric_noise
@@ -113,6 +114,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
             before protocol 3.
         joined: for each member that was admitted later, the round in which it first approved the study.
         data: what the sites have reported about their data.
+        terms: the terms of the sites' decisions, for the sites that have any.
     """
 
     untrained: int = 0
@@ -125,6 +127,7 @@ class Progress(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tr
     members: tuple[NodeName, ...] = ()
     joined: dict[NodeName, Round] = {}
     data: DataHistory = DataHistory()
+    terms: dict[NodeName, ApprovalTerms] = {}
 
 
 @dataclass(slots=True)
@@ -211,6 +214,21 @@ class StudyState:
     def approvers(self, members: Collection[NodeName]) -> frozenset[NodeName]:
         """Return the members that have approved the study."""
         return frozenset(member for member in members if self.approvals.get(member))
+
+    def terms_of(self, site: NodeName) -> ApprovalTerms:
+        return self.progress.terms.get(site, ApprovalTerms())
+
+    def set_terms(self, site: NodeName, terms: ApprovalTerms) -> None:
+        """Replace the terms of a site's decision. Changes no object that a copy of this state shares."""
+        by_site = {**self.progress.terms, site: terms}
+        if terms == ApprovalTerms():
+            del by_site[site]
+        self.progress = replace(self.progress, terms=by_site)
+
+    @property
+    def is_variant(self) -> bool:
+        """Whether a site has approved the study only as a variant, so that each round needs all training sites."""
+        return any(terms.variant_of is not None for terms in self.progress.terms.values())
 
     @property
     def initial_sites(self) -> tuple[NodeName, ...]:

@@ -4,6 +4,7 @@ from msgspec import UNSET
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import Digest, NodeName
+from appliance.federation.studies import variants
 from appliance.federation.studies.state import StudyState
 from appliance.federation.validation.context import Context
 from appliance.federation.validation.membership import find_renewed_anchor, validate_membership_request
@@ -16,6 +17,7 @@ from appliance.protocol.operator_requests import (
     Promote,
     ProtocolUpgrade,
     ReportData,
+    SetApproval,
     SetStudyState,
     SignedRequest,
     SiteRequest,
@@ -84,10 +86,12 @@ def _required_protocol(change: Change) -> int:
 def _validate_study_request(by: NodeName, change: Change, context: Context) -> None:
     """Reject a request about a study if it is outdated, or if its member does not control the study."""
     match change:
-        case StartStudy(study=study, members=members) if isinstance(members, tuple):
-            current_members = tuple(sorted(context.sites))
-            is_current = members == current_members and not study.privacy.sites
-            require(is_current, "the members have changed meanwhile; start the study again")
+        case StartStudy():
+            _validate_start(by, change, context)
+        case SetApproval():
+            # Evidence lists every committed decision, so one that the state machine would reject must not commit.
+            error = variants.find_decision_error(context.studies.by_name, by, change)
+            require(not error, error)
         case SetStudyState():
             _validate_state_change(by, change, context)
         case ReportData():
@@ -96,6 +100,16 @@ def _validate_study_request(by: NodeName, change: Change, context: Context) -> N
         case AuthorizeRollback(study=digest):
             state = _get_study_by_digest(digest, context)
             _require_control(by, "roll back", state, context)
+
+
+def _validate_start(by: NodeName, start: StartStudy, context: Context) -> None:
+    if start.members is not UNSET:
+        current_members = tuple(sorted(context.sites))
+        is_current = start.members == current_members and not start.study.privacy.sites
+        require(is_current, "the members have changed meanwhile; start the study again")
+
+    error = variants.find_start_error(context.studies.by_name, by, start)
+    require(not error, error)
 
 
 def _validate_state_change(by: NodeName, change: SetStudyState, context: Context) -> None:

@@ -28,6 +28,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         initial_model=state.initial.digest,
         source_model=state.initial.source or None,
         refused_by=sorted(site for site, approves in state.approvals.items() if not approves),
+        terms=state.progress.terms,
     )
 
 

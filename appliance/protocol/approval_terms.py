@@ -1,0 +1,37 @@
+"""What a site's decision on a study may carry besides yes or no: a note, and the approval of variants."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from appliance.common.ids import Digest, StudyName
+
+MAX_NOTE_CHARS = 300
+MAX_VARIANTS = 100
+
+Note = Annotated[str, Meta(min_length=1, max_length=MAX_NOTE_CHARS)]
+VariantCount = Annotated[int, Meta(ge=0, le=MAX_VARIANTS)]
+
+
+class Original(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The study whose approval covers a variant."""
+
+    study: StudyName
+    digest: Digest
+
+
+class ApprovalTerms(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The terms of one site's decision on a study.
+
+    Attributes:
+        note: the operator's comment on the decision.
+        variants: the number of the study's variants that the approval covers in total.
+        variants_used: the number of variants that the site has approved so far. It never decreases.
+        variant_of: set if the site has approved the study only as a variant. It outlasts a refusal, because the study
+            must not continue without the site.
+    """
+
+    note: str = ""
+    variants: int = 0
+    variants_used: int = 0
+    variant_of: Original | None = None
