@@ -1,24 +1,29 @@
 """The description of a dataset that a site publishes to the other members. It never enters the log."""
 
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
+import msgspec
 from msgspec import Meta, Struct
 
-from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.errors import RemoteError
+from appliance.common.ids import DataName, RequestId
+from appliance.protocol.base import Message, decode_with
 
 MAX_DESCRIBED_COLUMNS = 2000
 MAX_NAME_CHARS = 200
 MAX_VALUES = 20
 MAX_VALUE_CHARS = 60
 MAX_UNITS = 8
+MAX_DATASETS = 64
+MAX_DESCRIPTIONS_BYTES = 120 * 1024
+"""All descriptions of a site, which travel in one small message."""
+MIN_DESCRIBED_ROWS = 20
+"""Nothing is derived from the rows of a smaller table."""
 
 ColumnType = Literal["number", "date", "category", "identifier", "text", "unknown"]
 _Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]
 _Value = Annotated[str, Meta(min_length=1, max_length=MAX_VALUE_CHARS)]
-
-
-def is_printable(text: str) -> bool:
-    return escape_unprintable(text) == text
 
 
 class DescribedColumn(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -41,7 +46,7 @@ class DescribedColumn(Struct, frozen=True, kw_only=True, omit_defaults=True):
     units: Annotated[tuple[_Value, ...], Meta(max_length=MAX_UNITS)] = ()
 
     def __post_init__(self) -> None:
-        if not all(map(is_printable, (self.name, *self.values, *self.units))):
+        if not all(map(str.isprintable, (self.name, *self.values, *self.units))):
             raise ValueError("a column has unprintable characters")
         if len(set(self.values)) < len(self.values):
             raise ValueError("a column repeats a value")
@@ -65,3 +70,37 @@ class DataDescription(Struct, frozen=True, kw_only=True):
         names = {column.name for column in self.columns}
         if len(names) < len(self.columns):
             raise ValueError("a description repeats a column")
+
+
+class DescriptionsRequest(Message, frozen=True, tag="DescriptionsRequest"):
+    """Asks a member for the descriptions that it publishes."""
+
+    id: RequestId
+
+
+class DescriptionsReply(Message, frozen=True, tag="DescriptionsReply"):
+    """The answer to the request ``id``.
+
+    Attributes:
+        content: the result of ``encode_descriptions``; empty if the sender can't read its descriptions.
+    """
+
+    id: RequestId
+    content: Annotated[bytes, Meta(max_length=MAX_DESCRIPTIONS_BYTES)]
+
+
+_decoder: msgspec.msgpack.Decoder[dict[DataName, DataDescription]] = msgspec.msgpack.Decoder(
+    Annotated[dict[DataName, DataDescription], Meta(max_length=MAX_DATASETS)]
+)
+
+
+def encode_descriptions(descriptions: Mapping[DataName, DataDescription]) -> bytes:
+    return msgspec.msgpack.encode(descriptions)
+
+
+def decode_descriptions(content: bytes) -> dict[DataName, DataDescription]:
+    """Decode a peer's descriptions. Raises RemoteError."""
+    descriptions = decode_with(_decoder, content)
+    if not all(map(str.isprintable, descriptions)):  # the pattern of a name admits a final line break
+        raise RemoteError("a dataset's name has unprintable characters")
+    return descriptions
