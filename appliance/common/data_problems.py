@@ -9,6 +9,17 @@ DataProblem = Literal[
 ]
 """Part of the wire format. ``other`` is any other failure of the task. A site trains despite ``merged-categories``."""
 
+ReadinessProblem = Literal[
+    DataProblem,
+    "missing-dataset",
+    "missing-software",
+    "unlisted-values",
+    "small-cohort",
+    "privacy-budget",
+    "no-trainer",
+]
+"""What the dry run of an approved study has found. Part of the wire format."""
+
 Overlap = Literal["none", "removed", "unknown"]
 """Whether a site's validation set had samples that trained a study's initial model. Part of the wire format."""
 
@@ -22,7 +33,7 @@ ExceptionType = Literal[
 """What other sites may know of a bundle's exception. Part of the wire format. Another type counts as its base."""
 
 
-def is_failure(problem: DataProblem | None) -> bool:
+def is_failure(problem: ReadinessProblem | None) -> bool:
     """Return whether there is a problem that keeps the site from training."""
     return problem not in (None, "merged-categories")
 
