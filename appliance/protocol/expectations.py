@@ -9,7 +9,10 @@ from msgspec import UNSET, Meta, UnsetType, field
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Section
 
-RANGE_RISK = "two studies whose ranges in expect differ little reveal the values between their bounds"
+RANGE_RISK = (
+    "If two studies accept slightly different ranges of a column (expect), comparing them reveals the values that "
+    "only one of them accepts."
+)
 
 
 class Expectation(Section, frozen=True):

@@ -28,7 +28,7 @@ def describe_where(options: Options) -> str:
 
 
 def describe_totals(options: Options) -> list[str]:
-    """List the totals over all sites that every member sees: first by table, then what they can disclose."""
+    """List the totals over all sites that every member sees, by table."""
     if options.version == 1:
         lines = [describe_cohort(options)]
     else:
@@ -38,11 +38,14 @@ def describe_totals(options: Options) -> list[str]:
         lines.append(f"{analysis.name}: {_describe_rows(analysis)}{_describe_method(analysis, options)}")
     for name, derived in options.derived.items():
         lines.append(f"Derived: {name} is {derived.describe()}.")
+    return [escape_unprintable(line) for line in lines]
 
-    lines.append(f"Members see all counts exactly, also counts of 1. Only the result hides those below {MIN_ROWS}.")
-    lines += _describe_risks(options)
+
+def describe_risks(options: Options) -> list[str]:
+    """List what the totals and the published result can disclose."""
+    lines = _describe_table_risks(options)
     if any(expectation.has_range for expectation in options.expect.values()):
-        lines.append(f"Risk: {RANGE_RISK}.")
+        lines.append(RANGE_RISK)
     return [escape_unprintable(line) for line in lines]
 
 
@@ -55,8 +58,8 @@ def sums_diagnostics(options: Options) -> bool:
 
 def _describe_cohorts(options: Options) -> str:
     text = (
-        "Rows: the number of rows in each table and group, and in each pair of them. For each column, the number of "
-        "sites that have values, dates, and other values than 0, 1 or 2."
+        "Rows: how many are in each table and group, and how many any two of these have in common. For each column, "
+        "how many sites have any values in it, how many have dates, and how many have values other than 0, 1 or 2."
     )
 
     used = set()
@@ -69,8 +72,8 @@ def _describe_cohorts(options: Options) -> str:
 
     if numbers := [name for name in options.numbers if name in used]:
         text += (
-            f" To compare the sites, for {', '.join(numbers)}: the sum and the sum of squares, also of the logarithms, "
-            "and the number of sites that stand apart."
+            f" To find sites with other units or codes, for {', '.join(numbers)}: the sum and the sum of squares of "
+            "the values and of their logarithms, and how many sites differ strongly from the rest."
         )
     return text
 
@@ -97,8 +100,8 @@ def _describe_method(analysis: Method, options: Options) -> str:
 
     if isinstance(analysis, Survival):
         parts.append(
-            f"Among them, the numbers of events ({analysis.event}) and of censored rows in each step of "
-            f"{analysis.step:.10g} in {analysis.time}, up to {analysis.until:.10g}."
+            f"Among them, how many have the event ({analysis.event}), and how many end without it (are censored), in "
+            f"each step of {analysis.step:.10g} in {analysis.time}, up to {analysis.until:.10g}."
         )
         if analysis.times:
             times = ", ".join(f"{time:.10g}" for time in analysis.times)
@@ -112,9 +115,9 @@ def _describe_method(analysis: Method, options: Options) -> str:
     if numbers := [column for column in variables if column in options.numbers]:
         scope = ", in all and in each group" if by else ""
         parts.append(
-            f"For {', '.join(numbers)}{scope}: the counts of values, of "
-            "zeros and of ones; the sum and the sum of squares; and the counts below 63 limits around each quartile, "
-            "at each of 7 ever finer scales."
+            f"For {', '.join(numbers)}{scope}: how many values, zeros and ones there are; their sum and sum of "
+            "squares, which give the average and the spread; and a very detailed histogram around the median and the "
+            "other quartiles (63 counts each, at 7 levels of detail)."
         )
     return " ".join(parts)
 
@@ -122,7 +125,10 @@ def _describe_method(analysis: Method, options: Options) -> str:
 def _describe_regression(analysis: Glm | Cox, version: int) -> str:
     outcome = outcome_column(analysis)
     columns = ", ".join([outcome, *analysis.terms])
-    parts = [f"for {columns}: the count of each category value (for a number: of 0 and of 1), alone and in pairs."]
+    parts = [
+        f"a regression with {columns}. How many rows have each category value, and each pair of values; in a numeric "
+        "column, only 0 and 1 are counted."
+    ]
     parts += _describe_fit(analysis, outcome)
 
     if isinstance(analysis, Poisson) and analysis.exposure:
@@ -130,14 +136,14 @@ def _describe_regression(analysis: Glm | Cox, version: int) -> str:
     if analysis.weights:
         parts.append(f"The sum of the weights, {analysis.weights}.")
     if analysis.is_robust:
-        parts.append("The sums of products of the rows' gradients.")
+        parts.append("For robust standard errors, sums of the rows' influence on the fit (products of gradients).")
 
     if analysis.by:
         parts.append(f"All of this for each value of {analysis.by} too.")
     if analysis.site_estimates:
         parts.append("All of this for each site too.")
     if version >= WITHHOLDING_VERSION and (analysis.by or analysis.site_estimates):
-        parts.append("Of a group that is withheld, only counts.")
+        parts.append("If a group is withheld to protect a few rows, only its counts are summed.")
 
     if version >= DIAGNOSTICS_VERSION:
         parts += _describe_diagnostics(analysis)
@@ -147,9 +153,9 @@ def _describe_regression(analysis: Glm | Cox, version: int) -> str:
 def _describe_diagnostics(analysis: Method) -> list[str]:
     """Return sentences about the totals that check a model's assumptions. Subgroups and sites have none."""
     if isinstance(analysis, Poisson):
-        return ["For the overall fit, the deviance and the sum of the squared Pearson residuals."]
+        return ["Two sums of the overall fit's errors: the deviance, and the squared Pearson residuals."]
     if isinstance(analysis, Cox) and analysis.ph_test:
-        return [f"For the overall fit, the information matrix weighted by {analysis.time}, and by its square."]
+        return [f"For that test, also the overall information matrix weighted by {analysis.time}, and by its square."]
     return []
 
 
@@ -163,9 +169,12 @@ def _describe_fit(analysis: Glm | Cox, outcome: str) -> list[str]:
             parts.append("The sum of each column.")
 
     if isinstance(analysis, Linear):
-        parts.append("The sums of squares and of products of all pairs, also with the residuals.")
+        parts.append("The sums of each column multiplied by itself, by each other column, and by the fit's errors.")
     else:
-        parts.append("For each trial estimate, the log-likelihood, its gradient and the information matrix.")
+        parts.append(
+            "At each step of the fit, sums that say how well it matches the rows and how to improve it (the "
+            "log-likelihood, its gradient and the information matrix)."
+        )
 
     if isinstance(analysis, Poisson):
         parts.append(f"For large counts, also the sums of a regression of log({outcome}), weighted by {outcome}.")
@@ -173,12 +182,13 @@ def _describe_fit(analysis: Glm | Cox, outcome: str) -> list[str]:
         parts.append(f"Nothing is summed for a single value of {analysis.time}.")
         if analysis.ph_test:
             parts.append(
-                f"Over the events, the sums of {analysis.time}, of its square, and of its product with the residuals."
+                f"To test whether the effects stay constant, sums over the events: of {analysis.time}, of its square, "
+                "and of its product with the fit's errors (the residuals)."
             )
     return parts
 
 
-def _describe_risks(options: Options) -> list[str]:
+def _describe_table_risks(options: Options) -> list[str]:
     def names(*kinds: type[Method]) -> list[str]:
         return [analysis.name for analysis in options.analyses if isinstance(analysis, kinds)]
 
@@ -197,9 +207,9 @@ def _describe_risks(options: Options) -> list[str]:
             stratified_by_site.append(analysis.name)
 
     if options.version == 1:
-        check_scope = "only for pairs of category values within one regression"
+        check_scope = "only between the category values of one regression"
     else:
-        check_scope = "between the categories of all tables, but not between the values of numbers"
+        check_scope = "between the categories of all tables, but not between the values of numeric columns"
 
     risks = [
         (
@@ -209,33 +219,34 @@ def _describe_risks(options: Options) -> list[str]:
         ),
         (
             summaries,
-            "the counts form a histogram. It shows the values next to each quartile to ten digits, and can show the "
-            "range in which the minimum or the maximum lies.",
+            "the histogram is so detailed that members see single rows' values next to each quartile, to ten digits. "
+            "It can also show roughly where the smallest and the largest value lie.",
         ),
         (summaries, "a published mean has ten digits, from which a reader may work out a hidden number of rows."),
         (
             comparable_with_counts,
-            "a reader may work out a hidden count by comparing estimates or numbers at risk with other tables.",
+            "a reader may work out a hidden count by comparing estimates, or the numbers of patients still observed "
+            "(at risk), with other tables.",
         ),
         (names(Survival), "the published curve has a step for each event, so a reader can work out its small counts."),
         (
             names(Glm, Cox),
-            "if a category value occurs together with another one, or with nonzero values of a number, in only a few "
-            "rows, the information matrix has a sum over these rows. It can show the values of a single row.",
+            "if only a few rows have a certain combination, one of the sums covers only these rows, and can show the "
+            "values of a single row. A combination is two category values, or one with a number that is not zero.",
         ),
         (
             names(Logistic, Poisson, Cox),
-            "a few rows can dominate the weighted sums: outliers, or rows at the boundary if a term separates the "
-            "outcome.",
+            "a few rows can make up almost all of a sum, and so be visible in it: rows with extreme values, or the "
+            "borderline rows if one predictor tells the outcome perfectly.",
         ),
         (
             stratified_by_site,
-            "the totals of a term that varies at only one site come from that site alone.",
+            "if a predictor varies at only one site, its totals come from that site alone.",
         ),
         (
             summaries + names(Glm, Cox),
-            f"groups of different columns can differ in fewer than {MIN_ROWS} rows, and the difference of their sums "
-            f"is then a sum over these rows. This is checked {check_scope}.",
+            f"if two groups differ in fewer than {MIN_ROWS} rows, subtracting their sums gives a sum over just these "
+            f"rows. The analysis checks for this {check_scope}.",
         ),
     ]
-    return [f"Risk in {', '.join(tables)}: {risk}" for tables, risk in risks if tables]
+    return [f"{', '.join(tables)}: {risk}" for tables, risk in risks if tables]

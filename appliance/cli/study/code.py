@@ -22,6 +22,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.sdk.approval import has_changed, record_review
 from appliance.sdk.client import NodeApi
+from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
 
 _MAX_LISTED_FILES = 40
@@ -125,15 +126,17 @@ def _diff(old: dict[str, str], new: dict[str, str]) -> Iterator[str]:
 
 
 class CodeReview(NamedTuple):
-    """The part of ``study show`` that describes a study's code.
+    """The part of ``study show`` that needs a study's bundle, or the site's configuration.
 
     Attributes:
-        rows: each heading, with its texts.
+        files: the paths in the bundle.
+        risks: the other datasets that the code can use, and warnings of hidden text.
         bundle: the study's bundle; None if the study has none, or after an error.
         error: why the bundle is unavailable or invalid; otherwise empty.
     """
 
-    rows: list[tuple[str, list[str]]]
+    files: list[str]
+    risks: list[Topic]
     bundle: Bundle | None = None
     error: str = ""
 
@@ -141,58 +144,26 @@ class CodeReview(NamedTuple):
 def review_code(study: Study, config: Config) -> CodeReview:
     task = study.task
     if task.is_built_in:
-        return CodeReview(rows=[("task", [f"{task.name}, built in"])])
-    if not task.bundle:
-        return CodeReview(rows=[*_unbundled_rows(study), *_risk_rows(study, config)])
+        return CodeReview(files=[], risks=[])
 
-    rows = [("task", [f"{task_type(task).entry_point}, in the study's bundle"])]
+    others = [_describe_dataset(name, config) for name in config.data if name != task.data]
+    risks = [Topic("other datasets", others)]
+    if not task.bundle:
+        return CodeReview(files=[], risks=risks)
+
     try:
         bundle = NodeApi(config.state).bundle(task.bundle)
         task_type(task).validate_bundle(bundle)
     except OperatorError as error:
-        return CodeReview(rows=[*rows, *_risk_rows(study, config)], error=str(error))
+        return CodeReview(files=[], risks=risks, error=str(error))
 
     paths = list(bundle.paths[:_MAX_LISTED_FILES])
     unlisted = len(bundle.paths) - len(paths)
     if unlisted:
         paths.append(f"and {unlisted} more files")
-    rows.append(("code", paths))
-    rows.extend(_risk_rows(study, config))
 
-    if study.privacy.epsilon:
-        failure = "only that the task failed"
-    else:
-        failure = "the exception's type and the line of the bundle, but never its message"
-    rows.append(("if it fails", [f"members see {failure}"]))
-
-    if warnings := list(hidden_text_warnings(bundle)):
-        rows.append(("warning", warnings))
-    return CodeReview(rows=rows, bundle=bundle)
-
-
-def _risk_rows(study: Study, config: Config) -> Iterator[tuple[str, list[str]]]:
-    """Yield what code that is not built in can do at this site."""
-    task = study.task
-    if task_type(task).is_started_by_site:
-        user = "the user who starts it"
-    else:
-        user = "this site's trainer"
-
-    risks = [
-        f"it can read all data of {user}, and put rows into what it shares",
-        "it can change or delete every dataset and privacy ledger that this user can write",
-    ]
-    if task.bundle:
-        risks.append("the installed packages that it imports are not verified")
-    if study.privacy.epsilon and task_type(task).runs_program:
-        risks.append("only its own code adds noise, and its epsilon is not charged to this site's ledger")
-    if not study.kind.has_model:
-        risks.append("all members read its result, and the text of an AnalysisError that it raises")
-    yield "code risks", risks
-
-    others = [_describe_dataset(name, config) for name in config.data if name != task.data]
-    if others:
-        yield "other data", ["the code can also use these datasets, whatever their budgets:", *others]
+    risks.append(Topic("warning", list(hidden_text_warnings(bundle))))
+    return CodeReview(files=paths, risks=risks, bundle=bundle)
 
 
 def _describe_dataset(name: str, config: Config) -> str:
@@ -202,25 +173,3 @@ def _describe_dataset(name: str, config: Config) -> str:
     if budget is None:
         return f"{name} (no privacy budget): {location}"
     return f"{name} (privacy budget: epsilon {budget.epsilon:g}): {location}"
-
-
-def read_command(study: Study) -> str:
-    return f"to read its code:\n  p2pfl-node study code {study.name}{config_argument()}\n"
-
-
-def _unbundled_rows(study: Study) -> Iterator[tuple[str, list[str]]]:
-    task = study.task
-    if task_type(task).runs_program:
-        description = f"{task.name}: each site starts its own program"
-        unverified = "that program's code"
-        if task.code:
-            unverified += "; only the program itself can check task.code"
-    elif task.code:
-        description = f"{task.name}, code {short_digest(task.code)}"
-        unverified = "anything but the .py files of its module or package: other imports, and data files"
-    else:
-        description = f"{task.name}, as installed at each site"
-        unverified = "any of its code, because the study has no task.code"
-
-    yield "task", [description]
-    yield "not verified", [unverified]

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from appliance.cli import status as status_command
 from appliance.cli.shared.rendering import console
-from appliance.cli.study.show import _review_rows
+from appliance.cli.study.show import review_here
 from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.evidence import check
 from appliance.node.api.metrics import render_metrics
@@ -55,12 +55,9 @@ def shown(cluster: Cluster, name: str = "toy") -> tuple[str, str]:
     with out.capture() as capture:
         out.print(status_command.render(node.status()))
     details = next(each for each in node.studies() if each.study.name == name)
-    rows = " ".join(
-        text
-        for _, text in _review_rows(
-            details, cluster.state_dirs["node0"].with_name("node.toml"), cluster.configs["node0"], node.studies()
-        )
-    )
+    file = cluster.state_dirs["node0"].with_name("node.toml")
+    sites = review_here(details, file, cluster.configs["node0"], node.studies()).sections[-1]
+    rows = " ".join(text for topic in sites.topics for text in topic.texts)
     return " ".join(capture.get().split()), " ".join(rows.split())
 
 

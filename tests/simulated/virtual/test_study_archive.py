@@ -8,12 +8,12 @@ import shutil
 
 import pytest
 
-from appliance.cli.shared.analysis_disclosure import disclosure_sections
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.evidence import check, store
 from appliance.protocol.operator_requests import RollBack, SetStudyState
 from appliance.protocol.settings import Models, Rounds
+from appliance.sdk.review.builder import build_review
 from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.consortium import Consortium
@@ -205,7 +205,7 @@ async def test_result_of_deleted_analysis_is_kept_without_hard_links(tmp_path, m
         await restart(cluster, "node1")
         assert await cluster["node1"].result("stats") == before
         (details,) = cluster["node1"].archived_studies()
-        assert disclosure_sections(details, cluster["node1"].studies(), "node1")  # for study show
+        assert build_review(details, cluster["node1"].studies(), "node1")  # for study show
         assert cluster["node1"].lineage(1, "stats")
         assert "result" in json.loads(await read_evidence(cluster, "node1", "stats"))
         with pytest.raises(OperatorError):  # its versions hold totals

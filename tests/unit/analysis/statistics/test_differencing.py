@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from appliance.analysis.statistics.differencing import find_short_combination
-from appliance.analysis.statistics.disclosure import describe_totals
+from appliance.analysis.statistics.disclosure import describe_risks
 from appliance.analysis.statistics.option_parsing import parse_options
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, OUTCOMES, analyze, model, patients
 
@@ -54,7 +54,7 @@ def test_version_2_refuses_site_estimates_if_the_rest_would_be_a_small_site(meth
 
 def test_review_says_when_results_by_site_are_released():
     for is_released in (False, True):
-        lines = describe_totals(parse_options(COLUMNS | {"analyses": [model("cox", site_estimates=is_released)]}))
+        lines = describe_risks(parse_options(COLUMNS | {"analyses": [model("cox", site_estimates=is_released)]}))
         assert any("results by site are released" in line for line in lines) == is_released
 
 

@@ -4,14 +4,19 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.cli.shared.disclosure import repetition_warning, shared_data
 from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.sdk.review.risks import repetition_warning
+from appliance.sdk.review.shared_data import shared_data
 from tests.unit.node.api.entries import details
 
 ROUNDED, SHARED = Privacy("sum"), Privacy("sum", site_metrics="shared")
 FIRST = Study("first", privacy=SHARED)
+
+
+def shared_texts(study, site):
+    return [text for topic in shared_data(details(study), site) for text in topic.texts]
 
 
 @pytest.mark.parametrize(
@@ -29,8 +34,8 @@ def test_rounding_report_is_empty_if_study_uses_all_rows(privacy: Privacy) -> No
 
 @pytest.mark.parametrize(("privacy", "is_named"), [(SHARED, True), (ROUNDED, False), (Privacy(), False)])
 def test_shared_data_has_results_by_name_only_with_site_metrics(privacy: Privacy, is_named: bool) -> None:
-    lines = shared_data(details(replace(FIRST, privacy=privacy)), "node0")
-    assert any("by name" in line for line in lines) is is_named
+    lines = shared_texts(replace(FIRST, privacy=privacy), "node0")
+    assert any("metrics at this site" in line for line in lines) is is_named
 
 
 @pytest.mark.parametrize("site", ["node0", "node1"])
@@ -45,7 +50,7 @@ def test_shared_data_has_results_by_name_only_with_site_metrics(privacy: Privacy
 )
 def test_shared_data_lists_the_calibration_where_it_leaves_the_site(site, privacy, is_listed):
     study = replace(FIRST, privacy=privacy, rounds=Rounds(validation_only=("node1",)))
-    assert any("site_calibration" in line for line in shared_data(details(study), site)) is is_listed
+    assert any("site_calibration" in line for line in shared_texts(study, site)) is is_listed
 
 
 @pytest.mark.parametrize(
@@ -53,7 +58,7 @@ def test_shared_data_lists_the_calibration_where_it_leaves_the_site(site, privac
 )
 def test_shared_data_of_an_evaluation_has_the_total_only_if_it_leaves(privacy: Privacy, rows, has_total: bool) -> None:
     study = replace(FIRST, initial="study:old", rounds=Rounds(last=0, rows=rows), privacy=privacy)
-    lines = list(shared_data(details(study), "node0"))
+    lines = shared_texts(study, "node0")
     assert any("in all" in line for line in lines) is has_total
     assert any("outside the validation split" in line for line in lines) is bool(rows)
 

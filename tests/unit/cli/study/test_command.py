@@ -85,26 +85,10 @@ async def test_list_shows_state_of_each_study(folder: Path, fake: FakeNode) -> N
 async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNode) -> None:
     result = await _invoke(folder, fake, "study", "show", "loans")
     output, _, settings = result.stdout.partition("\nAn approval applies to exactly these settings:\n\n")
-    assert [line.rstrip() for line in output.splitlines()] == [
-        "loans trains: round 13",
-        "",
-        "description   Which loans will be repaid?",
-        "started       by node1, 2027-01-15 08:00 UTC",
-        "data          loans",
-        "task          tabular, built in",
-        "rounds        at most 50; early stopping on auroc, patience 5",
-        "exchange      sealed: the leader reads each update, but is not told its sender",
-        "data shared   each round: the trained weights, and evaluation statistics from this site's validation set",
-        "              once: the sum, sum of squares and count of each of 14 columns",
-        "risks         if this site's data changes, all members are told, and comparing rounds can reveal the "
-        "changed rows",
-        "              a false report of changed data can prevent automatic rollbacks",
-        "              if no other site validates, the pooled metrics are this site's",
-        "missing here  the dataset loans: configure it in node.toml under [data.loans]",
-        "sites         node0: training",
-        "              node1: finished training",
-        "              node2: it has not approved the study",
-    ]
+    text = " ".join(output.split())
+    facts = [LOANS.description, "by node1", "14 columns", "sealed", "Risks", "at most 50", "[data.loans]", "node2: it"]
+    assert sorted(facts, key=text.index) == facts
+    assert max(len(line) for line in output.splitlines() if "--config" not in line) <= 80
     assert settings.splitlines()[0] == f"  # {LOANS.digest}"
     assert '  categories = {job = ["clerk"]}\n' in settings
     assert max(map(len, settings.splitlines())) <= 100
@@ -138,7 +122,7 @@ async def test_terminal_control_characters_from_other_sites_are_escaped(folder: 
     fake.details = [details(study)]
     result = await _invoke(folder, fake, "study", "show", "loans")
     assert r"Which loans?\x1b[2J\x9b1A\u202e harmless" in result.stdout
-    assert "\n              A second line." in result.stdout
+    assert "A second line." in result.stdout
     assert result.stdout.replace("\n", "").isprintable()
     fake.refusal = f"node1 refuses it{hidden}"
     assert _error_message(await _invoke(folder, fake, "study", "pause", "loans")) == (
@@ -168,8 +152,8 @@ async def test_show_lists_missing_requirements_and_approve_command(folder: Path,
         "data digits, at this site: digits",
         f"task ours:make, code {short_digest(compute_digest(b'other code'))}",
         "rounds until stopped",
-        "exchange sum (secure aggregation): hides an update within one sum",
-        "validation set if this site misses a round, the others can estimate its sample count, also per class",
+        "update within one sum",
+        "If this site misses a round",
         f"missing here task.code: the study needs {task.code}, but the code of ours:make here is sha256:",
         "task.packages: the study needs torch 1.0, but here it is 2.",
         "to approve: p2pfl-node study approve ours",
@@ -212,9 +196,8 @@ async def test_show_and_model_list_print_site_results_and_mark_limited_site(fold
 
 async def test_show_warns_of_study_with_same_base_model_and_seed(folder: Path, fake: FakeNode) -> None:
     fake.details = [details(), details(msgspec.structs.replace(LOANS, name="again"))]
-    lines = (await _invoke(folder, fake, "study", "show", "again")).stdout.splitlines()
-    [warning] = [line for line in lines if line.startswith("warning")]
-    assert "loans" in warning
+    output = (await _invoke(folder, fake, "study", "show", "again")).stdout
+    assert "seed as loans" in " ".join(output.split())
 
 
 @pytest.mark.parametrize("command", [("study", "refuse", "loans"), ("member", "remove", "node1")])

@@ -11,13 +11,13 @@ from appliance.aggregation.model_schema import find_schema_difference
 from appliance.analysis.statistics import option_parsing
 from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.versions import version_for_protocol
-from appliance.cli.shared.cohort_disclosure import cohort_sections
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.config.tabular_options import parse_options
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
+from appliance.sdk.review.cohort import cohort_risks
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.process.analysis_loader import load_rows
@@ -279,9 +279,9 @@ def test_review_compares_the_cohorts_of_one_dataset():
     whole = Study("whole", task=TaskSettings(name="tabular", options=OPTIONS))
     elderly = Study("elderly", task=TaskSettings(name="tabular", options=OPTIONS | {"where": ELDERLY}))
 
-    assert cohort_sections(whole, [whole]) == {}
-    assert cohort_sections(elderly, [elderly]).keys() == {"cohort", "warning"}
-    assert cohort_sections(whole, [whole, elderly])["same data"] == ["elderly: age from 65"]
+    assert cohort_risks(whole, [whole]) == []
+    assert [topic.heading for topic in cohort_risks(elderly, [elderly]) if topic.texts] == ["warning"]
+    assert cohort_risks(whole, [whole, elderly])[-1].texts == ["elderly: age from 65"]
 
 
 def review(data, **options):

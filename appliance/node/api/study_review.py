@@ -1,0 +1,21 @@
+"""Builds the response of ``GET /v1/studies/NAME/review``."""
+
+import asyncio
+
+import msgspec
+
+from appliance.common.errors import OperatorError
+from appliance.node.api.node_interface import NodeBackend
+from appliance.sdk.review.builder import build_review
+
+
+async def encode_review(node: NodeBackend, name: str) -> bytes:
+    """Return a study's review as JSON, without what only operators may see. Raises OperatorError."""
+    studies = node.studies()
+    site = node.status().node
+    for details in studies:
+        if details.view.name == name:
+            # Parsing the options of hundreds of studies must not delay heartbeats.
+            review = await asyncio.to_thread(build_review, details, studies, site)
+            return msgspec.json.encode(review)
+    raise OperatorError(f"there is no study {name}")

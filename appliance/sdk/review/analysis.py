@@ -1,0 +1,108 @@
+"""What an analysis reveals."""
+
+from collections.abc import Iterable, Iterator
+
+from appliance.analysis.statistics.disclosure import describe_risks, describe_totals, describe_where
+from appliance.analysis.statistics.option_parsing import parse_options
+from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.versions import VERSION, find_version
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import TaskSettings
+from appliance.sdk.review.cohort import find_cohort
+from appliance.sdk.views.review import Topic
+from appliance.sdk.views.studies import StudyDetails
+
+
+def shared_totals(details: StudyDetails) -> list[Topic]:
+    """Return which totals the sites add up, and who sees them."""
+    return [
+        Topic("rows", [_describe_rows(details.study.task)]),
+        Topic("summed over", [_describe_sites(details)]),
+        Topic("totals", _describe_totals(details)),
+        Topic("seen by", list(_describe_audience(details))),
+    ]
+
+
+def analysis_risks(details: StudyDetails, studies: Iterable[StudyDetails]) -> list[Topic]:
+    """Return what the totals can disclose, and the studies with which they can be compared."""
+    others = list(_describe_comparable(details, studies))
+    return [
+        Topic("to privacy", list(_privacy_risks(details))),
+        Topic("in its tables", _table_risks(details)),
+        Topic("to the result", ["A site that sends false numbers can falsify the result unnoticed."]),
+        Topic("same data", others or ["no other analysis, unless it was deleted"]),
+    ]
+
+
+def _describe_comparable(details: StudyDetails, studies: Iterable[StudyDetails]) -> Iterator[str]:
+    for other in studies:
+        if other.study.task.data != details.study.task.data or other.study.name == details.study.name:
+            continue
+        cohort = find_cohort(other.study.task)
+        trains_on_all_rows = other.study.kind.has_model and not (cohort and cohort.where)
+        if not trains_on_all_rows:
+            yield f"{other.study.name}: {_describe_rows(other.study.task)}; at {_describe_sites(other)}"
+
+
+def _describe_sites(details: StudyDetails) -> str:
+    view = details.view
+    names = format_names(view.sites) if view.sites else "no site"
+    is_fixed_from_start = bool(view.initial_sites or details.study.privacy.sites)
+    has_run = bool(view.sums) or view.state == "finished"
+    if is_fixed_from_start or has_run:
+        return names
+    return f"all members at the first sum, at present {names}"
+
+
+def _describe_rows(task: TaskSettings) -> str:
+    if cohort := find_cohort(task):
+        return describe_where(cohort)
+    if task_type(task).declares_totals:
+        return "unknown, because its options are invalid"
+    return f"those that the code of {task.name} selects"
+
+
+def _parse_options(details: StudyDetails) -> Options:
+    task = details.study.task
+    version = find_version(task, details.fingerprint) or VERSION
+    return parse_options(task.options, version)
+
+
+def _describe_totals(details: StudyDetails) -> list[str]:
+    if not task_type(details.study.task).declares_totals:
+        return [
+            "Unknown: a plug-in can sum anything, even the values of a single row. Reviewing its code is the only "
+            "control."
+        ]
+    try:
+        return describe_totals(_parse_options(details))
+    except OperatorError as error:  # another site's software may have committed invalid options
+        return [f"Unknown, so refuse the study: {error}"]
+
+
+def _table_risks(details: StudyDetails) -> list[str]:
+    if not task_type(details.study.task).declares_totals:
+        return []
+    try:
+        return describe_risks(_parse_options(details))
+    except OperatorError:
+        return ["Unknown, because the study's options are invalid."]
+
+
+def _describe_audience(details: StudyDetails) -> Iterator[str]:
+    yield "Every member's node sees every total, not only the result."
+    if details.study.privacy.sites:
+        yield "That includes members that take no part (outside privacy.sites)."
+    yield (
+        f"Members see all counts exactly, even a count of 1. The result shows a small count as <{MIN_ROWS}, which "
+        "protects a publication, but hides nothing from members."
+    )
+
+
+def _privacy_risks(details: StudyDetails) -> Iterator[str]:
+    if details.study.privacy.trusted_sites:
+        yield "The study may run with one or two sites (trusted_sites). The totals then reveal a site's own sums."
+    yield "If only one site has rows in a group, the group's totals are that site's."
+    yield "If two studies differ in only a few rows or sites, subtracting their totals reveals these rows or sites."

@@ -1,0 +1,63 @@
+"""Which code a study runs, and what that code can do at a site."""
+
+from collections.abc import Iterator
+
+from appliance.common.ids import short_digest
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import Study
+
+
+def describe_task(task: TaskSettings) -> str:
+    if task.is_built_in:
+        return f"{task.name}, built in"
+    if task.bundle:
+        return f"{task_type(task).entry_point}, in the study's bundle"
+    if task_type(task).runs_program:
+        return f"{task.name}: each site starts its own program"
+    if task.code:
+        return f"{task.name}, code {short_digest(task.code)}"
+    return f"{task.name}, as installed at each site"
+
+
+def describe_failure(study: Study) -> Iterator[str]:
+    """Yield what leaves the site if the study's own code fails."""
+    if study.task.bundle and study.privacy.epsilon:
+        yield "Members see only that the task failed."
+    elif study.task.bundle:
+        yield "Members see the type of the error and the line of the code, but never an unexpected error's message."
+    if not study.task.is_built_in and not study.kind.has_model:
+        yield "Members read the text of an error that the code reports on purpose (an AnalysisError)."
+
+
+def code_risks(study: Study) -> Iterator[str]:
+    """Yield what code that is not built in can do."""
+    task = study.task
+    if task.is_built_in:
+        return
+
+    user = "the user who starts it" if task_type(task).is_started_by_site else "this site's trainer"
+    yield f"The code can read all data that {user} can read, and put rows into what it sends."
+    yield "It can use this site's other datasets, whatever their privacy budgets."
+    yield (
+        f"It can change or delete every dataset that {user} can write, and every such privacy ledger, which records "
+        "the budget spent."
+    )
+    yield _describe_unverified(task)
+    if study.privacy.epsilon and task_type(task).runs_program:
+        yield "Only the code itself adds noise, and its epsilon is not charged to this site's ledger."
+    if not study.kind.has_model:
+        yield "All members read whatever it returns as its result."
+
+
+def _describe_unverified(task: TaskSettings) -> str:
+    if task.bundle:
+        return "The approval covers the study's files. The installed packages that they use are not verified."
+    if task_type(task).runs_program:
+        text = "The code of the program that this site starts is not verified."
+        if task.code:
+            text += " Only the program itself can compare it with the study's checksum (task.code)."
+        return text
+    if task.code:
+        return "The approval covers the .py files of its module or package. Other imports and files are not verified."
+    return "The code is not verified at all, because the study has no checksum of it (task.code)."

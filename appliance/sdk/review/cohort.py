@@ -1,0 +1,73 @@
+"""The rows and the columns that a study of a table uses."""
+
+from collections.abc import Iterable, Iterator
+
+from appliance.analysis.statistics import option_parsing
+from appliance.analysis.statistics.disclosure import describe_where
+from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.common.errors import OperatorError
+from appliance.config import tabular_options
+from appliance.config.cohort_options import CohortOptions, describe_derived
+from appliance.config.monotone_constraints import describe_constraints
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import Study
+from appliance.sdk.views.review import Topic
+
+_DIFFERENCE_WARNING = (
+    "Two close cohorts reveal their difference: if the rows or groups of two studies differ in a few patients, "
+    "comparing their results reveals these patients. A study of all rows is a cohort too."
+)
+
+
+def find_cohort(task: TaskSettings) -> CohortOptions | None:
+    """Return the cohort of a built-in study of a table; None for another study, or if its options are invalid."""
+    try:
+        if task_type(task).has_feature_columns:
+            return tabular_options.parse_options(task.options).cohort
+        if task_type(task).declares_totals:
+            return option_parsing.parse_options(task.options)
+    except OperatorError:
+        pass  # the review's check of the columns reports the error
+    return None
+
+
+def table_topics(study: Study) -> Iterator[Topic]:
+    """Yield the rows and the columns of a built-in model of a table; nothing for another study."""
+    if not task_type(study.task).has_feature_columns:
+        return
+    try:
+        options = tabular_options.parse_options(study.task.options)
+        cohort = options.cohort
+    except OperatorError as error:  # another site's software may have committed invalid options
+        yield Topic("warning", [f"The study's options are invalid, so refuse it: {error}"])
+        return
+
+    rows = [describe_where(cohort)]
+    if cohort.where:
+        rows.append(f"A site takes part only with at least {MIN_ROWS} such rows, and as many in each class.")
+    yield Topic("cohort", rows)
+    yield Topic("outcome", [options.label])
+    yield Topic("predictors", [", ".join([*options.numbers, *options.categories])])
+    yield Topic("derived", [f"{name} is {describe_derived(cohort, name)}" for name in cohort.derived])
+    if study.kind.sums_histograms:
+        yield Topic("monotone", describe_constraints(options.monotone, options.columns))
+
+
+def cohort_risks(study: Study, studies: Iterable[Study]) -> list[Topic]:
+    """Return a warning, and the other cohorts; nothing if no study of the dataset selects or groups its rows."""
+    cohort = find_cohort(study.task)
+    if cohort is None:
+        return []
+
+    others = {}
+    for other in studies:
+        if other.task.data != study.task.data or other.name == study.name:
+            continue
+        if other_cohort := find_cohort(other.task):
+            others[other.name] = other_cohort
+    if not cohort.derived and not any(each.where for each in (cohort, *others.values())):
+        return []
+
+    other_rows = [f"{name}: {describe_where(other)}" for name, other in others.items()]
+    return [Topic("warning", [_DIFFERENCE_WARNING]), Topic("same data", other_rows)]

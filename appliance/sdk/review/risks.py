@@ -1,0 +1,144 @@
+"""What differential privacy and secure aggregation do not prevent in a training or an evaluation."""
+
+from collections.abc import Iterable, Iterator
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName
+from appliance.protocol.expectations import RANGE_RISK
+from appliance.protocol.guarantee import AS_REPORTED
+from appliance.protocol.settings import MIN_UPDATES, Aggregation
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.sdk.review.shared_data import sends_update
+from appliance.sdk.views.studies import StudyDetails
+
+
+def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
+    """Yield what others may learn about a site's rows."""
+    privacy = study.privacy
+    if privacy.epsilon is not None and not study.task.is_built_in:
+        yield f"The epsilon is {AS_REPORTED}: nobody can verify that the noise is added."
+    if sends_update(study, site):
+        yield from _update_risks(study)
+        if study.kind.sums_histograms:
+            yield from _tree_risks(study)
+
+    if not privacy.shares_site_metrics:
+        text = "If this site misses a round, the others can estimate how many {} it has, also of each class."
+        if site in study.validation_sites:
+            yield text.format("validation rows")
+        elif privacy.exchange == "sum" and not study.is_evaluation_only:
+            yield text.format("rows")
+
+    if privacy.epsilon is None:
+        if not study.is_evaluation_only:
+            yield (
+                "If this site's data changes during the study, all members are told. Comparing the rounds before and "
+                "after can reveal the changed rows."
+            )
+        yield "If no other site evaluates the model, the overall metrics are this site's own."
+        if study.task.is_built_in and study.task.options.get("expect"):
+            yield RANGE_RISK
+    if study.rounds.uses_unseen_rows:
+        yield "Comparing two evaluations of one model can reveal the rows that only one of them uses."
+
+
+def _update_risks(study: Study) -> Iterator[str]:
+    privacy = study.privacy
+    if privacy.epsilon is None:
+        yield "An update, and the model itself, can reveal whether a person's row was used, and values from that row."
+
+    # Two members are assumed even in a larger cluster, because that cluster may lose members.
+    if study.updates_needed(members=2) < MIN_UPDATES:
+        yield "A round may have only two sites (trusted_sites). The other site can compute this site's update then."
+    if privacy.exchange != "sum":
+        return
+
+    text = "A member that compares a sum with this site and a sum without it can work out this site's update."
+    if privacy.epsilon is None:
+        yield f"{text} Only differential privacy protects against that, and this study has none."
+    else:
+        yield f"{text} Only the noise of differential privacy protects the rows then."
+    yield "If this site withdraws, and a round is repeated without it, the difference can reveal its last update."
+
+
+def _tree_risks(study: Study) -> Iterator[str]:
+    yield (
+        "The noise in the histograms is only as large as one row's contribution, and each member knows its own part "
+        "of it. It is not differential privacy."
+    )
+    yield "A member that knows the predictors of all rows can compute their outcomes."
+    yield (
+        "Counts that are sent in many rounds can be averaged to remove their noise. A member can then confirm that a "
+        "category value which it has guessed occurs in the data."
+    )
+    yield "Comparing with a round or another study that lacks this site reveals this site's approximate histograms."
+    yield "A dishonest site can steer the trees so that they single out a person."
+    if not study.task.options.get("classes"):
+        yield "The noise does not hide an extreme value of the outcome."
+    if study.privacy.trusted_sites:
+        yield "The leader, or the only other site of a round, can read this site's histograms (trusted_sites)."
+
+
+def result_risks(study: Study) -> Iterator[str]:
+    """Yield how another site can harm the model."""
+    if study.is_evaluation_only:
+        return
+
+    if study.kind.sums_histograms:
+        yield "A faulty site can distort the histograms' ranges and new trees, but can't change finished trees."
+    if study.privacy.epsilon is None:
+        yield "A site that falsely reports changed data can keep a worse model from being rolled back automatically."
+    if study.privacy.exchange != "sum":
+        return
+
+    if not study.privacy.shares_site_metrics:
+        yield "One faulty site can ruin the model or falsify its metrics."
+    elif not study.kind.sums_histograms:
+        yield "The size of each update is limited, but within that limit a dishonest site can bias the model."
+
+    text = "A site that overstates its number of rows gains influence on the model"
+    cap = study.aggregation.most_samples
+    if cap < Aggregation().most_samples:
+        yield f"{text}, up to that of {cap} rows."
+    else:
+        yield f"{text}. The study sets no limit (aggregation.most_samples)."
+
+
+def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
+    """Return whether the sums of two studies may cover different sites. A variant's cover all of its training sites."""
+    if not first.view.variant_sites and not second.view.variant_sites:
+        return True
+    if first.study.privacy.sites != second.study.privacy.sites:
+        return True
+    if first.study.validation_sites != second.study.validation_sites:
+        return True
+
+    participations = [*first.view.participation.values(), *second.view.participation.values()]
+    return any(each.trains and each.present < each.rounds for each in participations)
+
+
+def repetition_warning(study: Study, studies: Iterable[Study]) -> str:
+    """Return a warning if the study may train from another study's base model, with its seed and on its data."""
+    names = [other.name for other in studies if other.name != study.name and _may_repeat(study, other)]
+    if not names:
+        return ""
+    verb = "starts" if study.initial is None else "may start"
+    return (
+        f"This study {verb} from the same model and random seed as {format_names(names)}. If their sites differ, "
+        "comparing the results can reveal a site's update."
+    )
+
+
+def _may_repeat(study: Study, other: Study) -> bool:
+    if study.is_evaluation_only or other.is_evaluation_only:
+        return False
+    if study.training.seed != other.training.seed:
+        return False
+    if (study.task.name, study.task.data) != (other.task.name, other.task.data):
+        return False
+    if study.initial is None:
+        return other.initial is None and study.task.options == other.task.options
+
+    # A file's name says nothing about its content, which may be any model of the other study.
+    is_file = not study.initial.startswith(STUDY_REF_PREFIX)
+    return is_file or study.initial in (other.initial, f"{STUDY_REF_PREFIX}{other.name}")

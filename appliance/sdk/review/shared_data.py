@@ -1,0 +1,123 @@
+"""What leaves a site in a training or an evaluation, and what protects it."""
+
+from collections.abc import Iterator
+
+from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
+from appliance.common.ids import NodeName
+from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
+from appliance.protocol.study import Study
+from appliance.sdk.views.review import Topic
+from appliance.sdk.views.studies import StudyDetails
+
+_STATISTICS = "Evaluation statistics: counts and sums that show how well the model predicts"
+_VALIDATION_STATISTICS = f"{_STATISTICS} this site's validation rows, which are set aside for testing."
+
+
+def sends_update(study: Study, site: NodeName) -> bool:
+    """Return whether a site trains the model, if it takes part."""
+    return not study.is_evaluation_only and site not in study.validation_sites
+
+
+def shared_data(details: StudyDetails, site: NodeName) -> list[Topic]:
+    """Return what leaves a site that takes part. A topic may have no texts."""
+    study = details.study
+    return [
+        Topic("each round", list(_sent_each_round(study, site))),
+        Topic("once", list(_sent_once(details, site))),
+        Topic("by site name", list(_sent_by_name(study, site))),
+        Topic("seen by", list(_describe_audience(study))),
+        Topic("protection", list(_describe_protection(study))),
+    ]
+
+
+def _sent_each_round(study: Study, site: NodeName) -> Iterator[str]:
+    if study.is_evaluation_only:
+        return
+
+    if not sends_update(study, site):
+        yield "This site only tests the model. It sends no weights, and no statistics of its columns."
+    elif study.kind.sums_histograms:
+        yield (
+            "This site's update: histograms that say, for ranges of each column's values, how many rows there are "
+            "and how wrong the model is for them (the gradients). Random noise is added."
+        )
+    else:
+        yield "This site's update: the trained weights, which are the numbers that the model learns from its rows."
+    yield _VALIDATION_STATISTICS
+
+
+def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
+    study = details.study
+    if study.rounds.uses_unseen_rows:
+        yield (
+            f"{_STATISTICS} all rows that are known not to have trained it. These include rows outside the "
+            "validation split or the validation file."
+        )
+    elif study.is_evaluation_only:
+        yield _VALIDATION_STATISTICS
+
+    if not details.columns or site in study.validation_sites:
+        return
+    if not study.kind.sums_histograms:
+        columns = f"each of {details.columns} columns"
+    elif study.task.options.get("classes"):
+        columns = "each numeric column, and of its logarithm"
+    else:
+        columns = "each numeric column and the outcome, and of their logarithms"
+    yield f"The count, sum and sum of squares of {columns}. They give its average and its spread."
+
+
+def _sent_by_name(study: Study, site: NodeName) -> Iterator[str]:
+    yield "Whether this site takes part, and if not, a reason from a fixed list."
+    if study.rounds.uses_unseen_rows:
+        yield "Whether this site can tell which rows have not trained the model, and whether it has too few of them."
+        if study.shares_total_rows:
+            yield "How many rows this site evaluates, and how many it has in all."
+    if not study.privacy.shares_site_metrics:
+        return
+
+    count = "exact number" if study.privacy.epsilon is None else "number"
+    rows = "validation rows" if site in study.validation_sites else "rows"
+    yield f"This site's {count} of {rows}, and the model's metrics at this site, such as its accuracy."
+    if sends_update(study, site) and not study.kind.sums_histograms:
+        yield "How much this site's update changes the model, as one number (the update norm)."
+
+    if study.privacy.shares_site_calibration:
+        yield (
+            "How well the predicted risks match the outcomes here (site_calibration): the rows, the events and the "
+            f"average risk in up to {MAX_CALIBRATION_BINS} groups. Each group has at least {MIN_SHARED_SAMPLES} rows "
+            "with the event, and as many without."
+        )
+        yield "Sums of the predicted risks, and the uncertainty (standard error) of the metric AUROC."
+    if study.privacy.epsilon is not None:
+        yield "The built-in trainer adds noise to these numbers. A custom program must add its own."
+
+
+def _describe_audience(study: Study) -> Iterator[str]:
+    yield "All members of the cluster store every model and its metrics, and see what is sent by site name."
+    if study.privacy.sites:
+        text = "That includes members that are not among the study's sites (privacy.sites)."
+        if study.privacy.exchange == "sealed":
+            text += " Any of them can become the leader, and then reads what each site sends."
+        yield text
+
+
+def _describe_protection(study: Study) -> Iterator[str]:
+    privacy = study.privacy
+    sent = "evaluation statistics" if study.is_evaluation_only else "update"
+    if privacy.exchange == "sum":
+        yield f'Secure aggregation (exchange "sum") hides each site\'s {sent} within one sum over the sites.'
+    else:
+        yield (
+            'There is no secure aggregation (exchange "sealed"). The leader, which is the member that coordinates a '
+            f"round, reads each site's {sent}, but is not told the sender."
+        )
+
+    if privacy.epsilon is None:
+        yield "There is no differential privacy (epsilon), so nothing limits what can be learned about one row."
+    else:
+        yield (
+            "Differential privacy adds noise that limits what can be learned about one row. The budget is epsilon "
+            f"{privacy.epsilon:g} at delta {privacy.delta:g}; a smaller epsilon protects more. A person with several "
+            "rows is protected less."
+        )

@@ -1,0 +1,64 @@
+"""Each site's decision on a study, and its participation."""
+
+from collections.abc import Iterator
+
+from appliance.common.ids import NodeName
+from appliance.protocol.study import Study
+from appliance.sdk.decisions import describe_notes, describe_variants
+from appliance.sdk.views.review import Topic
+from appliance.sdk.views.studies import StudyDetails
+
+NOT_APPROVED = frozenset({"approval", "refused"})
+"""The absence reasons of a site that has not approved a study."""
+_TRAINING_STATE_TEXTS = {
+    "training": "training",
+    "finished": "finished training",
+    "missing": "missing",
+}
+_EVALUATION_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "evaluating", "finished": "finished evaluating"}
+_ANALYSIS_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "computing", "finished": "finished computing"}
+
+
+def site_topics(details: StudyDetails, studies: list[StudyDetails]) -> Iterator[Topic]:
+    """Yield each current and each former site of a study, the terms of their decisions, and the study's notes."""
+    view = details.view
+    sites = [f"{site}: {_describe_site(details, site)}" for site in view.sites]
+    for site, participation in view.participation.items():
+        if site not in view.sites:
+            sites.append(f"{site}: has left; {participation.text}")
+
+    yield Topic("sites", sites)
+    yield Topic("decisions", list(describe_notes(details)))
+    yield Topic("variants", list(describe_variants(details, studies)))
+    yield Topic("notes", view.notes)
+
+
+def _describe_site(details: StudyDetails, site: NodeName) -> str:
+    """Return a site's decision, its current state, and its participation so far."""
+    view = details.view.sites[site]
+    past = details.view.participation.get(site)
+    is_finished = details.view.state == "finished"
+
+    parts = []
+    if view.absence in NOT_APPROVED:
+        parts.append(view.reason)
+    else:
+        parts.append("approved as a variant" if site in details.view.variant_sites else "approved")
+        is_in_past_text = is_finished and past is not None and view.absence in past.absences
+        if view.reason and not is_in_past_text:
+            parts.append(view.reason)
+        elif not is_finished and view.state != "waiting":
+            parts.append(_state_texts(details.study, site)[view.state])
+
+    if past is not None:
+        parts.append(past.text)
+    return "; ".join(parts)
+
+
+def _state_texts(settings: Study, site: NodeName) -> dict[str, str]:
+    """Return the text for each ``SiteView.state``, in the words for a site's work in this study."""
+    if not settings.kind.has_model:
+        return _ANALYSIS_STATE_TEXTS
+    if settings.trains_at(site) and not settings.is_evaluation_only:
+        return _TRAINING_STATE_TEXTS
+    return _EVALUATION_STATE_TEXTS
