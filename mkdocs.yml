@@ -32,6 +32,7 @@ nav:
       - Statistics and survival analysis: tutorials/statistics.md
       - Three machines: tutorials/three-machines.md
   - Guides:
+      - Describe your data: guides/data-descriptions.md
       - Run studies: guides/studies.md
       - Send code with a study: guides/code-bundles.md
       - Boosted trees: guides/boosted-trees.md

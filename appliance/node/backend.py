@@ -46,6 +46,7 @@ from appliance.protocol.operator_requests import RemoveMember, Request
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.sdk.model_versions import require_training
+from appliance.sdk.views.datasets import SiteDatasets
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import EventView, ReloadedView, Status
@@ -367,6 +368,9 @@ class Backend:
 
         if not is_installed:
             raise OperatorError("this node already knows this revocation list, or a newer one")
+
+    async def datasets(self) -> list[SiteDatasets]:
+        return await self._dispatcher.handlers.descriptions.collect()
 
     def members(self) -> MembersView:
         """Return the committed membership, as known to this node."""

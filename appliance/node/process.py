@@ -14,6 +14,7 @@ from appliance.common.clock import Clock
 from appliance.common.log_throttle import Throttle
 from appliance.config.approvals import Approvals
 from appliance.config.config import Config
+from appliance.config.publications import Published
 from appliance.node.api.operator_server import operator_api
 from appliance.node.full_disk import run_with_full_disk_retry
 from appliance.node.injected_dependencies import Environment
@@ -34,6 +35,7 @@ async def run(
     *,
     load_config: Callable[[], Config] | None = None,
     approvals: Approvals | None = None,
+    read_published: Callable[[], Published] = Published,
     journal: JournalHandler | None = None,
     trainer: Sequence[str] = (),
 ) -> None:
@@ -42,15 +44,17 @@ async def run(
     Args:
         load_config: reads the configuration file again, for ``p2pfl-node reload`` and SIGHUP; None without a file.
         approvals: the approvals that are stored next to the configuration file; None without a file.
+        read_published: reads the descriptions of datasets that the operator has published.
         journal: the log handler whose entries get the node's name, role, term and round as fields.
         trainer: the trainer command to supervise; empty if the trainer is run separately.
 
     Raises:
         OperatorError: the node can't start or continue. The message gives the cause and the remedy.
     """
-    environment = Environment()
+    environment = Environment(read_published=read_published)
     if approvals is not None:
         environment = Environment(
+            read_published=read_published,
             has_approval_file=approvals.is_approved_by_operator,
             has_earlier_approval=approvals.predates_shared_budgets,
             is_refused=approvals.is_refused,

@@ -16,6 +16,7 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import default_study, resolve_alias
+from appliance.sdk.views.datasets import SiteDatasets
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import ReloadedView, Status
@@ -36,6 +37,7 @@ _CHUNK_BYTES = 2**20
 _status_decoder = msgspec.json.Decoder(Status)
 _reloaded_decoder = msgspec.json.Decoder(ReloadedView)
 _members_decoder = msgspec.json.Decoder(MembersView)
+_datasets_decoder = msgspec.json.Decoder(list[SiteDatasets])
 _lineage_decoder = msgspec.json.Decoder(list[LineageEntry])
 _reviews_decoder = msgspec.json.Decoder(dict[StudyName, Review])
 _studies_decoder = msgspec.json.Decoder(list[StudyDetails])
@@ -71,6 +73,10 @@ class NodeApi:
     def reload(self) -> ReloadedView:
         """Make the node reload its configuration file. Raises OperatorError if the file is invalid."""
         return _reloaded_decoder.decode(self._post("/v1/reload"))
+
+    def datasets(self) -> list[SiteDatasets]:
+        """Return what each member publishes about its datasets, sorted by site. The node asks its peers."""
+        return _datasets_decoder.decode(self.get("/v1/datasets", LONG_TIMEOUT_S))
 
     def members(self) -> MembersView:
         """Fetch and decode ``/v1/members``."""

@@ -33,9 +33,11 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
+from appliance.sdk.commands import run_command
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
 from appliance.sdk.summary_tables import summary_tables
+from appliance.sdk.views.datasets import description_rows
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.site.payloads import decode_weights
@@ -183,6 +185,10 @@ class Node:
         studies = self._api.studies()
         notes = compare_studies(studies)
         return [study_row(details, notes.get(details.view.name, "")) for details in studies]
+
+    def datasets(self) -> list[dict[str, Any]]:
+        """Return one row per site, published dataset and column. A site without any has one row, with its ``state``."""
+        return description_rows(self._api.datasets())
 
     def members(self) -> list[Row]:
         """Return one row per member, with its address and, if it has its own trust anchor, its fingerprint."""
@@ -403,6 +409,31 @@ class Node:
             log.warning("%s: %s", view.name, view.data.selection_warning)
         log.info("loading %s", describe_version(version, entry))
         return decode_weights(self._api.model(entry))
+
+    def report(self, study: str, out: Path | str) -> Path:
+        """Write a study's report, tables and plots to the directory ``out``, and return that directory."""
+        run_command(self._file, "study result", [study], {"out": out})
+        return Path(out)
+
+    def export(self, study: str, out: Path | str, version: int | VersionAlias = "best", **options: object) -> Path:
+        """Write a model to ``out``, and return that path.
+
+        ``options`` are those of ``p2pfl-node model export``, such as ``format="onnx"`` or ``force=True``.
+        """
+        summary = run_command(self._file, "model export", [version], {"study": study, "out": out, **options})
+        log.info("%s", summary.strip())
+        return Path(out)
+
+    def predict(
+        self, study: str, table: Path | str, out: Path | str, version: int | VersionAlias = "best", **options: object
+    ) -> Path:
+        """Write the predictions for a table, or for a directory of images, to ``out``, and return that path.
+
+        ``options`` are those of ``p2pfl-node model predict``, such as ``threshold=0.2`` or ``common=True``.
+        """
+        summary = run_command(self._file, "model predict", [version, table], {"study": study, "out": out, **options})
+        log.info("%s", summary.strip())
+        return Path(out)
 
 
 def _log_key_notices(study: Study) -> None:

@@ -12,6 +12,7 @@ from appliance.common.zero_copy import Buffer
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
+from appliance.sdk.views.datasets import SiteDatasets
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.status import EventView, ReloadedView, Status
@@ -92,6 +93,9 @@ class NodeBackend(Protocol):
 
     def revoke(self, content: bytes) -> None:
         """Install the CA's latest CRL. Raises OperatorError."""
+
+    async def datasets(self) -> list[SiteDatasets]:
+        """Ask all members for the descriptions that they publish. Raises OperatorError."""
 
     def members(self) -> MembersView:
         """Return the latest membership that this node knows to be committed."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from appliance.node.api.importance import encode_importance
 from appliance.node.api.metrics import render_metrics
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
 from appliance.node.api.results import encode_result
+from appliance.node.api.study_review import encode_review
 from appliance.sdk.methods.builder import describe_methods
 
 _COMPRESS_IN_THREAD_BYTES = 65_536
@@ -70,6 +72,11 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         with on_operator_error(web.HTTPConflict):
             return json_response(msgspec.json.encode(backend.node.summary(study)))
 
+    async def review(request: web.Request) -> web.Response:
+        with on_operator_error(web.HTTPNotFound):
+            body = await encode_review(backend.node, request.match_info["study"])
+            return json_response(body)
+
     async def display(request: web.Request) -> web.Response:
         return await _result_response(backend.node, request.query.get("study", ""), encode_display)
 
@@ -105,16 +112,24 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         web.get("/v1/studies", studies),
         web.get("/v1/studies/{study}/result", result),
         web.get("/v1/studies/{study}/summary", summary),
+        web.get("/v1/studies/{study}/review", review),
         web.get("/v1/tables", display),
         web.get("/v1/importance", importance),
         web.get("/v1/methods", methods),
         web.get("/v1/history", history),
         web.get("/v1/elections", elections),
         web.get("/v1/members", members),
+        web.get("/v1/datasets", functools.partial(_datasets_response, backend)),
         web.get("/v1/cluster", cluster_file),
         *console_routes(backend),
         *monitoring_routes(backend, state),
     ]
+
+
+async def _datasets_response(backend: BackendSlot, _: web.Request) -> web.Response:
+    with on_operator_error(web.HTTPConflict):
+        sites = await backend.node.datasets()
+        return json_response(msgspec.json.encode(sites))
 
 
 async def _result_response(node: NodeBackend, study: str, encode: Callable[[ResultView], bytes]) -> web.Response:

@@ -16,6 +16,7 @@ from appliance.node.status.diagnostics import diagnose
 from appliance.protocol.operator_requests import AddMember, RemoveMember, Request, RollBack
 from appliance.protocol.settings import Member, Operator
 from appliance.protocol.study import Study
+from appliance.sdk.views.datasets import SiteDatasets
 from appliance.sdk.views.members import MembersView
 from appliance.sdk.views.models import LineageEntry, ModelView
 from appliance.sdk.views.status import (
@@ -88,6 +89,7 @@ class FakeNode:
     """The operator API's backend, with canned responses in its attributes."""
 
     def __init__(self) -> None:
+        self.descriptions: list[SiteDatasets] = []
         self.state = STATUS
         self.entries = [entry(0, 0.9), entry(1)]
         self.details: list[StudyDetails] = []
@@ -195,6 +197,9 @@ class FakeNode:
     def reload(self) -> ReloadedView:
         self._raise_if_refusing()
         return ReloadedView(["trainer.threads: 1 -> 2"], ["state"])
+
+    async def datasets(self) -> list[SiteDatasets]:
+        return self.descriptions
 
     def members(self) -> MembersView:
         return self.membership
