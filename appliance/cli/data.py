@@ -7,6 +7,8 @@ from rich.text import Text
 
 from appliance.aggregation.column_statistics import read_statistics
 from appliance.cli.data_job import DescribeJob
+from appliance.cli.data_list import list_datasets
+from appliance.cli.data_publish import publish, withdraw
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
 from appliance.cli.shared.options import config_option
@@ -21,9 +23,9 @@ from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
 
 
-@click.group()
+@click.group(commands=[list_datasets, publish, withdraw])
 def data() -> None:
-    """Inspect tabular training data."""
+    """Inspect tables, and describe them to the other sites."""
 
 
 @data.command()

@@ -1,10 +1,12 @@
-"""The part of ``p2pfl-node data describe`` that reads the table."""
+"""The parts of ``p2pfl-node data describe`` and ``data publish`` that read the table."""
 
 from typing import Any, ClassVar
 
 from msgspec import Struct
 
 from appliance.cli.jobs.job import Caller, Inputs, Job
+from appliance.config.publications import ColumnChoices
+from appliance.protocol.data_descriptions import DataDescription
 from appliance.protocol.settings import Data
 
 
@@ -68,3 +70,45 @@ class DescribeJob(Job[TableDescription], frozen=True):
         return TableDescription(
             rows=table.num_rows, columns=columns, unreadable=list(table.unreadable), warnings=list(table.warnings)
         )
+
+
+class DescriptionDraft(Struct, frozen=True, kw_only=True):
+    """A description, with what only its operator is told.
+
+    Attributes:
+        persons: the columns by which the persons behind a value were counted.
+        unusable: the columns that are left out for their name or their format.
+    """
+
+    description: DataDescription
+    persons: list[str]
+    unusable: list[str]
+
+
+class PublishJob(Job[DescriptionDraft], frozen=True, kw_only=True):
+    """Computes a description. ``has_header``: the operator has confirmed that the first line holds names."""
+
+    result_type: ClassVar[Any] = DescriptionDraft
+
+    data: Data
+    choices: ColumnChoices
+    has_budget: bool
+    has_header: bool
+    today: str
+
+    @property
+    def code(self) -> None:
+        return None
+
+    @property
+    def activity(self) -> str:
+        return "reading the table"
+
+    @property
+    def inputs(self) -> Inputs:
+        return Inputs.of_data([self.data])
+
+    def run(self, _: Caller) -> DescriptionDraft:
+        from appliance.cli.data_description import describe_table  # noqa: PLC0415 - needs PyArrow
+
+        return describe_table(self)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import DataName, Digest, compute_digest
 from appliance.config.config import load
 from appliance.config.privacy_limit import data_paths, find_budget
@@ -20,6 +20,7 @@ from appliance.protocol.data_descriptions import (
     MAX_DATASETS,
     MAX_DESCRIPTIONS_BYTES,
     DataDescription,
+    decode_descriptions,
     encode_descriptions,
 )
 from appliance.protocol.settings import Data
@@ -86,14 +87,8 @@ class Publications:
     """The publications of the node with the configuration ``file``. All methods raise OperatorError."""
 
     def __init__(self, file: Path) -> None:
-        # The node and the commands must get the same paths of datasets, however each has named this directory.
-        directory = file.parent.resolve()
-        self._file = directory / file.name
-        self._directory = directory / PUBLICATIONS_DIR
-
-    def configured_datasets(self) -> Mapping[DataName, Data]:
-        """Read the datasets from node.toml, so that a new budget applies even before a reload."""
-        return load(self._file).data
+        self._file = file
+        self._directory = file.parent / PUBLICATIONS_DIR
 
     def read_published(self) -> Published:
         published = Published()
@@ -101,7 +96,7 @@ class Publications:
         if not names:
             return published
 
-        datasets = self.configured_datasets()
+        datasets = load(self._file).data  # from the file, so that a new budget applies even before a reload
         for name in names:
             try:
                 publication = self.read(name)
@@ -139,15 +134,21 @@ class Publications:
                 f"{directory} can't be changed; only its owner may publish and withdraw: sudo p2pfl-node data"
             )
 
-    def require_room(self, name: DataName, description: DataDescription) -> None:
+    def require_acceptable(self, name: DataName, description: DataDescription) -> None:
         """Check that peers would accept this description together with the others, including the withheld ones."""
         descriptions = {other: self.read(other).description for other in self.names() if other != name}
         descriptions[name] = description
-        if len(descriptions) > MAX_DATASETS or len(encode_descriptions(descriptions)) > MAX_DESCRIPTIONS_BYTES:
+        content = encode_descriptions(descriptions)
+        if len(descriptions) > MAX_DATASETS or len(content) > MAX_DESCRIPTIONS_BYTES:
             raise OperatorError(
                 f"a site can publish {MAX_DATASETS} descriptions of {MAX_DESCRIPTIONS_BYTES // 1024} KiB in total; "
                 "leave out columns with --exclude, or withdraw another description"
             )
+
+        try:
+            decode_descriptions(content)
+        except RemoteError as error:
+            raise OperatorError(f"peers would reject the description ({error.reason}); use --exclude") from None
 
     def add(self, name: DataName, publication: Publication) -> None:
         with self._translate_os_errors():

@@ -6,6 +6,13 @@ from pathlib import Path
 import msgspec
 
 from appliance.protocol.base import wire_tag
+from appliance.protocol.data_descriptions import (
+    DataDescription,
+    DescribedColumn,
+    DescriptionsReply,
+    DescriptionsRequest,
+    encode_descriptions,
+)
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.messages import (
     DirectModelRequest,
@@ -85,6 +92,8 @@ from appliance.protocol.versioning import FEATURE_VERSIONS
 FILE = Path(__file__).parent / "messages.json"
 DIGEST = "sha256:" + "ab" * 32
 KEY = bytes(256)
+COLUMN = DescribedColumn(name="a", type="number", values=("0",), has_other_values=True, is_group=True, units=("kg",))
+DESCRIPTION = DataDescription(published="2026-01-31", rows=120, columns=(COLUMN,))
 ID = bytes(range(16))
 SECRET = bytes(range(32))
 NAMES = ("node0", "node1", "node2")
@@ -170,6 +179,8 @@ MESSAGES: dict[str, list[Message]] = {
         OfferStatus(ID, "receiving"),
         TransferReport(1000, 4000, 500, is_computing=True),
         TransferReport(1000, 4000, 500, waits_for=("node1",), download="round"),
+        DescriptionsRequest(ID),
+        DescriptionsReply(ID, encode_descriptions({"loans": DESCRIPTION})),
     ],
     "blob request": [BlobRequest("masked", SECRET, 1000, 4000)],
     "shard": [ShardDigest(DIGEST, b"certificate", b"signature")],

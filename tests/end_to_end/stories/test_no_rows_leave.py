@@ -12,6 +12,7 @@ from click.testing import CliRunner
 import appliance
 from appliance.cli.main import main
 from appliance.common.absence_reasons import ABSENCE_TEXTS
+from appliance.config.config import load
 from appliance.protocol.settings import Data, ExchangeName, Rounds, TaskSettings
 from tests.canary_search import found_in
 from tests.end_to_end.conftest import MakeCluster
@@ -67,6 +68,10 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     *healthy, failing = cluster.nodes.values()
     for node in cluster.nodes.values():
         node.module = "tests.end_to_end.process.message_recording_node"
+        # All rows are one person's, so even a value in every row is rare.
+        [dataset] = load(node.config_path).data
+        result = CliRunner().invoke(main, ["data", "publish", dataset, "--yes", "--config", str(node.config_path)])
+        assert result.exit_code == 0, result.output
     cluster.start()
     cluster.wait_initial_model(within_s=300)
 
@@ -86,6 +91,9 @@ def test_canary_values_appear_in_no_message_export_or_peer_log(
     api_outputs = {f"{source}, answer {number}": content for number, (content, source) in enumerate(responses.items())}
     api_outputs["the failing site's /healthz"] = failing.api.get("/healthz")
     api_outputs["the failing site's evidence"] = b"".join(failing.api.evidence_chunks("tabular"))
+    descriptions = healthy[0].api.datasets()
+    assert all(site.datasets for site in descriptions)
+    api_outputs["the descriptions"] = msgspec.json.encode(descriptions)
     exports = dict(_exports(healthy[0], healthy[0].lineage()[-1].version, tmp_path / "exports"))
     cluster.close()
 

@@ -1,0 +1,212 @@
+"""Decides what the published description of a table may say. Runs with the trainer's permissions."""
+
+import re
+from collections.abc import Sequence
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from appliance.cli.data_job import DescriptionDraft, PublishJob
+from appliance.cli.scaffold.columns import (
+    MIN_VALUE_ROWS,
+    Column,
+    Kind,
+    has_identifier_name,
+    infer_column,
+    is_person_key,
+    kind_elsewhere,
+    listed_values,
+    name_words,
+    value_counts,
+)
+from appliance.cli.scaffold.group_column import find_group, is_named_as_id, repeats
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.protocol.data_descriptions import (
+    MAX_DESCRIBED_COLUMNS,
+    MAX_NAME_CHARS,
+    MAX_VALUE_CHARS,
+    MIN_DESCRIBED_ROWS,
+    ColumnType,
+    DataDescription,
+    DescribedColumn,
+)
+from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.table import Table
+from appliance.tables.value_matching import listed_keys, normalize_value
+
+_TYPES: dict[Kind, ColumnType] = {
+    Kind.NUMBER: "number",
+    Kind.DATE: "date",
+    Kind.CATEGORY: "category",
+    Kind.IDENTIFIER: "identifier",
+    Kind.ROW_NUMBER: "identifier",
+    Kind.EXPORT_DATE: "identifier",
+    Kind.TEXT: "text",
+}
+_MAX_NUMERIC_VALUES = 10
+_BINARY = 2
+_DIGIT = re.compile(r"\d")
+_VALUE_AS_NAME = re.compile(r"\W*\d[\d\W]*|\S+@\S+\.\w+")
+"""A number, a date or an e-mail address."""
+_IDENTIFYING_VALUE = re.compile(r"\d{4}|@|\d+[-/. ]\w+[-/.]\d+")
+"""Part of a serial number, a year, an e-mail address or a date."""
+_OWN_NAME = re.compile(r"((first|last|full|sur|patient|customer|client) ?)?name")
+_PERSONAL_NAME = re.compile(
+    r".*name|(.* )?(doctor|physician|clinician|nurse|surgeon|provider|initials|notes?|comments?|remarks?)"
+)
+
+
+def describe_table(job: PublishJob) -> DescriptionDraft:
+    """Return the description that the operator is asked to confirm. Raises OperatorError."""
+    assert job.data.path is not None  # noqa: S101 - a table source always has a path
+    table = Table(job.data.path, mapping=ColumnMapping(job.data))
+    if not job.has_header:
+        _require_header(table)
+
+    excluded = _find_columns(table, job.choices.excluded, "--exclude")
+    groups = _find_columns(table, job.choices.groups, "--group")
+    wanted = [name for name in table.names if name not in excluded]
+    names = [name for name in wanted if _has_usable_name(table, name)]
+    if not names:
+        raise OperatorError("no column is left to describe")
+    if len(names) > MAX_DESCRIBED_COLUMNS:
+        raise OperatorError(f"a description holds {MAX_DESCRIBED_COLUMNS} columns; leave out some with --exclude")
+
+    rows = None if job.has_budget else round_rows(table.num_rows // job.data.shards)
+    columns = [_describe_name(table, name) for name in names]
+    persons = []
+    if rows:
+        # Excluded columns count too: leaving out the patient's key must not make one patient's value frequent.
+        inferred = {name: infer_column(table, name, table.mapping.name_in_study(name)) for name in table.names}
+        group = inferred[groups[0]] if groups else find_group(table, list(inferred.values()))
+        for name, column in inferred.items():
+            if name in groups or column is group or _may_identify_persons(column):
+                persons.append(column.name)
+
+        keys = [table.identifier_column(name)[1] for name in persons]
+        for index, name in enumerate(names):
+            if inferred[name].name in persons:
+                columns[index] = replace(columns[index], type="identifier", is_group=inferred[name] is group)
+            else:
+                columns[index] = _describe_content(table, columns[index], inferred[name], keys)
+
+    description = DataDescription(published=job.today, rows=rows, has_budget=job.has_budget, columns=tuple(columns))
+    unusable = [name for name in wanted if name not in names]
+    return DescriptionDraft(description=description, persons=persons, unusable=[*unusable, *table.unreadable])
+
+
+def round_rows(rows: int) -> int:
+    """Round a row count down to two significant digits, and at least to tens; 0 for a table that is too small."""
+    if rows < MIN_DESCRIBED_ROWS:
+        return 0
+    step: int = 10 ** max(1, len(str(rows)) - 2)
+    return rows - rows % step
+
+
+def _require_header(table: Table) -> None:
+    """Raise OperatorError if a column's name looks like one of its values: the names may then be somebody's row."""
+    for name in table.names:
+        if not table.has_header(name):
+            continue
+
+        pattern = _digit_pattern(name)
+        cells = table.raw_value_counts(name)
+        if _VALUE_AS_NAME.fullmatch(name) or any(_digit_pattern(cell) == pattern for cell in cells):
+            raise OperatorError(
+                f'the column name "{escape_unprintable(name[:MAX_VALUE_CHARS])}" looks like a value, so the first line '
+                f"of {table.file.path} may be a row of data; add a header, or pass --has-header if that line is one"
+            )
+
+
+def _digit_pattern(text: str) -> str:
+    return _DIGIT.sub("0", text.strip())
+
+
+def _find_columns(table: Table, names: Sequence[str], option: str) -> list[str]:
+    """Return the file's names for columns that are given by the file's or the study's names. Raises OperatorError."""
+    found = []
+    for name in names:
+        spellings = {normalize_value(name), normalize_value(table.mapping.name_at_site(name) or name)}
+        matches = [file_name for file_name in table.names if normalize_value(file_name) in spellings]
+        if not matches:
+            raise OperatorError(
+                f"{option} {escape_unprintable(name)}: the table has no such column; see p2pfl-node data describe. "
+                "If an earlier publication made this choice, withdraw that description first"
+            )
+        found += matches
+    return found
+
+
+def _has_usable_name(table: Table, file_name: str) -> bool:
+    name = table.mapping.name_in_study(file_name)
+    return table.is_unique_name(file_name) and name.isprintable() and len(name) <= MAX_NAME_CHARS
+
+
+def _may_identify_persons(column: Column) -> bool:
+    """Return whether several rows may share a value because they are one person's, however few persons there are."""
+    if column.kind == Kind.IDENTIFIER:
+        return repeats(column)
+    if column.kind in {Kind.EMPTY, Kind.BAD_NAME, Kind.ROW_NUMBER}:
+        return False
+    if _OWN_NAME.fullmatch(name_words(column.name)):
+        return True
+    if not is_person_key(column.name):
+        return False
+
+    is_flag = column.distinct == _BINARY and not is_named_as_id(column)  # such as "member", with yes and no
+    return not is_flag
+
+
+def _describe_name(table: Table, file_name: str) -> DescribedColumn:
+    """Return what the header and node.toml say about a column."""
+    name = table.mapping.name_in_study(file_name)
+    units = sorted(table.mapping.conversions(name))
+    return DescribedColumn(name=name, type="unknown", units=tuple(units))
+
+
+def _describe_content(
+    table: Table, described: DescribedColumn, column: Column, keys: Sequence[NDArray[np.int64]]
+) -> DescribedColumn:
+    """Add a column's type and frequent values. ``keys`` has each row's person, by each column that identifies one."""
+    file_name = table.column_name_in_file(column.name)
+    summary = table.summary(file_name)
+    if table.num_rows - summary.missing < MIN_VALUE_ROWS:
+        return described
+
+    kind = kind_elsewhere(table, column.name) if column.kind == Kind.CONSTANT else column.kind
+    described = replace(described, type=_TYPES.get(kind, "unknown"))
+    if has_identifier_name(column.name) or _PERSONAL_NAME.fullmatch(name_words(column.name)):
+        return described
+
+    may_be_classes = False
+    if kind == Kind.NUMBER and not described.units:
+        are_whole = bool((summary.values == np.round(summary.values)).all())
+        may_be_classes = are_whole and summary.distinct <= _MAX_NUMERIC_VALUES
+    if kind != Kind.CATEGORY and not may_be_classes:
+        return described
+
+    counts = value_counts(table, file_name, as_text=summary.minimum is None)
+    harmless = [value for value in listed_values(counts) if _is_harmless(value)]
+    values = _values_of_many_persons(table, column.name, harmless, keys)
+    return replace(described, values=tuple(values), has_other_values=0 < len(values) < len(counts))
+
+
+def _is_harmless(value: str) -> bool:
+    return value.isprintable() and not _IDENTIFYING_VALUE.search(value)
+
+
+def _values_of_many_persons(table: Table, name: str, values: list[str], keys: Sequence[NDArray[np.int64]]) -> list[str]:
+    """Return the values that enough persons have. All rows without a key count as one person."""
+    if not values or not keys:
+        return values
+
+    spellings, indices = table.categorical_column(name, values)
+    frequent = []
+    for value, listed_key in zip(values, listed_keys(values), strict=True):
+        is_match = np.array([spelling == listed_key for spelling in spellings])
+        has_value = is_match[indices]
+        if all(len(np.unique(key[has_value])) >= MIN_VALUE_ROWS for key in keys):
+            frequent.append(value)
+    return frequent

@@ -1,0 +1,117 @@
+"""``p2pfl-node data publish`` and ``data withdraw``."""
+
+import sys
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import click
+
+from appliance.cli.data_job import DescriptionDraft, PublishJob
+from appliance.cli.data_list import print_description
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
+from appliance.cli.shared.options import config_argument, config_option
+from appliance.cli.shared.wrapping import wrap
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.config import Config, load
+from appliance.config.privacy_limit import find_budget
+from appliance.config.publications import ColumnChoices, Publication, Publications
+from appliance.protocol.settings import Data
+
+
+@click.command(short_help="Publish a description of a table to the other sites.")
+@config_option
+@click.argument("name")
+@click.option("--exclude", multiple=True, metavar="COLUMN", help="Leave out this column. Repeatable.")
+@click.option("--group", multiple=True, metavar="COLUMN", help="A column that identifies a person. Repeatable.")
+@click.option("--has-header", is_flag=True, help="Accept column names that look like values.")
+@click.option("--yes", is_flag=True, help="Publish without asking.")
+def publish(
+    file: Path, name: str, *, exclude: tuple[str, ...], group: tuple[str, ...], has_header: bool, yes: bool
+) -> None:
+    """Publish a description of the table NAME: its columns, their types, frequent values and a rounded row count.
+
+    You see the description first. Repeat the command to update it; earlier choices of --exclude and --group still
+    apply, until you withdraw the description.
+    """
+    publications = Publications(file)
+    config = load(file)
+    publications.require_write_access()
+    source = _require_table(config, name)
+
+    earlier = publications.read(name).choices if name in publications.names() else ColumnChoices()
+    choices = ColumnChoices(excluded=_merge(exclude, earlier.excluded), groups=_merge(group, earlier.groups))
+    job = PublishJob(
+        data=source,
+        choices=choices,
+        has_budget=find_budget(name, config.data) is not None,
+        has_header=has_header,
+        today=datetime.now(UTC).date().isoformat(),
+    )
+    draft = run_job(job, LocalSite(file=file, config=config))
+    publications.require_acceptable(name, draft.description)
+
+    click.echo("The users of all sites will be able to read this:\n")
+    print_description(name, draft.description)
+    click.echo()
+    for note in _notes(draft, choices):
+        click.echo(wrap(escape_unprintable(note)))
+    if not yes:
+        _confirm()
+
+    publications.add(name, Publication.of_dataset(name, config.data, draft.description, choices))
+    click.echo(f"Published. To withdraw it: p2pfl-node data withdraw {name}{config_argument()}")
+
+
+@click.command(short_help="Withdraw the description of a table.")
+@config_option
+@click.argument("name")
+def withdraw(file: Path, name: str) -> None:
+    """Stop publishing the description of the table NAME, at once and for all sites."""
+    load(file)  # a wrong path must not pass for a site without descriptions
+    publications = Publications(file)
+    publications.require_write_access()
+    publications.remove(name)
+    click.echo(wrap(f"The description of {name} is withdrawn. Copies that its readers have made remain."))
+
+
+def _require_table(config: Config, name: str) -> Data:
+    source = config.data.get(name)
+    if source is None:
+        available = ", ".join(sorted(config.data)) or "none"
+        raise OperatorError(f"there is no dataset {name}; this site has {available}")
+    if source.source != "table":
+        raise OperatorError(f'only tables can be described, and {name} has source = "{source.source}"')
+    return source
+
+
+def _merge(given: tuple[str, ...], earlier: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys((*given, *earlier)))
+
+
+def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
+    if choices.excluded:
+        yield f"Left out by your choice: {', '.join(choices.excluded)}."
+    if draft.unusable:
+        yield f"Left out for an unusable name or format: {', '.join(draft.unusable)}."
+
+    if draft.description.has_budget:
+        yield "The file has a privacy budget, so nothing is derived from its rows."
+    elif not draft.description.rows:
+        yield "The table is too small for types, values or a row count."
+    elif draft.persons:
+        yield f"Values of few persons are left out. Persons are counted by {', '.join(draft.persons)}."
+    else:
+        yield (
+            "Values of few rows are left out. If a person can have several rows, name the column that identifies the "
+            "person with --group COLUMN."
+        )
+    yield "To leave out a column, add --exclude COLUMN."
+
+
+def _confirm() -> None:
+    if not sys.stdin.isatty():
+        raise OperatorError("not confirmed, so nothing was changed; in a script, pass --yes")
+    click.confirm("Publish this description?", abort=True)
