@@ -33,7 +33,8 @@ EXPECTED_TEXTS = {
     "left-out": ["1 problem needs attention.", "lacked node3", "trained in 0 of 63 rounds"],
     "stalled": ["commits no model", "It waits for node3"],
     "healthy": [
-        "hospitals, reported by node0 Overview Compare Cluster is healthy. live digits training Open study Round 64",
+        "hospitals, reported by node0 Overview Compare Data Cluster is healthy. live",
+        "live digits training Open study Round 64",
         "Cluster is healthy. node2 is the leader.",
         "0 nodes down 0 sites missing 0 other problems",
         "Latest model 1",  # 12 s ago, or a little more

@@ -2,6 +2,7 @@
 
 import { health, leaderText } from "./cluster.js";
 import { comparePage } from "./compare.js";
+import { dataPage } from "./data.js";
 import { clearMemos, h, patch } from "./elements.js";
 import { overviewPage } from "./overview.js";
 import { currentRoute } from "./routes.js";
@@ -13,6 +14,7 @@ import { note, relativeTime } from "./widgets.js";
 const PAGES = new Map([
   ["study", studyPage],
   ["compare", comparePage],
+  ["data", dataPage],
 ]);
 const SAVE_SCROLL_MS = 150;
 const RELATIVE_TIME_INTERVAL_MS = 1000;
@@ -33,10 +35,11 @@ function headerContent(status, page) {
   const { tone, verdict } = health();
   const overviewLink = navigationLink("#/", "Overview", { isCurrent: !PAGES.has(page) });
   const compareLink = navigationLink("#/compare", "Compare", { isCurrent: page === "compare" });
+  const dataLink = navigationLink("#/data", "Data", { isCurrent: page === "data" });
   const connection = store.disconnected ? "not connected" : "live";
   return [
     h("p", { id: "place" }, h("b", {}, status.cluster), `, reported by ${status.node}`),
-    h("nav", { "aria-label": "Pages" }, overviewLink, compareLink),
+    h("nav", { "aria-label": "Pages" }, overviewLink, compareLink, dataLink),
     h("a", { id: "health", class: tone, href: "#/" }, verdict),
     h("p", { id: "link" }, connection),
   ];
@@ -75,6 +78,7 @@ function documentTitle(route, verdict, problems) {
   let title = `${store.status.cluster}: ${verdict}`;
   if (route.page === "study") title = `${route.name} · ${title}`;
   if (route.page === "compare") title = `Comparison · ${title}`;
+  if (route.page === "data") title = `Data · ${title}`;
   if (problems.length > 0) title = `(${problems.length}) ${title}`;
   return title;
 }

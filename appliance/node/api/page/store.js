@@ -4,7 +4,9 @@ const IDLE_TIMEOUT_MS = 6000; // the node sends an event at least every two seco
 const REQUEST_TIMEOUT_MS = 60000;
 const RETRY_MS = 1000;
 const HIDDEN_POLL_MS = 5000;
+const DATASETS_INTERVAL_S = 30; // each request makes the node ask all members
 const MIN_REQUEST_INTERVAL_MS = 250;
+const REVIEW_INTERVAL_S = 5;
 // Without the s flag, a dot does not match U+2028 and U+2029, which JSON may contain.
 const SERVER_SENT_EVENT = /^event: (?<name>\w+)\ndata: (?<data>.*)$/s;
 
@@ -40,7 +42,7 @@ async function errorMessage(response) {
 
 // --- a study's curves, details and result, requested when a page shows them ---
 
-const RESOURCES = ["curves", "details", "importance", "methods", "summary", "tables"];
+const RESOURCES = ["curves", "details", "importance", "methods", "review", "summary", "tables"];
 const caches = Object.fromEntries(RESOURCES.map((resource) => [resource, new Map()]));
 
 async function getJson(path, parameters) {
@@ -154,6 +156,15 @@ export function summaryOf(study) {
   });
 }
 
+/** Return the cache entry of a study's review. It is reloaded regularly, because no status tells of a new note. */
+export function reviewOf(study) {
+  const period = Math.floor(store.status.at / REVIEW_INTERVAL_S);
+  return cached("review", study, {
+    dependencies: [period, study.approvals, study.proposal],
+    load: () => getJson(`v1/studies/${encodeURIComponent(study.name)}/review`, {}),
+  });
+}
+
 export function importanceOf(study) {
   return cached("importance", study, {
     dependencies: study.best?.version ?? study.model?.version,
@@ -164,6 +175,18 @@ export function importanceOf(study) {
 /** Return the cache entry of an analysis's result. Its value has the tables as text, with the points of the charts. */
 export function tablesOf(study) {
   return cached("tables", study, { load: () => getJson("v1/tables", { study: study.name }) });
+}
+
+const datasetsEntry = { value: null, error: "", key: null, isPending: false };
+
+/** Return the cache entry of the sites' descriptions of their datasets. */
+export function datasets() {
+  const key = Math.floor(store.status.at / DATASETS_INTERVAL_S);
+  if (datasetsEntry.key === key || store.disconnected || document.hidden) return datasetsEntry;
+
+  store.isLoading = true;
+  if (!datasetsEntry.isPending) refresh(datasetsEntry, key, () => getJson("v1/datasets", {}));
+  return datasetsEntry;
 }
 
 /** Show a report's snapshot (appliance/cli/report/snapshot.py) instead of a node's state. */
