@@ -2,6 +2,7 @@
 
     approved/<64 hex digits>          named by the study's digest; contains its name, the approver and the time
     approved/<64 hex digits>.refused  excludes the study from automatic approval
+    approved/<64 hex digits>.variants extends the approval to variants; contains a ``VariantApproval`` as JSON
 
 The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
 study on the operator's behalf. It can repeat an approved one, even after its deletion, for as long as the file exists.
@@ -16,16 +17,33 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Literal
 
+import msgspec
+
 from appliance.common.errors import OperatorError
-from appliance.common.ids import Digest
+from appliance.common.ids import Digest, NodeName
+from appliance.protocol.approval_terms import VariantCount
 from appliance.protocol.settings import StudiesSettings
 from appliance.protocol.study import Study
-from appliance.system.files import fsync_directory, remove_durably, write_atomically
+from appliance.system.files import fsync_directory, read_if_exists, remove_durably, write_atomically
 
 APPROVALS_DIR = "approved"
 _FORMAT_SUFFIX = ", format 2"
 """Marks a study first approved with release 0.5 or later, in which datasets with a common file share their budget."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
+_VARIANTS_SUFFIX = ".variants"
+
+
+class VariantApproval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A site's approval of ``count`` variants of a study. The other fields identify one start of that study."""
+
+    study: Study
+    proposer: NodeName
+    started_at: float
+    initial_model: Digest | None
+    count: VariantCount
+
+
+_variants_decoder = msgspec.json.Decoder(VariantApproval)
 
 
 class Approvals:
@@ -76,7 +94,7 @@ class Approvals:
                 f"p2pfl-node study approve {name}"
             )
 
-    def add(self, study: Study, approved_by: str) -> None:
+    def add(self, study: Study, approved_by: str, note: str = "") -> None:
         """Approve a study, ending its refusal. An automatic approval needs no file. Raises OperatorError."""
         if self.is_refused(study.digest):
             with self._translate_os_errors():
@@ -84,16 +102,47 @@ class Approvals:
 
         if not self.is_automatic(study):
             suffix = "" if self.predates_shared_budgets(study) else _FORMAT_SUFFIX
-            self._write(self._path(study.digest), f"{study.name}, approved by {approved_by}", suffix)
+            self._write(self._path(study.digest), f"{study.name}, approved by {approved_by}", note, suffix)
 
-    def add_refusal(self, study: Study, refused_by: str) -> None:
+    def add_variants(self, approval: VariantApproval) -> None:
+        """Extend a study's approval to its variants. Raises OperatorError."""
+        with self._translate_os_errors():
+            write_atomically(self._variants_path(approval.study.digest), msgspec.json.encode(approval), mode=0o644)
+
+    def read_variants(self, study: Digest) -> VariantApproval | None:
+        """Return the approval of a study's variants; None if there is none. Raises OperatorError."""
+        path = self._variants_path(study)
+        content = read_if_exists(path)
+        if content is None or not self._path(study).is_file():
+            return None
+
+        with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            approval = _variants_decoder.decode(content)
+            if approval.study.digest == study:
+                return approval
+        raise OperatorError(f"{path} is damaged; approve the variants again")
+
+    def remove_variants(self, name: str) -> int:
+        """Revoke the approvals of variants of all studies with this name, and count them. Raises OperatorError."""
+        count = 0
+        with self._translate_os_errors():
+            for approval in self._find_named(name):
+                path = approval.with_suffix(_VARIANTS_SUFFIX)
+                if path.exists():
+                    remove_durably(path)
+                    count += 1
+        return count
+
+    def add_refusal(self, study: Study, refused_by: str, note: str = "") -> None:
         """Exclude a study from automatic approval until ``add``. Raises OperatorError."""
-        if not self.is_refused(study.digest):
-            self._write(self._refusal_path(study.digest), f"{study.name}, refused by {refused_by}")
+        if note or not self.is_refused(study.digest):
+            self._write(self._refusal_path(study.digest), f"{study.name}, refused by {refused_by}", note)
 
     def remove(self, study: Study) -> None:
         """Revoke a study's approval, if it has one. Raises OperatorError."""
         with self._translate_os_errors():
+            if self._variants_path(study.digest).exists():
+                remove_durably(self._variants_path(study.digest))
             if self._path(study.digest).exists():
                 remove_durably(self._path(study.digest))
             elif self._directory.is_dir():
@@ -101,20 +150,29 @@ class Approvals:
 
     def remove_named(self, name: str) -> int:
         """Revoke the approvals of all studies that have had this name, and count them. Raises OperatorError."""
-        if not self._directory.is_dir():
-            return 0
+        self.remove_variants(name)
 
-        prefix = f"{name}, approved by ".encode()
         count = 0
         with self._translate_os_errors():
-            for path in sorted(self._directory.iterdir()):
-                is_approval = _FILE_NAME.fullmatch(path.name) is not None and path.is_file()
-                if is_approval and path.read_bytes().startswith(prefix):
-                    remove_durably(path)
-                    count += 1
+            for path in self._find_named(name):
+                remove_durably(path)
+                count += 1
         return count
 
-    def _write(self, path: Path, decision: str, suffix: str = "") -> None:
+    def _find_named(self, name: str) -> Iterator[Path]:
+        """Yield the approval file of each study that has had this name."""
+        if not self._directory.is_dir():
+            return
+
+        prefix = f"{name}, approved by ".encode()
+        for path in sorted(self._directory.iterdir()):
+            is_approval = _FILE_NAME.fullmatch(path.name) is not None and path.is_file()
+            if is_approval and path.read_bytes().startswith(prefix):
+                yield path
+
+    def _write(self, path: Path, decision: str, note: str, suffix: str = "") -> None:
+        if note:
+            decision += f" ({note})"
         now = datetime.now(UTC).isoformat(timespec="seconds")
         with self._translate_os_errors():
             self._directory.mkdir(exist_ok=True)
@@ -130,10 +188,14 @@ class Approvals:
             message = f"{self._directory} can't be changed: {cause.strerror}"
             if isinstance(cause, PermissionError):
                 message += "; only root may approve and refuse: sudo p2pfl-node study"
+                message += "; without root, use study propose instead of study start"
             raise OperatorError(message) from None
 
     def _path(self, study: Digest) -> Path:
         return self._directory / study.removeprefix("sha256:")
+
+    def _variants_path(self, study: Digest) -> Path:
+        return self._path(study).with_suffix(_VARIANTS_SUFFIX)
 
     def _refusal_path(self, study: Digest) -> Path:
         return self._path(study).with_suffix(".refused")

@@ -116,6 +116,7 @@ class WorkOrder(Struct, frozen=True):
             a ledger.
         last_rounds: by ``start_id``, the latest round to which this site is known to have contributed, for this study
             and its origins. A trainer's record that ends earlier comes from a backup.
+        variant_of: the digest of the original, if the node has approved the study only as a variant.
     """
 
     kind: WorkKind
@@ -138,6 +139,7 @@ class WorkOrder(Struct, frozen=True):
     has_trained: bool = False
     recorded_studies: tuple[RecordedStudy, ...] | UnsetType = UNSET
     last_rounds: dict[str, Round] | UnsetType = UNSET
+    variant_of: Digest | UnsetType = UNSET
 
 
 class WorkResult(Struct, frozen=True):

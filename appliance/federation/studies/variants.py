@@ -32,10 +32,14 @@ def find_coverage_error(original: StudyState, site: NodeName, proposer: NodeName
     training_sites = original.study.training_sites(original.initial_sites)
     if missing := training_sites - original.approvers(training_sites):
         return f"a variant needs all training sites, and {name} lacks the approval of {format_names(missing)}"
+    return find_absence_error(original, site)
 
+
+def find_absence_error(original: StudyState, site: NodeName) -> str:
+    """Return an error if a sum of the original lacks a site, whose update a variant's sum would add; else ""."""
     has_missed_round = any(site in model.absent for model in original.lineage.models if model.updates)
-    if site in training_sites and has_missed_round:
-        return f"{site} has missed a round of {name}, so comparing the two studies could reveal its update"
+    if has_missed_round and original.study.trains_at(site):
+        return f"{site} has missed a round of {original.study.name}, so a variant could reveal its update"
     return ""
 
 

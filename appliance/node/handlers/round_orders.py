@@ -1,5 +1,7 @@
 """Builds a site's work order for a round from the replicated state, for a node, ``check`` and ``simulate`` alike."""
 
+from msgspec import UNSET
+
 from appliance.common.ids import Digest, NodeName, Round
 from appliance.federation.studies.ancestry import may_have_trained
 from appliance.federation.studies.state import StudyState
@@ -22,6 +24,7 @@ def build_work_order(
     """Return a site's order for a round. In a training round, a site that only validates gets an evaluation."""
     initial = state.initial
     trains = state.study.trains_at(site)
+    original = state.terms_of(site).variant_of
 
     order_kind = kind
     study_round = 0
@@ -49,4 +52,5 @@ def build_work_order(
         min_updates=min_updates,
         origins=find_site_origins(studies.by_name, state, site),
         has_trained=may_have_trained(state, site),
+        variant_of=UNSET if original is None else original.digest,
     )

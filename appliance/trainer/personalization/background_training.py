@@ -15,7 +15,6 @@ import msgspec
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.common.ids import Digest, StudyName, compute_digest
-from appliance.config.approvals import Approvals
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.client import Site
@@ -23,6 +22,7 @@ from appliance.site.work_orders import IdlePolicy
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.personalization.study_loss import Interrupted
+from appliance.trainer.process.trainer_approvals import TrainerApprovals
 from appliance.trainer.training.local_layer_store import LocalLayerPruner
 
 POLL_INTERVAL_S = 60.0
@@ -59,7 +59,7 @@ class BackgroundTrainer:
         has_data_changed: returns whether the loaded data is outdated.
     """
 
-    approvals: Approvals
+    approvals: TrainerApprovals
     load_study: Callable[[Study], object]
     socket: Path
     directory: Path

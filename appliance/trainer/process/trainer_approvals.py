@@ -1,0 +1,111 @@
+"""The trainer's own check of a study's approval. For a variant, it verifies the settings and the count.
+
+variants/<start ID of the original>/<digest of a variant>    an empty file for each variant that has used the data
+"""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from msgspec import UNSET
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import DataName, Digest
+from appliance.config.approvals import Approvals, VariantApproval
+from appliance.config.variant_rules import compare_settings, find_budget_error
+from appliance.protocol.model_metadata import INITIAL_MODEL
+from appliance.protocol.settings import Data
+from appliance.protocol.study import Study
+from appliance.site.work_orders import WorkOrder, start_id
+from appliance.system.files import prepare_directory, state_errors, write_atomically
+
+VARIANTS_DIR = "variants"
+
+
+class TrainerApprovals:
+    """The site's approvals, and the variants that the trainer has admitted. All methods raise OperatorError."""
+
+    def __init__(
+        self, approvals: Approvals, trainer_dir: Path, read_datasets: Callable[[], Mapping[DataName, Data]]
+    ) -> None:
+        self._approvals = approvals
+        self._directory = trainer_dir / VARIANTS_DIR
+        self._read_datasets = read_datasets
+        self._originals: dict[Digest, Digest] = {}
+        """The original of each variant that this process has verified."""
+
+    def admit(self, order: WorkOrder) -> None:
+        """Require an approval for a work order, and count a new variant. The node only names the original."""
+        study = order.study
+        if order.variant_of is UNSET or self._is_decided(study):
+            self._approvals.require(study)
+            return
+
+        approval = self._verify(study, order.variant_of)
+        directory = self._directory / start_id(approval.study.digest, approval.started_at)
+        record = directory / study.digest.removeprefix("sha256:")
+        with state_errors("read", directory):
+            records = set(directory.glob("[!.]*"))
+
+        if record not in records:
+            if len(records) >= approval.count:
+                raise _not_covered(study, f"all {approval.count} approved variants of {approval.study.name} have run")
+            if order.kind != INITIAL_MODEL:  # an initial model depends on no data, and its study may never start
+                prepare_directory(self._directory)
+                prepare_directory(directory)
+                write_atomically(record, b"")
+        self._originals[study.digest] = order.variant_of
+
+    def require(self, study: Study) -> None:
+        """Require that a study is approved, or is an admitted variant whose approval still holds."""
+        original = None
+        if not self._is_decided(study):
+            original = self._find_original(study)
+
+        if original is None:
+            self._approvals.require(study)
+        else:
+            self._read_approval(study, original)
+
+    def _is_decided(self, study: Study) -> bool:
+        """Return whether the site has approved or refused this very study."""
+        if self._approvals.is_refused(study.digest):
+            return True
+        return self._approvals.covers(study.digest, has_bundle=bool(study.task.bundle))
+
+    def _find_original(self, study: Study) -> Digest | None:
+        """Return the original under which this process or an earlier one has admitted a study; None if none has."""
+        if study.digest in self._originals:
+            return self._originals[study.digest]
+
+        records = self._directory.glob("*/" + study.digest.removeprefix("sha256:"))
+        record = next(records, None)
+        if record is None:
+            return None
+
+        digits, _, _ = record.parent.name.partition("-")
+        original = f"sha256:{digits}"
+        self._verify(study, original)
+        self._originals[study.digest] = original
+        return original
+
+    def _verify(self, study: Study, original: Digest) -> VariantApproval:
+        approval = self._read_approval(study, original)
+        if errors := compare_settings(approval.study, study).errors:
+            raise _not_covered(study, "; ".join(errors))
+        if error := find_budget_error(study, self._read_datasets()):
+            raise _not_covered(study, error)
+        return approval
+
+    def _read_approval(self, study: Study, original: Digest) -> VariantApproval:
+        approval = self._approvals.read_variants(original)
+        if approval is None:
+            raise _not_covered(study, "there is no approval of its original's variants")
+        return approval
+
+
+def _not_covered(study: Study, reason: str) -> OperatorError:
+    name = study.name
+    return OperatorError(
+        f"this site has not approved the study {name}, even as a variant ({reason}); review it "
+        f"(p2pfl-node study show {name}), then p2pfl-node study approve {name}"
+    )
