@@ -1264,6 +1264,7 @@ class Audit:
 
     Attributes:
         decisions: each site's latest signed decision on the study: approval (True) or refusal (False).
+        term_lines: a line for each signed note, and each approval or withdrawal of variants.
         first_index, last_index: the log indexes of the first and the last disclosed entry; 0 before any entry.
         entry_count: the number of disclosed entries.
         stale_signers: the sites that signed a request with a revoked or expired key, each with the key's deadline.
@@ -1273,6 +1274,7 @@ class Audit:
         self.study = json.loads(study, object_pairs_hook=reject_duplicate_keys)
         self.digest = digest_of(study.encode())
         self.decisions: dict[str, bool] = {}
+        self.term_lines: list[str] = []
         self.first_index = 0
         self.last_index = 0
         self.entry_count = 0
@@ -1291,6 +1293,7 @@ class Audit:
         self._changed_after: dict[str, int] = {}
         self._seen_requests: set[bytes] = set()
         self._ever_approved: set[str] = set()
+        self._has_terms: set[str] = set()
         self._approved_in_round: set[str] = set()
 
         self._sites: set[str] = set(self.study.get("privacy", {}).get("sites", ()))
@@ -1375,6 +1378,7 @@ class Audit:
 
         approves = is_start or change["approves"]  # starting a study implies approving it
         self.decisions[site] = approves
+        self._record_terms(index, site, change, approves=approves)
         is_in_running_analysis = self._sums > 0 and site in self._sites
         if approves:
             self._ever_approved.add(site)
@@ -1382,6 +1386,24 @@ class Audit:
             self._stop_reason = f"{site} has withdrawn"
 
         self.stale_signers.add((site, deadline))  # ``add`` removes the pair again unless the deadline has passed
+
+    def _record_terms(self, index: int, site: str, change: Json, *, approves: bool) -> None:
+        """Describe a decision that has terms, or that follows a decision with terms."""
+        terms = ""
+        if "variant_of" in change:
+            original = change["variant_of"]
+            terms += f" as a variant of {original['study']} ({original['digest']})"
+        if change.get("variants"):
+            terms += f", and its variants up to a total of {change['variants']}"
+        elif "variants" in change:
+            terms += ", but withdraws its approval of variants"
+        if "note" in change:
+            terms += f", with the note {json.dumps(change['note'], ensure_ascii=False)}"
+
+        if terms or site in self._has_terms:
+            self._has_terms.add(site)
+            verb = "approves" if approves else "refuses"
+            self.term_lines.append(f"entry {index}: {site} {verb} the study{terms}")
 
     def _on_data_report(self, index: int, request: Json, deadline: float) -> None:
         """Apply a site's report on the state of its data. ``deadline`` belongs to its key."""
@@ -1865,6 +1887,7 @@ def _report_lines(
     yield from reported_membership(evidence.get("membership", {}))
     yield from _require_signed(unconfirmed_decisions, unsigned_versions, keys.root)
     yield from _decision_lines(audit.decisions | unconfirmed_decisions, label)
+    yield from (label + line for line in audit.term_lines)
     yield from audit.data_lines()
     yield from _version_lines(audit, lineage, label)
 
