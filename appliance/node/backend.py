@@ -29,6 +29,7 @@ from appliance.node.archive_views import archived_view
 from appliance.node.dispatcher import Dispatcher
 from appliance.node.handlers.member_checks import members_view
 from appliance.node.monitor import Monitor
+from appliance.node.proposals.handler import ProposalHandler
 from appliance.node.services import Services
 from appliance.node.status.membership import (
     past_changes,
@@ -39,10 +40,11 @@ from appliance.node.status.model_views import lineage_view
 from appliance.node.status.study_details import study_details
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
+from appliance.node.variant_approver import VariantApprover
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.members import member_fingerprint
 from appliance.protocol.messages import ResignRequest
-from appliance.protocol.operator_requests import RemoveMember, Request
+from appliance.protocol.operator_requests import RemoveMember, Request, SetApproval, SetStudyState
 from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.sdk.model_versions import require_training
@@ -73,6 +75,8 @@ class Backend:
         services: Services,
         dispatcher: Dispatcher,
         study_starter: StudyStarter,
+        variants: VariantApprover,
+        proposals: ProposalHandler,
         load_config: Callable[[], Config],
     ) -> None:
         """``load_config``: reads the configuration file again; raises ConfigurationError."""
@@ -82,10 +86,13 @@ class Backend:
         self._services = services
         self._dispatcher = dispatcher
         self._study_starter = study_starter
+        self._variants = variants
+        self._proposals = proposals
         self._monitor = Monitor(config, core, services, dispatcher, study_starter)
 
     def status(self) -> Status:
-        return self._monitor.status()
+        status = self._monitor.status()
+        return msgspec.structs.replace(status, studies=[*status.studies, *self._proposals.views()])
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
@@ -98,6 +105,8 @@ class Backend:
             entries = lineage_view(item.state, origin, stored=item.models.digests(), limit=newest, evaluation=None)
             return [msgspec.structs.replace(entry, study=study) for entry in entries]
 
+        if study in self._proposals.listed():
+            return []
         state = self._get_state(study)
         if state is None:
             return []
@@ -118,10 +127,15 @@ class Backend:
         if item is not None:
             return item.state
 
+        self._reject_proposal(study)
         state = self._core.studies.by_name.get(study)
         if state is None:
             raise OperatorError(f"there is no study {study[:100]}; see p2pfl-node study list")
         return state
+
+    def _reject_proposal(self, study: StudyName) -> None:
+        if study in self._proposals.listed():
+            raise OperatorError(f"{study} is a proposal, and has not started; see p2pfl-node study show {study}")
 
     def _archived(self) -> dict[str, ArchiveItem]:
         return self._services.archive.by_name(self._core.studies)
@@ -178,7 +192,7 @@ class Backend:
         return next(view for view in self._monitor.study_views() if view.name == study)
 
     def studies(self) -> list[StudyDetails]:
-        """Return the details of all studies, in scheduling order."""
+        """Return the details of all studies, in scheduling order, and then of this node's proposals."""
         views = {view.name: view for view in self._monitor.study_views()}
         residuals = self._services.participant_jobs.evaluations.residuals
         states = self._core.studies.by_name
@@ -186,8 +200,10 @@ class Backend:
         details = []
         for name, state in states.items():
             ancestry = find_ancestry(states, state)
-            details.append(study_details(views[name], state, residuals.get(name), ancestry))
-        return details
+            shared = study_details(views[name], state, residuals.get(name), ancestry)
+            coverage = self._variants.coverage_of(state)
+            details.append(msgspec.structs.replace(shared, variant_error=coverage.error))
+        return [*details, *self._proposals.details()]
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""
@@ -198,8 +214,18 @@ class Backend:
         self._require_membership()
         await self._study_starter.start(study, initial, bundle)
 
+    async def propose_study(self, study: Study, initial: Digest | None, bundle: Digest | None, user: str) -> None:
+        """Keep a study at this node until this site approves it. Raises OperatorError."""
+        self._require_membership()
+        if self._find_archived(study.name) is not None:
+            raise OperatorError(f"this site has archived a study {study.name}; give the proposal another name")
+        await self._proposals.propose(study, initial, bundle, user)
+
+    def remove_proposal(self, name: str) -> None:
+        self._proposals.remove(name)
+
     def bundle(self, digest: Digest) -> Bundle:
-        return self._dispatcher.handlers.bundles.read(digest)
+        return self._proposals.find_bundle(digest) or self._dispatcher.handlers.bundles.read(digest)
 
     async def submit_request(self, request: Request) -> None:
         """Submit a request to the leader and wait for the result. Raises OperatorError."""
@@ -209,6 +235,14 @@ class Backend:
             if request.node not in members:
                 # Reject it here: the leader would treat the node as one that was just removed.
                 raise OperatorError(f"{request.node} is not a member of the cluster")
+
+        if isinstance(request, SetStudyState):
+            self._reject_proposal(request.study)
+        if isinstance(request, SetApproval):
+            proposal = self._proposals.listed().get(request.study)
+            if proposal is not None:
+                await self._proposals.decide(proposal, request)
+                return
 
         await self._dispatcher.handlers.requests.submit(request)
 

@@ -21,6 +21,7 @@ from appliance.cluster.mesh.tcp import TcpDialer
 from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.clock import Clock, WallClock, system_clock, wall_clock
 from appliance.common.ids import Digest, NodeName
+from appliance.config.approvals import VariantApproval
 from appliance.config.publications import Published
 from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
@@ -76,6 +77,7 @@ class Environment:
     Attributes:
         random: generates secrets, so only tests may replace it with a predictable generator.
         variables: the environment variables with which the process started.
+        read_variant_approval: reads the approval of the variants of the study with this digest.
         read_published: reads the descriptions of datasets that the operator has published.
         has_earlier_approval: whether an operator approved a study with release 0.4 or earlier.
         has_approval_file: whether a study has an approval file next to the configuration file.
@@ -90,6 +92,7 @@ class Environment:
     wall: WallClock = wall_clock
     random: Random = field(default_factory=SystemRandom)
     variables: Mapping[str, str] = field(default_factory=os.environ.copy, repr=False)
+    read_variant_approval: Callable[[Digest], VariantApproval | None] = field(default=lambda _: None)
     read_published: Callable[[], Published] = Published
     has_earlier_approval: Callable[[Study], bool] = field(default=lambda _: False)
     has_approval_file: Callable[[Study], bool] = field(default=lambda _: False)

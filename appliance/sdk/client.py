@@ -91,16 +91,17 @@ class NodeApi:
         content = self.get("/v1/lineage" + _study_query(study))
         return _lineage_decoder.decode(content)
 
-    def studies(self, *, archived: bool = False) -> list[StudyDetails]:
-        """Fetch and decode ``/v1/studies``. With ``archived``, also return this site's archived studies."""
+    def studies(self, *, archived: bool = False, proposed: bool = False) -> list[StudyDetails]:
+        """Return the cluster's studies, and on request this site's archived studies and its proposals."""
         path = "/v1/studies"
         if archived:
             path += "?archived=true"
-        return _studies_decoder.decode(self.get(path))
+        studies = _studies_decoder.decode(self.get(path))
+        return [details for details in studies if proposed or not details.view.proposal]
 
     def study(self, name: StudyName, *, archived: bool = False) -> StudyDetails:
-        """Return a study by name. Raises OperatorError if the node does not know it."""
-        for details in self.studies(archived=archived):
+        """Return a study or a proposal by name. Raises OperatorError if the node does not know it."""
+        for details in self.studies(archived=archived, proposed=True):
             if details.view.name == name:
                 return details
         raise OperatorError(f"there is no study {name}; see p2pfl-node study list")
@@ -164,6 +165,13 @@ class NodeApi:
 
     def start_study(self, study: Study, initial: bytes | None, bundle: Bundle | None = None) -> None:
         """Start a study on the cluster. ``initial`` is its initial model, if the study names a file."""
+        self._post_study("/v1/studies", study, initial, bundle)
+
+    def propose_study(self, study: Study, initial: bytes | None, bundle: Bundle | None = None) -> None:
+        """Like ``start_study``, but the study waits at this node until this site approves it."""
+        self._post_study("/v1/proposals", study, initial, bundle)
+
+    def _post_study(self, path: str, study: Study, initial: bytes | None, bundle: Bundle | None) -> None:
         code = None if bundle is None else bundle.encode()
         digests = {}
         if initial is not None:
@@ -172,7 +180,7 @@ class NodeApi:
             digests["bundle"] = self._upload(code)
 
         query = urllib.parse.urlencode(digests)
-        self._post(f"/v1/studies?{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
+        self._post(f"{path}?{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
 
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""
@@ -201,8 +209,14 @@ class NodeApi:
 
     def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site."""
+        self._delete("/v1/archive", study)
+
+    def remove_proposal(self, study: str) -> None:
+        self._delete("/v1/proposals", study)
+
+    def _delete(self, collection: str, study: str) -> None:
         name = urllib.parse.quote(study, safe="")
-        with self._open("DELETE", f"/v1/archive/{name}", timeout_s=LONG_TIMEOUT_S) as response:
+        with self._open("DELETE", f"{collection}/{name}", timeout_s=LONG_TIMEOUT_S) as response:
             if response.status != http.client.NO_CONTENT:
                 raise OperatorError(_error_message(response))
 

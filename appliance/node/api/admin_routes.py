@@ -34,6 +34,7 @@ from appliance.protocol.operator_requests import (
     UpdateMember,
 )
 from appliance.protocol.study import Study
+from appliance.sdk.decisions import format_variants
 from appliance.sdk.model_versions import VERSION_ALIASES, VersionAlias, default_study, resolve_alias
 from appliance.sdk.views.studies import Review
 from appliance.system.socket_auth import peer_user
@@ -54,6 +55,8 @@ def admin_routes(backend: BackendSlot, state: Path = Path()) -> list[web.RouteDe
         web.get("/v1/bundles/{digest}", functools.partial(_get_bundle, backend)),
         web.post("/v1/models", functools.partial(_upload_model, backend)),
         web.post("/v1/studies", functools.partial(_start_study, backend)),
+        web.post("/v1/proposals", functools.partial(_propose_study, backend)),
+        web.delete("/v1/proposals/{study}", functools.partial(_remove_proposal, backend)),
         web.post("/v1/requests", functools.partial(_submit_request, backend)),
         web.get("/v1/reviews", functools.partial(_get_reviews, state)),
         web.post("/v1/reviews", functools.partial(_record_review, state, asyncio.Lock())),
@@ -121,14 +124,34 @@ async def _upload_model(backend: BackendSlot, request: web.Request) -> web.Respo
         return web.Response(text=digest)
 
 
-async def _start_study(backend: BackendSlot, request: web.Request) -> web.Response:
+async def _parse_study(request: web.Request) -> tuple[Study, Digest | None, Digest | None]:
+    """Return a new study, and the digests of its uploaded initial model and code."""
     content = await request.clone(client_max_size=MAX_DOCUMENT_BYTES).read()
     study: Study = _parse_body(content, Study, "a study")
     initial: Digest | None = _parse_query_value(request.query.get("initial"), Digest | None)
     bundle: Digest | None = _parse_query_value(request.query.get("bundle"), Digest | None)
+    return study, initial, bundle
 
+
+async def _start_study(backend: BackendSlot, request: web.Request) -> web.Response:
+    study, initial, bundle = await _parse_study(request)
     async with _audited(request, f"starts the study {study.name} ({study.digest})"):
         await backend.node.start_study(study, initial, bundle)
+    return web.Response(status=204)
+
+
+async def _propose_study(backend: BackendSlot, request: web.Request) -> web.Response:
+    study, initial, bundle = await _parse_study(request)
+    async with _audited(request, f"proposes the study {study.name} ({study.digest})") as user:
+        await backend.node.propose_study(study, initial, bundle, user)
+    return web.Response(status=204)
+
+
+async def _remove_proposal(backend: BackendSlot, request: web.Request) -> web.Response:
+    study = request.match_info["study"]
+    logged_name = escape_unprintable(study[:_MAX_LOGGED_NAME_LENGTH])
+    async with _audited(request, f"removes the proposal {logged_name}"):
+        backend.node.remove_proposal(study)
     return web.Response(status=204)
 
 
@@ -241,6 +264,8 @@ def describe_request(request: Request) -> str:
         case SetApproval(study=name, digest=digest, approves=approves):
             verb = "approves" if approves else "refuses"
             description = f"{verb} the study {name} ({digest})"
+            if request.variants is not msgspec.UNSET:
+                description += f", with {format_variants(request.variants)}"
         case SetStudyState(study=name, to=to):
             description = f"asks to {to} the study {name}"
         case RollBack(version):
@@ -283,8 +308,8 @@ def _parse_body(content: bytes, expected_type: Any, expected: str) -> Any:
 
 
 @contextlib.asynccontextmanager
-async def _audited(request: web.Request, action: str) -> AsyncIterator[None]:
-    """Log the caller and the action before it runs. If the node rejects it, log that too and respond with 409."""
+async def _audited(request: web.Request, action: str) -> AsyncIterator[str]:
+    """Log and yield the caller before an action runs. If the node rejects it, log that too and respond with 409."""
     connection = request.get_extra_info("socket")
     try:
         # Run in a thread: the user name lookup can block if a directory service such as LDAP is down.
@@ -294,7 +319,7 @@ async def _audited(request: web.Request, action: str) -> AsyncIterator[None]:
 
     log.info("%s %s", user, action, extra={"is_news": True})
     try:
-        yield
+        yield user
     except OperatorError as error:
         log.info("request by %s rejected: %s", user, error, extra={"is_news": True})
         raise web.HTTPConflict(text=f"{error}\n") from None

@@ -34,7 +34,7 @@ class NodeBackend(Protocol):
         """
 
     def studies(self) -> list[StudyDetails]:
-        """Return the details of all studies, in scheduling order."""
+        """Return the details of all studies, in scheduling order, and then of this node's proposals."""
 
     def archived_studies(self) -> list[StudyDetails]:
         """Return the details of this site's archived studies. The methods that read a study accept their names."""
@@ -51,6 +51,12 @@ class NodeBackend(Protocol):
         ``bundle`` is the digest of the archive with the study's code. ``store_initial_model`` stores both files.
         Raises OperatorError.
         """
+
+    async def propose_study(self, study: Study, initial: Digest | None, bundle: Digest | None, user: str) -> None:
+        """Like ``start_study``, but keep the study at this node until this site approves it. Raises OperatorError."""
+
+    def remove_proposal(self, name: str) -> None:
+        """Remove a proposal from this node. Raises OperatorError."""
 
     def bundle(self, digest: Digest) -> Bundle:
         """Return the code with this value of ``task.bundle``. Raises OperatorError."""

@@ -1,0 +1,1 @@
+"""Proposals: studies that wait at their own node until this site approves them."""

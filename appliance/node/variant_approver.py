@@ -1,0 +1,165 @@
+"""Approves the studies that this site's approvals of variants cover, and leaves them when that approval ends."""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import DataName, Digest, NodeName
+from appliance.config.approvals import VariantApproval
+from appliance.config.variant_rules import compare_settings, find_budget_error
+from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.variants import find_absence_error, find_coverage_error
+from appliance.node.handlers.operator_requests import RequestHandler
+from appliance.protocol.approval_terms import MAX_NOTE_CHARS, Original
+from appliance.protocol.operator_requests import SetApproval
+from appliance.protocol.settings import Data
+from appliance.protocol.study import InitialModel, Study
+
+POLL_INTERVAL_S = 1.0
+RETRY_INTERVAL_S = 5.0
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Coverage:
+    """The original whose approval covers a study. Without one, ``error`` says why the most similar study does not."""
+
+    original: Original | None = None
+    error: str = ""
+
+
+class VariantApprover(Handler):
+    """Decides on variants for this site. Runs on the event loop.
+
+    A variant needs both the approval in the log, which a restore can't bring back, and the approval's file, which only
+    root can write.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        requests: RequestHandler,
+        *,
+        read_approval: Callable[[Digest], VariantApproval | None],
+        read_datasets: Callable[[], Mapping[DataName, Data]],
+    ) -> None:
+        super().__init__(context)
+        self._requests = requests
+        self._read_approval = read_approval
+        self._read_datasets = read_datasets
+        self._setting_errors: dict[tuple[Digest, Digest], list[str]] = {}
+        self._is_submitting = False
+        self._next_poll_at = 0.0
+
+    def tick(self) -> None:
+        """Submit the next decision that is due."""
+        if self._is_submitting or self._clock() < self._next_poll_at:
+            return
+        self._next_poll_at = self._clock() + POLL_INTERVAL_S
+        if self._core.leader is None or not self._core.is_member:
+            return
+
+        decision = next(self._due_decisions(), None)
+        if decision is not None:
+            self._is_submitting = True
+            self._executor.spawn(self._submit(decision))
+
+    async def _submit(self, decision: SetApproval) -> None:
+        try:
+            await self._requests.submit(decision)
+        except OperatorError as error:
+            log.info("the decision on the variant %s was not recorded: %s", decision.study, error)
+            self._next_poll_at = self._clock() + RETRY_INTERVAL_S
+        finally:
+            self._is_submitting = False
+
+    def _due_decisions(self) -> Iterator[SetApproval]:
+        node = self._core.node
+        for name, state in self._core.studies.by_name.items():
+            if state.state == "finished":
+                continue
+
+            original = state.terms_of(node).variant_of
+            if original is not None and state.approvals.get(node):
+                if reason := self._find_withdrawal_reason(original):
+                    note = reason[:MAX_NOTE_CHARS]
+                    yield SetApproval(study=name, digest=state.digest, approves=False, variant_of=original, note=note)
+            elif original := self.coverage_of(state).original:
+                yield SetApproval(study=name, digest=state.digest, approves=True, variant_of=original)
+
+    def _find_withdrawal_reason(self, original: Original) -> str:
+        """Return why this site leaves the unfinished variants of a study; empty if it stays."""
+        withdrawn = f"the approval of the variants of {original.study} has ended"
+        try:
+            if self._read_approval(original.digest) is None:
+                return withdrawn
+        except OperatorError:
+            return ""  # the trainer stops, and reports the error
+
+        state = self._core.studies.by_name.get(original.study)
+        if state is None or state.digest != original.digest:
+            return ""
+        if not state.terms_of(self._core.node).variants:
+            return withdrawn
+        return find_absence_error(state, self._core.node)
+
+    def coverage_of(self, state: StudyState) -> Coverage:
+        """Return the coverage of a study that has started. It is empty unless the study waits for this site."""
+        if state.state == "finished" or not state.undecided_sites([self._core.node]):
+            return Coverage()
+        return self.find_coverage(state.study, state.started_by, state.initial)
+
+    def find_coverage(self, study: Study, proposer: NodeName, initial: InitialModel | None) -> Coverage:
+        """Find an approval that covers a study. ``initial`` is None if the initial model is not created yet."""
+        if self._core.is_refused(study.digest):
+            return Coverage()
+
+        candidates = []
+        for state in self._core.studies.by_name.values():
+            if state.study.task.data == study.task.data and state.terms_of(self._core.node).variants:
+                candidates.append(state)
+        candidates.sort(key=lambda state: len(self._compare(state, study)))
+
+        first_error = ""
+        for state in candidates:
+            error = self._find_error(state, study, proposer, initial)
+            if not error:
+                return Coverage(original=Original(study=state.study.name, digest=state.digest))
+            if not first_error:
+                first_error = f"the approval of {state.study.name} does not cover it: {error}"
+        return Coverage(error=first_error)
+
+    def _compare(self, original: StudyState, study: Study) -> list[str]:
+        key = original.digest, study.digest
+        if key not in self._setting_errors:
+            self._setting_errors[key] = compare_settings(original.study, study).errors
+        return self._setting_errors[key]
+
+    def _find_error(self, original: StudyState, study: Study, proposer: NodeName, initial: InitialModel | None) -> str:
+        if errors := self._compare(original, study):
+            return "; ".join(errors)
+        if error := find_coverage_error(original, self._core.node, proposer, initial):
+            return error
+        if error := find_budget_error(study, self._read_datasets(), lists_directories=False):
+            return error
+        return self._find_file_error(original)
+
+    def _find_file_error(self, original: StudyState) -> str:
+        try:
+            approval = self._read_approval(original.digest)
+        except OperatorError as error:
+            return str(error)
+
+        remedy = f"as root: p2pfl-node study approve {original.study.name} --variants N"
+        if approval is None:
+            return f"this site lacks the approval's file; {remedy}"
+
+        approved_start = approval.proposer, approval.started_at, approval.initial_model
+        if approved_start != (original.started_by, original.started_at, original.initial.digest):
+            return f"the approval's file belongs to a deleted study; {remedy}"
+        if original.terms_of(self._core.node).variants_used >= approval.count:
+            return f"the approval's file allows no further variant; {remedy}"
+        return ""
