@@ -25,17 +25,19 @@ from appliance.config.bundle_files import changed_source_warning, read_study_bun
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.config.key_notices import find_key_notices
 from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
+from appliance.protocol.bundle import Bundle
 from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.metric_noise import margin_columns
 from appliance.protocol.metrics import BUILTIN_METRICS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
-from appliance.sdk import approval
+from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
 from appliance.sdk.commands import run_command
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
+from appliance.sdk.readiness import await_readiness
 from appliance.sdk.summary_tables import summary_tables
 from appliance.sdk.views.datasets import description_rows
 from appliance.sdk.views.models import LineageEntry
@@ -182,7 +184,7 @@ class Node:
 
     def studies(self) -> list[Row]:
         """Return one row per study, with its state, its progress and the metrics of its best model."""
-        studies = self._api.studies()
+        studies = self._api.studies(proposed=True)
         notes = compare_studies(studies)
         return [study_row(details, notes.get(details.view.name, "")) for details in studies]
 
@@ -297,36 +299,45 @@ class Node:
         ``study`` is the path of a study file, or a mapping with the same content.
         A key without effect is logged as a warning.
         """
-        if isinstance(study, Mapping):
-            parsed = study_from_mapping(study)
-            folder = Path()
-        else:
-            parsed = load_study(Path(study))
-            folder = Path(study).parent
-
-        if warning := changed_source_warning(parsed, folder):
-            log.warning("%s", warning)
-        _log_key_notices(parsed)
-
-        initial = read_initial_model(parsed, folder)
-        bundle = read_study_bundle(parsed, folder)
+        parsed, initial, bundle = _read_study(study)
         approval.approve_and_start(self._file, parsed, initial, bundle)
         return parsed.name
 
-    def approve(self, study: str, digest: str = "") -> None:
-        """Allow a study to use this site's data. Review its ``settings`` first.
+    def propose(self, study: Path | str | Mapping[str, Any]) -> str:
+        """Like ``start``, but approve nothing, so that no root is needed.
+
+        The study waits at this node until this site approves it, or an approval of variants covers it.
+        """
+        parsed, initial, bundle = _read_study(study)
+        view = proposals.propose(self._api, parsed, initial, bundle)
+        if view.proposal:
+            _log_wait(view)
+        return parsed.name
+
+    def approve(self, study: str, digest: str = "", *, variants: int | None = None, note: str = "") -> None:
+        """Allow a study to use this site's data, and start it if it is a proposal. Review its ``settings`` first.
+
+        ``variants`` is the total number of the study's variants that the approval covers; 0 only withdraws that.
+        All members read the ``note``. A ``UserWarning`` says if this site can't run the study.
 
         If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
         A prefix of fewer than 40 digits is unsafe, and causes a ``UserWarning``.
         Without ``digest``, the approval fails if the study has changed since this site last viewed it.
         """
+        if variants == 0:
+            approval.withdraw_variants(self._file, study, note)
+            return
+
         if warning := approval.short_prefix_warning(digest):
             warnings.warn(warning, stacklevel=2)
-        approval.approve(self._file, study, digest)
+        if warning := approval.approve(self._file, study, digest, variants=variants, note=note):
+            warnings.warn(warning, stacklevel=2)
+        for warning in await_readiness(self._api, study).warnings:
+            warnings.warn(warning, stacklevel=2)
 
-    def refuse(self, study: str) -> None:
+    def refuse(self, study: str, *, note: str = "") -> None:
         """Deny a study any further use of this site's data. That includes deleted studies with its name."""
-        refusal = approval.refuse(self._file, study)
+        refusal = approval.refuse(self._file, study, note)
         if refusal.warning:
             warnings.warn(refusal.warning, stacklevel=2)
 
@@ -350,6 +361,8 @@ class Node:
         A warning is logged when the study is waiting or the node is restarting.
         An analysis has no models: the iteration only waits for its end, after which ``result`` can be called.
         """
+        proposals.await_start(self._api, study, on_wait=_log_wait)
+
         last_version = -1  # below every version
         last_reason = ""
         for view, lineage in self._poll(study):
@@ -368,7 +381,7 @@ class Node:
             is_training = view.state == "training" and not missing_approvals
             wait_reason = "" if is_training else view.text
             if wait_reason and wait_reason != last_reason:
-                log.warning("%s %s%s", study, wait_reason, _describe_remedy(view))
+                _log_wait(view)
             last_reason = wait_reason
 
     def _poll(self, study: str) -> Iterator[tuple[StudyView, list[LineageEntry]]]:
@@ -434,6 +447,28 @@ class Node:
         summary = run_command(self._file, "model predict", [version, table], {"study": study, "out": out, **options})
         log.info("%s", summary.strip())
         return Path(out)
+
+
+def _read_study(study: Path | str | Mapping[str, Any]) -> tuple[Study, bytes | None, Bundle | None]:
+    """Return a new study, its initial model and its code. The last two are None if the study names no such files."""
+    if isinstance(study, Mapping):
+        parsed = study_from_mapping(study)
+        folder = Path()
+    else:
+        parsed = load_study(Path(study))
+        folder = Path(study).parent
+
+    if warning := changed_source_warning(parsed, folder):
+        log.warning("%s", warning)
+    _log_key_notices(parsed)
+
+    initial = read_initial_model(parsed, folder)
+    bundle = read_study_bundle(parsed, folder)
+    return parsed, initial, bundle
+
+
+def _log_wait(view: StudyView) -> None:
+    log.warning("%s %s%s", view.name, view.text, _describe_remedy(view))
 
 
 def _log_key_notices(study: Study) -> None:

@@ -6,33 +6,67 @@ import click
 
 from appliance.cli.shared import disclosure
 from appliance.cli.shared.disclosure import format_warning
-from appliance.cli.shared.options import config_option, is_given
+from appliance.cli.shared.options import config_option, is_given, with_config
+from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console
+from appliance.cli.shared.wrapping import wrap
 from appliance.cli.study.show import analysis_rows, render_rows
+from appliance.cli.study.wait import run_on_trainer
+from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
 from appliance.config.config import load
+from appliance.protocol.approval_terms import MAX_NOTE_CHARS, MAX_VARIANTS, ApprovalTerms
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
+from appliance.sdk.decisions import format_variants
+from appliance.sdk.readiness import await_readiness
+from appliance.sdk.views.studies import StudyDetails
+
+note_option = click.option(
+    "--note",
+    default="",
+    help=f"A comment of up to {MAX_NOTE_CHARS} characters. All members read it, and it stays in the evidence.",
+)
 
 
 @click.command()
 @config_option
 @click.argument("name")
 @click.option("--digest", default="", help="Approve only if the study has this digest, as printed by study show.")
-def approve(file: Path, name: str, digest: str) -> None:
+@click.option(
+    "--variants",
+    type=click.IntRange(0, MAX_VARIANTS),
+    metavar="N",
+    help="Also approve a total of N variants, with fewer features or other hyperparameters. 0 only withdraws that.",
+)
+@note_option
+def approve(file: Path, name: str, digest: str, variants: int | None, note: str) -> None:
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME.
 
     Without --digest, it fails if the study has changed since this site last viewed it with study show or study code.
+    Approving a proposal starts it. A warning says if this site can't run the study.
     """
+    if variants == 0:
+        approval.withdraw_variants(file, name, note)
+        click.echo(wrap(f"this site approves no more variants of {name}, and leaves the unfinished ones"))
+        return
+
     if not digest and is_given("digest"):
         click.echo(format_warning("--digest is empty, so the study is approved without comparing it."), err=True)
     if warning := approval.short_prefix_warning(digest):
         click.echo(format_warning(warning), err=True)
 
-    approval.approve(file, name, digest)
+    def submit() -> None:
+        if warning := approval.approve(file, name, digest, variants=variants, note=note):
+            click.echo(format_warning(warning), err=True)
 
     config = load(file)
     api = NodeApi(config.state)
+    if api.study(name).view.proposal:
+        run_on_trainer(api, submit, gives_up=True)
+    else:
+        submit()
+
     details = api.study(name)
     # An operator who gives --digest has run study show, and so has already seen what an analysis reveals.
     is_analysis = not details.study.kind.has_model
@@ -40,25 +74,51 @@ def approve(file: Path, name: str, digest: str) -> None:
         rows = analysis_rows(details, config.node, api.studies())
         console().print(render_rows(rows))
     click.echo(escape_invisible(f"this site approved {name}; it {details.view.text}"))
-    if details.view.state == "finished":
+    if variants:
+        click.echo(wrap(_describe_variants(details, config.node, variants)))
+
+    if details.view.state != "finished":
+        _print_readiness(api, name)
+    elif not variants:
         text = "an approval of a finished study is stored at this site, but gives it no control of the study."
         click.echo(format_warning(text), err=True)
+
+
+def _describe_variants(details: StudyDetails, site: NodeName, count: int) -> str:
+    used = details.terms.get(site, ApprovalTerms()).variants_used
+    left = max(0, count - used)
+    return f"the approval also covers {format_variants(count)} from {details.by}; left: {left}"
+
+
+def _print_readiness(api: NodeApi, name: str) -> None:
+    with show_progress("waiting for the trainer's dry run"):
+        readiness = await_readiness(api, name)
+
+    for text in readiness.warnings:
+        click.echo(format_warning(with_config(text)), err=True)
+    if readiness.is_ready:
+        click.echo(f"this site can run {name}")
 
 
 @click.command(short_help="Deny a study access to this site's data.")
 @config_option
 @click.argument("name")
-def refuse(file: Path, name: str) -> None:
+@note_option
+def refuse(file: Path, name: str, note: str) -> None:
     """Deny a study access to this site's data, revoking any earlier approval, also of deleted studies with its name."""
     config = load(file)
     api = NodeApi(config.state)
     disclosure.warn_of_second_sum(api, config.node, name)
 
-    refusal = approval.refuse(file, name)
+    refusal = approval.refuse(file, name, note)
     if refusal.warning:
         click.echo(format_warning(refusal.warning), err=True)
     if refusal.study is None:
         click.echo(f"this site has revoked its approval of the deleted study {name}")
+        return
+
+    if api.study(name).view.proposal:
+        click.echo(f"this site has refused the proposal {name}")
         return
 
     if refusal.study.kind.has_model:

@@ -15,6 +15,7 @@ from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.rendering import console, table
+from appliance.cli.shared.wrapping import wrap
 from appliance.cli.study.approve import approve, refuse
 from appliance.cli.study.code import code
 from appliance.cli.study.metrics import metrics
@@ -44,7 +45,7 @@ from appliance.node.status.formatting import (
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
-from appliance.sdk import approval
+from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyView
@@ -73,14 +74,8 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     """Start the study in FILE on the cluster. This approves it for this site; the other sites decide for themselves."""
     config = load(file)
     api = NodeApi(config.state)
-    new_study, notice = load_study_with_warning(study_file, len(config.cluster.members))
-    initial = read_initial_model(new_study, study_file.parent)
-    bundle = find_local_bundle(new_study, study_file)
+    new_study, initial, bundle = _read_study(study_file, config)
     name = new_study.name
-
-    if notice:
-        click.echo(notice, err=True)
-    print_key_notices(new_study)
 
     submit = functools.partial(_submit_study, file, api, new_study, initial, bundle, gives_up=follows)
     with explain_interrupt(f"interrupted; to see whether {name} was started: p2pfl-node study list"):
@@ -100,7 +95,57 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     else:
         view = api.study(name).view
 
-    click.echo(f"started the study {name}; it {view.text}")
+    _print_started(view)
+
+
+@study.command(short_help="Propose a study without approving it.")
+@config_option
+@click.argument("study_file", metavar="FILE", type=click.Path(path_type=Path))
+@click.option("--wait", "follows", is_flag=True, help="Follow the study as study wait does.")
+def propose(file: Path, study_file: Path, *, follows: bool) -> None:
+    """Propose the study in FILE. This needs no root, reads no data and runs no code.
+
+    The proposal waits at this node until study approve starts it, or this site's approval of variants covers it.
+    It replaces an earlier proposal with its name.
+    """
+    config = load(file)
+    api = NodeApi(config.state)
+    new_study, initial, bundle = _read_study(study_file, config)
+    name = new_study.name
+    _warn_of_missing_schema(api, new_study, initial)
+
+    interrupted = f"interrupted; to see whether {name} was proposed: p2pfl-node study list"
+    with explain_interrupt(interrupted), show_progress(f"proposing {name}"):
+        view = proposals.propose(api, new_study, initial, bundle)
+
+    terms = api.study(name).terms.get(config.node)
+    if terms is not None and terms.variant_of is not None:
+        click.echo(f"{name} is an approved variant of {terms.variant_of.study}")
+
+    if follows:
+        follow_study(api, name)
+    elif view.proposal:
+        click.echo(wrap(f"{name} {view.text}", indent=2))
+        if view.command:
+            click.echo(with_config(describe_command(view)))
+    else:
+        _print_started(await_automatic_approvals(api, name))
+
+
+def _read_study(study_file: Path, config: Config) -> tuple[Study, bytes | None, Bundle | None]:
+    """Return a file's study, initial model and code, and print the warnings about its settings."""
+    new_study, notice = load_study_with_warning(study_file, len(config.cluster.members))
+    initial = read_initial_model(new_study, study_file.parent)
+    bundle = find_local_bundle(new_study, study_file)
+
+    if notice:
+        click.echo(notice, err=True)
+    print_key_notices(new_study)
+    return new_study, initial, bundle
+
+
+def _print_started(view: StudyView) -> None:
+    click.echo(f"started the study {view.name}; it {view.text}")
     lacks_approvals = view.lacks > 0
     if lacks_approvals and view.command:
         click.echo(with_config(describe_command(view)))
@@ -118,9 +163,7 @@ def _first_is_trial(config: Config) -> bool:
         return False  # the node itself reports an invalid study file
 
 
-def _submit_study(
-    file: Path, api: NodeApi, new_study: Study, initial: bytes | None, bundle: Bundle | None, *, gives_up: bool
-) -> None:
+def _warn_of_missing_schema(api: NodeApi, new_study: Study, initial: bytes | None) -> None:
     # Searching all lineages is needed only for a file that has no schema itself.
     origin = None
     if initial and missing_schema_warning(new_study, initial, origin=None):
@@ -128,6 +171,11 @@ def _submit_study(
     if warning := missing_schema_warning(new_study, initial, origin):
         click.echo(format_warning(warning), err=True)
 
+
+def _submit_study(
+    file: Path, api: NodeApi, new_study: Study, initial: bytes | None, bundle: Bundle | None, *, gives_up: bool
+) -> None:
+    _warn_of_missing_schema(api, new_study, initial)
     if bundle is not None:
         click.echo(f"sending {len(bundle.files)} files of code to all members", err=True)
     activity = "testing the study on this site's trainer"
@@ -148,7 +196,7 @@ def list_(file: Path, *, as_json: bool) -> None:
         click.echo(api.get("/v1/studies"))
         return
 
-    studies = api.studies(archived=True)
+    studies = api.studies(archived=True, proposed=True)
     views = [details.view for details in studies]
     if not views:
         click.echo("no studies yet; start one with p2pfl-node study start FILE")
@@ -221,12 +269,21 @@ _add_state_command(
 @name_argument
 @click.option("--yes", is_flag=True, help="Confirm the action without prompting.")
 def delete(file: Path, name: str, *, yes: bool) -> None:
-    """Delete a study, its lineage and its models, or remove an archived study from this site.
+    """Delete a study, its lineage and its models, or remove an archived study or a proposal from this site.
 
     In a consortium, each other site archives the best model and the evidence until its own operator deletes them.
     """
     api = NodeApi(load(file).state)
-    archived = [details.view.name for details in api.studies(archived=True) if details.view.is_archived]
+    views = [details.view for details in api.studies(archived=True, proposed=True)]
+    proposed = [view.name for view in views if view.proposal]
+    if name in proposed:
+        if not yes:
+            click.confirm("This removes the proposal from this site. Continue?", abort=True)
+        api.remove_proposal(name)
+        click.echo(f"the proposal {name} is removed")
+        return
+
+    archived = [view.name for view in views if view.is_archived]
     if name in archived:
         if not yes:
             click.confirm("This removes the archived model and evidence from this site. Continue?", abort=True)
