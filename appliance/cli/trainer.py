@@ -17,6 +17,7 @@ from appliance.config.config import DEFAULT_PATH, Config, load
 from appliance.config.privacy_limit import describe_exemption
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
+from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.system.hidden_paths import explain_hidden_paths
 from appliance.trainer.process.data_settings import DataSettings
@@ -61,7 +62,8 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     data_settings = [DataSettings(file, config) for file, config in zip(files, configs, strict=True)]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
-    from appliance.trainer.process.supervisor import SupervisedProcess, Supervisor  # noqa: PLC0415 - imports PyTorch
+    from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - imports PyTorch
+    from appliance.trainer.process.supervisor import Supervised, SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
 
     if parent is not None:
@@ -70,7 +72,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         directory = folder or config.state / "trainer"
         record_ledger_paths(directory / "privacy", config.data)
 
-    setups = []
+    processes: list[Supervised] = []
     for file, config, settings in zip(files, configs, data_settings, strict=True):
         directory = folder or config.state / "trainer"
         setup = ProcessSetup(
@@ -83,9 +85,9 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
             program_settings=functools.partial(_program_settings, file, config, settings),
             read_datasets=settings.read,
         )
-        setups.append(setup)
+        dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
+        processes += [SupervisedProcess(setup), DryRunProcess(setup, dry_run)]
 
-    processes = [SupervisedProcess(setup) for setup in setups]
     Supervisor(processes).run()
 
 
@@ -104,6 +106,24 @@ def _program_settings(file: Path, config: Config, settings: DataSettings, study:
     return SiteSettings.of_node(_config_for(file, config, study), study)
 
 
+def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSettings, folder: Path) -> DryRunResult:
+    from appliance.cli.check.readiness import check_readiness  # noqa: PLC0415 - only the child needs it
+
+    try:
+        config = replace(config, data=dict(settings.read()))
+    except OperatorError as error:
+        return DryRunResult(state="failed", reason=str(error), problem="other")
+
+    result = check_readiness(order, file, _config_for(file, config, order.study), folder)
+    return replace(result, reason=_explain_sandbox(result.reason, config, folder))
+
+
+def _explain_sandbox(message: str, config: Config, folder: Path) -> str:
+    if folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ:  # systemd has started it
+        return explain_hidden_paths(message, config.trainer_paths)
+    return message
+
+
 def _create_session(
     study: Study, code_dir: Path | None, watch: "DatasetWatch", *, file: Path, config: Config, folder: Path
 ) -> "Session | AnalysisSession":
@@ -116,8 +136,7 @@ def _create_session(
     try:
         return _load_session(_config_for(file, config, study), folder, study, code_dir, watch, file=file)
     except OperatorError as error:
-        if folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ:  # systemd has started it
-            error.args = (explain_hidden_paths(str(error), config.trainer_paths),)
+        error.args = (_explain_sandbox(str(error), config, folder),)
         raise
 
 

@@ -23,6 +23,8 @@ SiteAbsence = Literal[Absence, "refused", "restoring"]
 """The reasons in a status. ``refused`` refines ``approval``, and ``restoring`` is a demoted member that is up."""
 OFFLINE_REASONS: tuple[Absence, ...] = ("down", "stopped")
 """Absence reasons that end as soon as the node is reachable again."""
+NOT_READY_REASONS: tuple[Absence, ...] = ("task", "privacy")
+"""Absence reasons of a site that can't run a study. No round waits for it, unless the round can't close otherwise."""
 PLANNED_ABSENCES: tuple[SiteAbsence, ...] = ("hours", "repeated", "refused")
 """Reasons for an intentional absence. They are displayed, but not reported as problems."""
 

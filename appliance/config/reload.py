@@ -5,7 +5,9 @@ from dataclasses import dataclass
 
 import msgspec
 
+from appliance.common.ids import Digest, compute_digest
 from appliance.config.config import Config
+from appliance.protocol.settings import Data
 
 RELOADABLE_KEYS: dict[str, frozenset[str]] = {
     "logging": frozenset({"level"}),
@@ -58,6 +60,11 @@ def merge_reloadable(old: Config, new: Config) -> ReloadResult:
 
     config = msgspec.structs.replace(old, **sections)
     return ReloadResult(config=config, applied=applied, needs_restart=needs_restart)
+
+
+def data_digest(data: Data) -> Digest:
+    """Return the digest of a dataset's settings, by which a command notices that they need a reload."""
+    return compute_digest(msgspec.json.encode(data, enc_hook=ascii, order="sorted"))
 
 
 def _describe_data_changes(old: Config, new: Config) -> Iterator[str]:

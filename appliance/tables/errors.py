@@ -1,6 +1,7 @@
-"""The error for a value of a table. Commands can import it without PyArrow."""
+"""The errors for the contents of a table. Commands can import them without PyArrow."""
 
 from appliance.common.data_problems import DataError
+from appliance.common.errors import OperatorError
 
 
 class InvalidValueError(DataError):
@@ -17,3 +18,11 @@ class InvalidValueError(DataError):
         self.column = column
         self.is_text = is_text
         self.needs_format = needs_format
+
+
+class UnlistedValueError(OperatorError):
+    """A category has a value that an analysis does not list."""
+
+
+class SmallCohortError(OperatorError):
+    """A site has too few rows for a study. The message does not tell few rows from none."""

@@ -10,6 +10,8 @@ class WarningLine(str):
 
     file: Path | None = None
     problem: DataProblem | None = None
+    mismatch: str = ""
+    """For a column that matches a study poorly, the warning without its prefix."""
 
 
 def warning_line(text: str, problem: DataProblem | None = None) -> WarningLine:

@@ -14,17 +14,19 @@ from appliance.cli.check.participation import budget_warning, find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.job import Caller, Code, Job
 from appliance.cli.jobs.site_python import trainer_python
+from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
 from appliance.cli.shared.run_warnings import describe_removed
 from appliance.common.errors import OperatorError, StateError
-from appliance.config.base_model import BaseModel
+from appliance.config.base_model import BaseModel, Producer
 from appliance.config.config import Config
 from appliance.config.task_types.registry import task_type
 from appliance.federation.secagg.encoding import incompressible_bytes
 from appliance.local.simulation.site import SiteSetup, create_initial_model
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
+from appliance.tables.report_lines import WarningLine
 from appliance.trainer.loading.bundle_folder import code_folder
 from appliance.trainer.loading.task_code import CodeMismatchError
 from appliance.trainer.loading.task_errors import task_errors
@@ -86,7 +88,8 @@ class DryRunJob(Job[DryRun], frozen=True):
             studies = replace(self.config.studies, code=folder)
             config = replace(self.config, studies=studies)
             if self.study.kind.has_model:
-                return _run_training(config, self.study, self.base)
+                producer = None if self.base is None else self.base.producer
+                return dry_run_training(config, self.study, self.base, producer, trainer_dir(config))
             return _run_analysis(config, self.study)
 
 
@@ -99,7 +102,10 @@ def _run_analysis(config: Config, study: Study) -> DryRun:
     return DryRun(report="\n".join(rows))
 
 
-def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRun:
+def dry_run_training(
+    config: Config, study: Study, base: BaseModel | None, producer: Producer | None, state: Path
+) -> DryRun:
+    """Try a training or an evaluation. ``state`` is the trainer's directory, which is only read."""
     from appliance.local.simulation.task_site import TaskSite  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES  # noqa: PLC0415 - imports PyTorch (slow)
     from appliance.trainer.privacy.ledger import copy_ledgers  # noqa: PLC0415 - imports NumPy (slow)
@@ -110,7 +116,7 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
         datasets=config.data,
         machine=config.trainer,
         code_dir=code_dir,
-        trainer_dir=trainer_dir(config),
+        trainer_dir=state,
     )
 
     with (
@@ -119,8 +125,7 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
     ):
         try:
             if study.privacy.epsilon is not None:
-                copy_ledgers(trainer_dir(config) / "privacy", Path(cache, "privacy"))
-            producer = None if base is None else base.producer
+                copy_ledgers(state / "privacy", Path(cache, "privacy"))
             site = TaskSite(study, setup, Path(cache), producer)
             metadata, model = create_initial_model(site, study, base)
             if base is None and study.initial is not None:  # a new model stands in for a trained one
@@ -143,14 +148,20 @@ def _run_training(config: Config, study: Study, base: BaseModel | None) -> DryRu
                 lines += report_rows("evaluation", [line for text in descriptions for line in textwrap.wrap(text, 66)])
             elif site.history.removed_samples:
                 lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
-            lines.append(budget_warning(study, config.node, trainer.account))
+            exceeded_budget = budget_warning(study, config.node, trainer.account)
+            if exceeded_budget:
+                lines.append(format_warning(exceeded_budget))
 
+            mismatches = [note for note in trainer.task.notes if isinstance(note, WarningLine) and note.mismatch]
             return DryRun(
                 report="\n".join(line for line in lines if line),
                 model=metadata,
                 exact_bytes=incompressible_bytes(model),
                 exclusion=find_exclusion(study, config.node, trainer.samples, trainer.account),
+                budget_warning=exceeded_budget,
+                column_warnings=[note.mismatch for note in mismatches],
+                problem=next((note.problem for note in mismatches if note.problem), None),
             )
         except StateError as error:  # the operator must find the ledger, not its copy
-            original_error = error.with_original_paths(f"{trainer_dir(config)}/privacy", f"{cache}/privacy")
+            original_error = error.with_original_paths(f"{state}/privacy", f"{cache}/privacy")
             raise OperatorError(str(original_error)) from None

@@ -3,7 +3,6 @@
 from typing import TYPE_CHECKING
 
 from appliance.aggregation.update_validation import check_samples
-from appliance.cli.shared.disclosure import format_warning
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName
 from appliance.config.privacy_limit import LIMIT_DELTA, Budget
@@ -49,7 +48,7 @@ def budget_warning(study: Study, site: NodeName, account: "PrivacyAccount | None
     budget = account.exceeded_budget()
     if budget is None:
         return ""
-    return format_warning(
+    return (
         f"privacy.epsilon: exceeds {_describe_remainder(budget)}. If the study has rounds left, the site may stop "
         f"contributing early; {_REMEDY}"
     )

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from appliance.cli.shared.row_counts import wrap_warning
+from appliance.common.data_problems import DataProblem
 from appliance.common.ids import compute_digest
 from appliance.protocol.study import InitialModel
 
@@ -15,12 +16,17 @@ class DryRun(Struct, frozen=True):
     Attributes:
         exact_bytes: the part of the model that a sum does not compress.
         exclusion: why the site could contribute no update, although the task runs; empty if it could contribute.
+        budget_warning: set if the dataset's privacy budget does not cover the whole study.
+        column_warnings, problem: the columns that match the study poorly, and what other sites may know of them.
     """
 
     report: str
     model: InitialModel = InitialModel(digest=compute_digest(b""))
     exact_bytes: int = 0
     exclusion: str = ""
+    budget_warning: str = ""
+    column_warnings: list[str] = []
+    problem: DataProblem | None = None
 
 
 def report_rows(heading: str, lines: Iterable[str]) -> list[str]:

@@ -6,11 +6,15 @@ from typing import Any, ClassVar
 from msgspec import Struct
 
 from appliance.cli.jobs.job import Caller, Job
+from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.tables.read_mode import read_mode
+from appliance.tables.report_lines import WarningLine
+from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.loading.task_code import find_mismatches
 
 
@@ -20,6 +24,7 @@ class Readiness(Struct, frozen=True):
     columns: list[str] = []
     mismatches: list[str] = []
     missing_packages: list[str] = []
+    data_problems: list[str] = []
 
 
 class ReviewJob(Job[Readiness], frozen=True):
@@ -38,8 +43,14 @@ class ReviewJob(Job[Readiness], frozen=True):
         return not self.study.task.is_built_in
 
     def run(self, _: Caller) -> Readiness:
+        columns = self._report_columns()
+        data_problems = self._find_data_errors()
+        if any(isinstance(line, WarningLine) and line.mismatch for line in columns):
+            data_problems.append("usable values in a column; see the warnings under columns")
+
         return Readiness(
-            columns=self._report_columns(),
+            columns=[line for line in columns if line not in data_problems],
+            data_problems=data_problems,
             mismatches=find_mismatches(self.study.task, self.config.studies.code),
             missing_packages=self._find_missing_packages(),
         )
@@ -55,6 +66,38 @@ class ReviewJob(Job[Readiness], frozen=True):
             return []
 
         return match_report(task, self.config.data.get(task.data), read_mode(self.study, strict=True))
+
+    def _find_data_errors(self) -> list[str]:
+        """Return the error with which the trainer would reject this site's table, if any."""
+        data = self.config.data.get(self.study.task.data)
+        if data is None or task_type(self.study.task).source != "table":
+            return []
+
+        try:
+            self._read_table(data)
+        except OperatorError as error:
+            return [str(error)]
+        except ImportError as error:
+            return [f"unknown: {describe_import_error(error)}"]
+        return []
+
+    def _read_table(self, data: Data) -> None:
+        task = self.study.task
+        if task_type(task).declares_totals:
+            from appliance.analysis.statistics import columns, option_parsing
+            from appliance.trainer.process.analysis_loader import load_rows
+
+            columns.read_columns(load_rows(task, data), option_parsing.parse_options(task.options))
+            return
+
+        from appliance.config.tabular_options import parse_options
+        from appliance.tables.column_mapping import ColumnMapping
+        from appliance.trainer.tabular.dataset import read_dataset
+
+        if data.path is None:
+            raise OperatorError(f"a table: [data.{task.data}] in node.toml has no path")
+        for path in filter(None, (data.path, data.held_out)):
+            read_dataset(path, parse_options(task.options), ColumnMapping(data), read_mode(self.study, strict=True))
 
     def _find_missing_packages(self) -> list[str]:
         if self.bundle is None:

@@ -19,6 +19,7 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
 from appliance.node.status.formatting import (
     APPROVAL_GRACE_S,
+    describe_absent_sites,
     describe_command,
     describe_result,
     format_duration,
@@ -29,6 +30,7 @@ from appliance.node.status.formatting import (
 from appliance.node.status.study_diagnostics import data_problems
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
+from appliance.sdk.proposals import await_start
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyView
@@ -229,6 +231,7 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
     """Show a study's progress until it finishes, and print its result. Raises OperatorError if it can't finish."""
     interrupted = with_config(f"the study {name} continues; to follow it again: p2pfl-node study wait {name}")
     with explain_interrupt(interrupted), show_progress(name, prints_lines=True) as progress:
+        await_start(api, name, on_wait=lambda proposal: _log_proposal(progress, proposal))
         started_at = api.study(name).at
         view = _poll_until_finished(api, name, progress)
         if api.study(name).at != started_at:
@@ -239,6 +242,12 @@ def follow_study(api: NodeApi, name: StudyName) -> None:
     _print_outcome(api, view)
     if view.server_app == "failed":
         raise OperatorError(f"the ServerApp of {name} did not follow it to its end")
+
+
+def _log_proposal(progress: ProgressReporter, view: StudyView) -> None:
+    progress.log(f"{view.name} {view.text}")
+    for line in describe_command(view).splitlines():
+        progress.log(with_config(f"  {line}"))
 
 
 def _require_analysis_result(view: StudyView) -> None:
@@ -269,6 +278,8 @@ def _print_outcome(api: NodeApi, view: StudyView) -> None:
         if note in view.data.notes:
             text = textwrap.fill(text, width=80, break_on_hyphens=False)
         click.echo(text, err=True)
+    if absent := describe_absent_sites(view):
+        click.echo(textwrap.fill(absent, width=80, subsequent_indent="  ", break_on_hyphens=False))
 
 
 def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReporter) -> StudyView:
@@ -328,9 +339,12 @@ def _require_known_classes(status: Status, name: StudyName) -> None:
     if not problems:
         return
 
+    view = _find_study(status, name)
+    if view is not None and view.lacks:
+        return  # the site can map the class before the study begins
+
     sentences = [problem.what for problem in problems]
     sentences.append(problems[0].todo)
-    view = _find_study(status, name)
     if view is not None and view.state != "finished":
         sentences.append(with_config(f"To stop it: p2pfl-node study stop {name}"))
     raise OperatorError(" ".join(sentences))

@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from appliance.cluster.crypto.envelope.keys import PrivateKey
 from appliance.common.ids import Digest, StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
+from appliance.federation.runtime.readiness import Readiness
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import SiteProblem
 from appliance.site.work_orders import Assignment, FollowedStudy, IdlePolicy, ServerAppOutcome, SiteInfo, WorkResult
@@ -42,6 +43,7 @@ class SiteTrainer(Protocol):
     code: StudyCode | None
     round_study: StudyName | None
     problems: tuple[SiteProblem, ...]
+    readiness: Readiness
 
     @property
     def device(self) -> str: ...

@@ -13,12 +13,14 @@ from appliance.common.log_throttle import Throttle
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.job_dependencies import StudyCode
+from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import MAX_SITE_PROBLEMS, CodeFailure, SiteProblem
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Ending, FailureKind, WorkHeldError
+from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import Assignment, IdlePolicy, SiteInfo, ValidationMetrics, WorkOrder, WorkResult
 
 IDLE_TRAINER_TIMEOUT_S = 20.0
@@ -55,6 +57,7 @@ class WorkQueue:
         info: this site's name and its studies. The node keeps it up to date.
         code: the studies' bundles and ServerApps. The node sets it once it runs.
         problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
+        readiness: whether this site can run each study that it has approved.
         program_data: the trainer's report on the data of the script or app that it runs, by the study's digest.
     """
 
@@ -84,6 +87,7 @@ class WorkQueue:
         self.info = SiteInfo()
         self.code: StudyCode | None = None
         self.problems: tuple[SiteProblem, ...] = ()
+        self.readiness = Readiness()
         self.program_data: dict[Digest, DataReport] = {}
 
     # --- called by the node ------------------------------------------------------------------------------------------
@@ -205,7 +209,7 @@ class WorkQueue:
             assignment.fraction_done = fraction_done
             assignment.problem = problem
             if fraction_done:
-                self._record_outcome(assignment, has_failed=False)
+                self._record_success(assignment)
             return ""
 
         self._fail_unclaimed_work(
@@ -229,6 +233,8 @@ class WorkQueue:
         """
         program = self._register_holder(study, caller)
         self._process_failure = ""
+        if study is not None:
+            self.readiness.on_own_program(study)
 
         program.pending_polls += 1
         try:
@@ -252,6 +258,11 @@ class WorkQueue:
                 OTHER_STUDY_TIMEOUT_S, f"works only for the study {study}: run the new study's program too"
             )
         return order
+
+    def dry_run_orders(self) -> list[DryRunOrder]:
+        """Return the dry runs that the built-in trainer should do."""
+        work = None if self.current is None else self.current.order
+        return self.readiness.poll(work, self._clock())
 
     def _register_holder(self, study: StudyName | None, caller: Caller) -> Program:
         """Make the caller the holder of the work that it polls for. Raises WorkHeldError."""
@@ -328,7 +339,7 @@ class WorkQueue:
         # Uploading and storing a large model takes longer than an idle trainer may be silent.
         self._record_contact(assignment.order.number)
         self._last_completed = assignment
-        self._record_outcome(assignment, has_failed=False)
+        self._record_success(assignment)
 
         study = assignment.order.study
         report = self.program_data.get(study.digest)
@@ -350,6 +361,7 @@ class WorkQueue:
         if assignment is None:
             return
         self._record_outcome(assignment, has_failed=kind == "task")
+        self.readiness.on_work(assignment.order, DryRunResult(state="failed", reason=reason))
         assignment.fail(reason, kind)
 
         study = assignment.order.study.name
@@ -365,6 +377,15 @@ class WorkQueue:
             log.warning("a second training program has failed: %s", reason)
         else:
             self._process_failure = reason
+
+    def _record_success(self, assignment: Assignment) -> None:
+        self._record_outcome(assignment, has_failed=False)
+
+        warnings: tuple[str, ...] = ()
+        if assignment.data_problem == "merged-categories":
+            name = assignment.order.study.name
+            warnings = (f"the study does not list most values of a column; see p2pfl-node study show {name}",)
+        self.readiness.on_work(assignment.order, DryRunResult(state="ready", warnings=warnings))
 
     def _record_outcome(self, assignment: Assignment, *, has_failed: bool) -> None:
         """Replace or remove the entry of the assignment's study in ``problems``, which all sites see."""

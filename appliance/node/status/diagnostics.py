@@ -212,7 +212,9 @@ def _site_problems(status: Status) -> Iterator[ProblemView]:
         if node == status.node and has_fault:
             continue
 
-        if site.absence != "down":
+        if site.absence == "privacy" and node in blocking:
+            problem = table.BUDGET_BLOCKS_STUDY
+        elif site.absence != "down":
             problem = table.ABSENCES.get(site.absence, table.SITE_MISSING)
         elif node in down_peers(status):
             problem = table.SITE_PATH_FAILS if node in failures else table.SITE_DOWN

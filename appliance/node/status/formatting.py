@@ -4,6 +4,8 @@ import time
 from collections.abc import Sequence
 
 from appliance.common.absence_reasons import (
+    NOT_READY_REASONS,
+    SITE_ABSENCE_TEXTS,
     format_names,
     format_training_progress,
 )
@@ -54,6 +56,23 @@ def describe_study(study: StudyView) -> str:
     return with_privacy(f"is {study.phrase}, {format_time_left(study)}", study.privacy)
 
 
+def describe_absent_sites(study: StudyView) -> str:
+    """Return "3 of 5 sites took part; missing: ..."; empty unless a site has missed all training rounds."""
+    sites_by_reason: dict[str, list[str]] = {}
+    for site, past in study.participation.items():
+        may_have_taken_part = past.present or past.unknown or past.since_round
+        if not may_have_taken_part:
+            reason = "; ".join(SITE_ABSENCE_TEXTS[absence] for absence in past.absences)
+            sites_by_reason.setdefault(reason, []).append(site)
+    if not sites_by_reason:
+        return ""
+
+    total = len(study.participation)
+    present = total - sum(map(len, sites_by_reason.values()))
+    groups = [f"{format_names(sites)} ({reason})" for reason, sites in sites_by_reason.items()]
+    return f"{present} of {total} sites took part; missing: {', '.join(groups)}"
+
+
 def with_privacy(state: str, privacy: str) -> str:
     """Append a study's privacy guarantee, if it has one, to a text about its state."""
     return f"{state}; privacy: {privacy}" if privacy else state
@@ -66,6 +85,10 @@ def describe_command(study: StudyView) -> str:
     """
     if not study.command:
         return ""
+    if study.proposal:
+        if not study.awaits_approval:
+            return f"to remove it: {study.command}"
+        return f"to review it: p2pfl-node study show {study.name}\nto start it, as root at this site: {study.command}"
     if study.state == "paused":
         return f"to resume {study.name}: {study.command}"
     if has_approvals(study):
@@ -228,8 +251,9 @@ def _describe_sum(study: StudyView) -> str:
 
 def _describe_round(status: Status, study: StudyView) -> str:
     if study.only_judges:
-        # An evaluation-only round also waits for missing sites.
-        sites = {node: site for node, site in study.sites.items() if site.absence != "refused"}
+        # An evaluation-only round also waits for missing sites, unless they can't run the study.
+        left_out = ("refused", *NOT_READY_REASONS)
+        sites = {node: site for node, site in study.sites.items() if site.absence not in left_out}
         pending = [node for node, site in sites.items() if site.state != "finished"]
         progress = format_training_progress(len(sites), pending, FINAL_EVALUATION)
         return f"{progress}."

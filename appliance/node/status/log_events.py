@@ -10,7 +10,9 @@ from appliance.common.problems.studies import LEFT_OUT, UPDATES_MISSING
 from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REASON
 from appliance.federation.studies.state import StudyState
+from appliance.node.status.cluster_health import find_absence, has_quorum
 from appliance.node.status.diagnostics import EXPIRY_KINDS
+from appliance.node.status.formatting import active_study
 from appliance.node.status.site_participation import absences
 from appliance.node.status.waits import Component
 from appliance.protocol.metric_noise import with_margins
@@ -22,6 +24,8 @@ PROBLEM_LOG_DELAY_S = 10.0
 """A problem is logged only after it has lasted this long. A restarted node is back within this time."""
 
 _LOGGED_ELSEWHERE = frozenset({*EXPIRY_KINDS, "site-stopped", LEFT_OUT.kind, UPDATES_MISSING.kind})
+_ROUND_ABSENCES = frozenset({"site-task", "site-approval", "site-privacy", "site-late", "site-trainer"})
+"""The absences that the status shows only while a study is running."""
 
 log = logging.getLogger(__name__)
 
@@ -38,10 +42,10 @@ class LogLine(NamedTuple):
 
 
 class ProblemLogger:
-    """Logs each persistent problem of ``status`` once, with its remedy, and again when it is resolved."""
+    """Logs each persistent problem of ``status`` once, with its remedy, and again when it ends."""
 
     def __init__(self) -> None:
-        self._logged: dict[_Key, str] = {}
+        self._logged: dict[_Key, tuple[str, StudyName | None]] = {}
 
     def lines(self, status: Status) -> Iterator[LogLine]:
         """Yield the messages that are due."""
@@ -53,13 +57,43 @@ class ProblemLogger:
                 continue
             is_persistent = problem.since_s is not None and problem.since_s >= PROBLEM_LOG_DELAY_S
             if is_persistent and not _is_logged_elsewhere(problem, status.node):
-                self._logged[key] = problem.what
+                self._logged[key] = problem.what, _find_concerned_study(problem, status)
                 yield LogLine(level=logging.WARNING, text=problem.what, details=f" {problem.todo}", node=problem.node)
 
         for key in self._logged.keys() - active:
             _kind, node, _study = key
-            text = self._logged.pop(key)
-            yield LogLine(level=logging.INFO, text=f"Resolved: {text}", details="", node=node)
+            text, study = self._logged.pop(key)
+            outcome = _describe_outcome(key, study, status)
+            yield LogLine(level=logging.INFO, text=f"{outcome}: {text}", details="", node=node)
+
+
+def _find_concerned_study(problem: ProblemView, status: Status) -> StudyName | None:
+    """Return the study without which a problem is no longer visible; None for a problem of a node or the cluster."""
+    if problem.kind not in _ROUND_ABSENCES:
+        return problem.study
+    study = active_study(status.studies)
+    return None if study is None else study.name
+
+
+def _describe_outcome(key: _Key, name: StudyName | None, status: Status) -> str:
+    """Return why a problem has left the status: "Resolved" only if nothing else explains that."""
+    kind, node, _ = key
+    if name is None:
+        return "Resolved"
+
+    study = next((study for study in status.studies if study.name == name), None)
+    if study is None:
+        return f"No longer applies, because {name} was deleted"
+    if node in study.absent_sites("refused"):
+        return f"No longer applies, because {node} has refused {name}"
+    if study.state in ("finished", "paused"):
+        return f"No longer applies, because {name} is {study.state}"
+
+    has_lost_turn = kind in _ROUND_ABSENCES and study.state != "training"
+    is_missing = node is not None and find_absence(status, node) is not None
+    if has_lost_turn or is_missing or not has_quorum(status):
+        return "No longer reported"
+    return "Resolved"
 
 
 def _is_logged_elsewhere(problem: ProblemView, local_node: NodeName) -> bool:

@@ -89,7 +89,7 @@ class PeerReports:
         upgraded = self._upgraded.intersection(peers)
         self._upgraded = set()
 
-        ability_to_train = own_report.lacks, own_report.problems
+        ability_to_train = own_report.lacks, own_report.problems, own_report.readiness
         if now < self._next_broadcast and ability_to_train == self._announced_ability:
             return upgraded.union(came_up)
 

@@ -1,6 +1,7 @@
 """Builds each member's state in the current round."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from typing import TypeVar
 
 from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
 from appliance.common.data_problems import is_failure
@@ -9,9 +10,11 @@ from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.host_diagnostics import is_disk_low
 from appliance.node.status.peer_liveness import PeerLiveness
-from appliance.protocol.messages import NodeReport, RoundAnnouncement, SiteProblem
+from appliance.protocol.messages import RoundAnnouncement, SiteProblem, SiteReadiness
 from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.studies import SiteView
+
+_Reported = TypeVar("_Reported", SiteProblem, SiteReadiness)
 
 
 def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
@@ -28,13 +31,10 @@ def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
     return core.studies.latest_training
 
 
-def current_data_problems(core: NodeCore, node: NodeName, report: NodeReport) -> dict[StudyName, SiteProblem]:
+def current_data_problems(core: NodeCore, node: NodeName, reported: Iterable[_Reported]) -> dict[StudyName, _Reported]:
     """Return a site's reported problems, except with studies that were deleted, or that the site has refused since."""
-    if not report.problems:
-        return {}
-
     problems = {}
-    for problem in report.problems:
+    for problem in reported:
         state = core.studies.by_name.get(problem.study)
         if state is None or state.started_at != problem.started_at:
             continue  # the study was deleted, and a new study may have its name

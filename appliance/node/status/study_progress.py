@@ -115,6 +115,7 @@ def base_view(
         named_sites=sorted(state.study.privacy.sites or ()),
         initial_sites=list(state.initial_sites),
         undecided=list(undecided),
+        variant_sites=[site for site in sorted(state.approvals) if state.terms_of(site).variant_of],
     )
 
 

@@ -157,5 +157,5 @@ def _describe_missing(parts: Iterable[SitePart], state: StudyState) -> str:
         elif has_not_evaluated:
             sites_by_gap[f"from the evaluation ({part.reason})"].append(part.site)
         elif has_not_trained:
-            sites_by_gap["from training"].append(part.site)
+            sites_by_gap[f"from training ({part.training})"].append(part.site)
     return "; ".join(f"{format_names(sites)}, {gap}" for gap, sites in sites_by_gap.items())

@@ -16,6 +16,7 @@ import select
 import signal
 import socket
 from collections.abc import Sequence
+from typing import Protocol
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
@@ -54,10 +55,15 @@ _known_children: set[int] = set()
 log = logging.getLogger(__name__)
 
 
+class Supervised(Protocol):
+    def poll(self, now: Monotonic, *, stopping: bool) -> bool:
+        """Start or stop a child process as needed; return whether it is running."""
+
+
 class Supervisor:
     """Keeps a process running for each task, until SIGTERM or Ctrl-C."""
 
-    def __init__(self, tasks: Sequence["SupervisedProcess"]) -> None:
+    def __init__(self, tasks: Sequence[Supervised]) -> None:
         self._tasks = tasks
         self._notifier = Notifier()
         self._stopping = False
@@ -144,9 +150,7 @@ class SupervisedProcess:
 
     def _on_exit(self, pid: int, status: int, now: Monotonic, *, stopping: bool) -> None:
         """Kill what the process has left running. Unless stopping, start a new process or schedule its start."""
-        _kill_group(pid)
-        _known_children.discard(pid)
-        kill_descendants(exclude=_known_children)
+        clean_up_child(pid)
         self._pid = None
 
         if stopping:
@@ -171,19 +175,9 @@ class SupervisedProcess:
         self._last_heartbeat_at = now
         self._kill_at = math.inf
 
-        parent = os.getpid()
-        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has handlers of its own
-        child = os.fork()
-        if child:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
-            self._pid = child
-            _known_children.add(child)
-            return
-
-        os.setpgid(0, 0)
-        exit_with_parent(parent)
-        become_subreaper()
-        serve(self._setup, self._status)
+        self._pid = fork_child()
+        if not self._pid:
+            serve(self._setup, self._status)
 
     def _record_heartbeats(self, now: float) -> bool:
         """Return whether the process has sent a heartbeat since the last call."""
@@ -204,7 +198,7 @@ class SupervisedProcess:
             self._status.exit_reason = f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S:g} s"
             self._kill_at = now
         if now >= self._kill_at:
-            _kill_group(pid)
+            kill_group(pid)
 
     def _kill_if_revoked(self, pid: int, now: float) -> None:
         """Kill a process whose study has lost its approval. It can't end itself while the task's code holds the GIL."""
@@ -213,11 +207,11 @@ class SupervisedProcess:
         elif now - self._last_approved_at > REVOCATION_GRACE_S + POLL_INTERVAL_S:
             log.warning("killing the task process, because its study is no longer approved")
             self._is_revoked = True
-            _kill_group(pid)
+            kill_group(pid)
 
     def _report_exit(self, status: int, now: Monotonic) -> None:
         """Log the reason for the exit, report it to the node, and schedule a restart."""
-        reason = self._status.exit_reason or _describe_exit(status)
+        reason = self._status.exit_reason or describe_exit(status)
         work_number = self._status.current_work
         if work_number is not None:
             self._backoff.reset()  # the node decides when to retry failed work
@@ -231,12 +225,38 @@ class SupervisedProcess:
             log.debug("can't report the failure to the node: %s", error)
 
 
-def _kill_group(child: int) -> None:
+def fork_child() -> int:
+    """Fork a subreaper with its own process group. Return its ID, or 0 in the child, whose signals are blocked."""
+    parent = os.getpid()
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has handlers of its own
+    try:
+        child = os.fork()
+    finally:
+        if os.getpid() == parent:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    if child:
+        _known_children.add(child)
+        return child
+
+    os.setpgid(0, 0)
+    exit_with_parent(parent)
+    become_subreaper()
+    return 0
+
+
+def clean_up_child(pid: int) -> None:
+    """Kill what a child that has exited has left running."""
+    kill_group(pid)
+    _known_children.discard(pid)
+    kill_descendants(exclude=_known_children)
+
+
+def kill_group(child: int) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child, signal.SIGKILL)
 
 
-def _describe_exit(status: int) -> str:
+def describe_exit(status: int) -> str:
     """Describe the wait status of a process that exited without recording a reason."""
     if not os.WIFSIGNALED(status):
         return f"the task exited its process (exit code {os.waitstatus_to_exitcode(status)})"

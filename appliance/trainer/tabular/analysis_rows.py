@@ -19,6 +19,7 @@ from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
 from appliance.tables.csv_reader import CsvFile
+from appliance.tables.errors import UnlistedValueError
 from appliance.tables.file_formats import read_errors
 from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
@@ -282,7 +283,7 @@ class _ExactColumns(Table):
         for position, value in enumerate(values):
             if value not in codes and not is_missing(value):
                 row = int(np.argmax(indices == position))
-                raise OperatorError(
+                raise UnlistedValueError(
                     f"{self.location(row)}: {escape_unprintable(name)} is "
                     f"{value[:40]!r}, but the study lists only {shown}. {value_mapping_hint(name, value, listed)}"
                 )

@@ -11,18 +11,14 @@ from numpy.typing import NDArray
 from appliance.analysis.statistics.disclosure import describe_where
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.suppression import is_few
-from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.tabular_options import Options
+from appliance.tables.errors import SmallCohortError
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import listed_keys
 
 Mask = NDArray[np.bool_]
-
-
-class SmallCohortError(OperatorError):
-    """A site has too few rows for a study. The message does not tell few rows from none."""
 
 
 def count_people(rows: Mask, groups: NDArray[np.int64] | None) -> int:

@@ -16,13 +16,13 @@ from appliance.config.tabular_options import Options, Split, parse_options
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
+from appliance.tables.errors import SmallCohortError
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine, warning_line, with_file
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.cohort_limits import (
-    SmallCohortError,
     cohort_report,
     merge_small_groups,
     require_minimum_counts,
@@ -196,7 +196,10 @@ def _match_warnings(results: Iterable[ColumnMatch]) -> list[str]:
     for match in results:
         if match.is_poor:
             problem: DataProblem | None = "merged-categories" if match.is_merged else None
-            warnings.append(warning_line(f"{match}. {match.remedy}", problem))
+            text = f"{match}. {match.remedy}"
+            line = warning_line(text, problem)
+            line.mismatch = text
+            warnings.append(line)
     return warnings
 
 

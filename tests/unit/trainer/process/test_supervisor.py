@@ -43,7 +43,7 @@ def test_stopping_task_gets_more_time_only_if_it_sends_heartbeat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, responds: bool
 ) -> None:
     killed: list[int] = []
-    monkeypatch.setattr(supervisor, "_kill_group", killed.append)
+    monkeypatch.setattr(supervisor, "kill_group", killed.append)
     task = supervisor.SupervisedProcess(
         ProcessSetup(Approvals(tmp_path, "ask"), _never, tmp_path / "site.sock", tmp_path)
     )

@@ -18,10 +18,10 @@ from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.review.cohort import cohort_risks
+from appliance.tables.errors import SmallCohortError
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.process.analysis_loader import load_rows
-from appliance.trainer.tabular.cohort_limits import SmallCohortError
 from appliance.trainer.tabular.exported_features import read_features
 from appliance.trainer.tabular.schema_check import match_report
 from appliance.trainer.tabular.task import tabular

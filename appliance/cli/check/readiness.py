@@ -1,0 +1,200 @@
+"""The dry run of an approved study, in the running trainer. It writes only temporary files."""
+
+import importlib.util
+import tempfile
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from appliance.analysis.statistics.columns import read_columns
+from appliance.analysis.statistics.option_parsing import parse_options
+from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.cli.check.dry_run import dry_run_training
+from appliance.cli.check.report import DryRun
+from appliance.common.data_problems import DataError, ReadinessProblem
+from appliance.common.errors import ApplianceError, OperatorError, PrivacyError
+from appliance.config.base_model import Producer
+from appliance.config.config import Config, load
+from appliance.config.privacy_limit import find_budget_conflict
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.model_metadata import INITIAL_MODEL
+from appliance.protocol.study import Study
+from appliance.site.client import SOCKET, Site
+from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.site.work_orders import WorkOrder
+from appliance.tables.errors import SmallCohortError, UnlistedValueError
+from appliance.trainer.datasets.builtin import find_data
+from appliance.trainer.loading.bundle_folder import code_folder, fetch_bundle
+from appliance.trainer.loading.task_code import find_mismatches
+from appliance.trainer.loading.task_errors import task_errors
+from appliance.trainer.process.analysis_loader import load_rows
+from appliance.trainer.process.analysis_session import AnalysisSession
+from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
+from appliance.trainer.programs.program import find_missing_packages
+
+_NOT_LOADED = "the trainer has not loaded [data.{name}] as it is in node.toml; run p2pfl-node reload"
+_BUSY = "nothing is missing so far, but the dry run waits until the trainer is idle, within its training hours"
+
+
+def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir: Path) -> DryRunResult:
+    """Try a study. ``config`` has the datasets that the trainer has loaded, which may be older than ``file``."""
+    result = _check(order, config, trainer_dir)
+
+    name = order.study.task.data
+    if _needs_reload(name, file, config):
+        text = _NOT_LOADED.format(name=name)
+        if result.state == "failed":
+            result = replace(result, reason=text)
+        else:
+            result = replace(result, warnings=(text, *result.warnings))
+    return result
+
+
+def _needs_reload(name: str, file: Path, config: Config) -> bool:
+    try:
+        return load(file).data.get(name) != config.data.get(name)
+    except OperatorError:  # the trainer keeps what it has loaded
+        return False
+
+
+def _failure(reason: object, problem: ReadinessProblem | None) -> DryRunResult:
+    return DryRunResult(state="failed", reason=str(reason), problem=problem)
+
+
+def _check(order: DryRunOrder, config: Config, trainer_dir: Path) -> DryRunResult:
+    study = order.study
+    watch = DatasetWatch(study.task.data, lambda: config.data)
+    bundle = None
+    try:
+        if study.task.bundle:
+            with Site(config.state / SOCKET) as site:
+                bundle = fetch_bundle(site, study.task)
+        if failure := _find_unmet_requirement(study, bundle, config):
+            return failure
+        if not order.loads_data:
+            return DryRunResult(state="partial", reason=_BUSY)
+        watch.wait_for_export(report=lambda _: None)
+    except OperatorError as error:  # it passes, so the other sites need not know
+        return _failure(error, problem=None)
+
+    try:
+        with watch.reading(allows_new_files=True):
+            return _run(order, bundle, config, trainer_dir)
+    except ApplianceError as error:
+        return _describe_error(error, study)
+
+
+def _find_unmet_requirement(study: Study, bundle: Bundle | None, config: Config) -> DryRunResult | None:
+    """Return the failure of a check that reads no row and runs no code of the study; None if all pass."""
+    try:
+        data = find_data(study, config.data)
+        if task_type(study.task).source is not None:  # a user's code may have another use for a path
+            for path in data.paths:
+                path.stat()
+    except OperatorError as error:
+        return _failure(error, "missing-dataset")
+    except OSError as error:
+        return _failure(f"the trainer can't read {error.filename}: {error.strerror}", "missing-dataset")
+
+    if conflict := find_budget_conflict(study, config.data):
+        return _failure(conflict, "privacy-budget")
+
+    missing = find_mismatches(study.task, config.studies.code)
+    if bundle is not None:
+        python = ""
+        if task_type(study.task).runs_program and config.trainer.python:
+            python = str(config.trainer.python)
+        missing += [f"it lacks {text}" for text in find_missing_packages(python, study.task, bundle).errors]
+    if missing:
+        return _failure("; ".join(missing), "missing-software")
+    return None
+
+
+def _run(order: DryRunOrder, bundle: Bundle | None, config: Config, trainer_dir: Path) -> DryRunResult:
+    study = order.study
+    if bundle is not None and task_type(study.task).runs_program:
+        return _run_program(study, bundle, config)
+
+    with code_folder(bundle, study.task, config.studies.code) as folder:
+        config = replace(config, studies=replace(config.studies, code=folder))
+        if not study.kind.has_model:
+            return _run_analysis(order, config)
+
+        origins = {start: [config.node] if has_trained else [] for start, has_trained in order.origins.items()}
+        producer = Producer(study=study, origins=origins)
+        run = dry_run_training(config, study, base=None, producer=producer, state=trainer_dir)
+
+    if order.task not in ("", run.model.task):
+        return _failure(f"the study uses the task {order.task}, but this site has {run.model.task}", "other")
+    return _describe_run(run, study)
+
+
+def _run_program(study: Study, bundle: Bundle, config: Config) -> DryRunResult:
+    if study.privacy.epsilon is not None:
+        return DryRunResult(
+            state="unknown", reason="its program accounts for its own privacy loss, so it has no dry run"
+        )
+    if importlib.util.find_spec("aiohttp") is None:
+        return DryRunResult(state="unknown", reason="the dry run of a program needs aiohttp in the trainer's Python")
+    from appliance.cli.check.program import dry_run_program  # noqa: PLC0415 - needs the node's libraries
+
+    return _describe_run(dry_run_program(config, study, bundle, base=None), study)
+
+
+def _run_analysis(order: DryRunOrder, config: Config) -> DryRunResult:
+    """Compute the first contribution. Later steps depend on the totals, and might fail with one site's rows alone."""
+    study = order.study
+    code_dir = config.studies.code
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        task_errors(f"the analysis {study.task.name} fails with this site's data", code_dir),
+    ):
+        session = AnalysisSession(study, config.data, Path(directory), code_dir, config.node)
+        work = WorkOrder(kind=INITIAL_MODEL, round=0, base=None, study=study, task=order.task)
+        session.execute(work, fetch=bytes)
+
+    if task_type(study.task).declares_totals and study.task.options.get("where"):
+        rows = load_rows(study.task, config.data[study.task.data])
+        if len(read_columns(rows, parse_options(study.task.options))) < MIN_ROWS:
+            # The site takes part, and the other sites must not learn its count.
+            return DryRunResult(state="ready", warnings=(f"the cohort has fewer than {MIN_ROWS} rows at this site",))
+    return DryRunResult(state="ready")
+
+
+def _describe_run(run: DryRun, study: Study) -> DryRunResult:
+    if run.exclusion:
+        return _failure(run.exclusion, "privacy-budget" if run.budget_warning else "other")
+
+    warnings = list(run.column_warnings)
+    if warnings and study.privacy.epsilon is not None:
+        warnings = [f"a column does not match the study; see p2pfl-node study show {study.name}"]
+    if run.budget_warning:
+        warnings.insert(0, run.budget_warning)
+    return DryRunResult(state="ready", problem=run.problem, warnings=tuple(warnings))
+
+
+def _describe_error(error: ApplianceError, study: Study) -> DryRunResult:
+    problem = _find_kind(error)
+    may_depend_on_one_row = problem in ("unknown-class", "unreadable-values")
+    if study.privacy.epsilon is not None and may_depend_on_one_row:
+        reason = (
+            "some rows are invalid, and private training skips only a few; p2pfl-node check --study FILE names them"
+        )
+        return DryRunResult(state="unknown", reason=reason)
+    return _failure(error, problem)
+
+
+def _find_kind(error: ApplianceError) -> ReadinessProblem | None:
+    match error:
+        case ChangedDuringReadError():
+            return None
+        case DataError():
+            return error.problem
+        case SmallCohortError():
+            return "small-cohort"
+        case UnlistedValueError():
+            return "unlisted-values"
+        case PrivacyError():
+            return "privacy-budget"
+    return "other"

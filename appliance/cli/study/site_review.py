@@ -1,0 +1,99 @@
+"""What this site lacks to take part in a study, for its review. None of the study's code runs."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
+from appliance.cli.study.review_job import Readiness, ReviewJob
+from appliance.common.errors import OperatorError
+from appliance.config.approvals import Approvals
+from appliance.config.config import Config
+from appliance.config.privacy_limit import describe_exemption, find_budget, find_budget_conflict
+from appliance.config.reload import data_digest
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views.status import Status
+from appliance.sdk.views.studies import StudyDetails
+
+
+class SiteReview(NamedTuple):
+    """Texts that are neither wrapped nor escaped. ``missing`` is never empty."""
+
+    columns: list[str]
+    warnings: list[str]
+    missing: list[str]
+
+
+def review_site(
+    details: StudyDetails, file: Path, config: Config, bundle: Bundle | None, *, code_error: str
+) -> SiteReview:
+    """Compare a study with this site's files, and add what the running trainer has found."""
+    study = details.study
+    try:
+        found = run_job(ReviewJob(config=config, study=study, bundle=bundle), LocalSite(file=file, config=config))
+    except OperatorError as error:  # the rest of the review does not depend on the trainer
+        found = Readiness(mismatches=[f"unknown: {error}"])
+
+    missing = [*found.mismatches, *found.missing_packages, *found.data_problems]
+    if code_error:
+        missing.append(code_error)
+
+    warnings = []
+    exemption = describe_exemption(study, config.data)
+    if exemption and Approvals.of_node(file, config.studies).predates_shared_budgets(study):
+        warnings.append(exemption)
+    elif conflict := find_budget_conflict(study, config.data):
+        missing.append(conflict)
+
+    dataset = study.task.data
+    if dataset not in config.data:
+        missing.append(f"the dataset {dataset}: configure it in node.toml under [data.{dataset}]")
+
+    if not details.view.includes(config.node):
+        missing = ["does not apply: the study does not include this site"]
+    elif not missing:
+        missing = _ask_node(details, config)
+    return SiteReview(columns=found.columns, warnings=warnings, missing=missing or ["nothing"])
+
+
+def _ask_node(details: StudyDetails, config: Config) -> list[str]:
+    """Return what is missing or unknown, although the site's files suit the study."""
+    try:
+        status = NodeApi(config.state).status()
+    except OperatorError as error:
+        return [f"unknown: {error}"]
+
+    view = status.readiness.get(details.view.name)
+    if view is None or view.state == "unapproved":
+        return _find_gaps_without_dry_run(details.study, config, status)
+    if view.state == "ready":
+        return list(view.warnings)
+    if view.state == "failed":
+        return [view.reason]
+    return [f"unknown: {view.reason}"]
+
+
+def _find_gaps_without_dry_run(study: Study, config: Config, status: Status) -> list[str]:
+    name = study.task.data
+    kind = task_type(study.task)
+    if kind.is_started_by_site:
+        return ["unknown: this site must start its own program"]
+
+    gaps = []
+    node = status.nodes.get(status.node)
+    if node is not None and node.lacks:
+        gaps.append("a running trainer; see p2pfl-node status")
+
+    data = config.data[name]
+    if status.loaded_data is not None and status.loaded_data.get(name) != data_digest(data):
+        gaps.append(f"[data.{name}] as it is in node.toml: run p2pfl-node reload")
+
+    uses_bundled_data = study.task.is_built_in and kind.source is None and data.source == "digits"
+    if kind.source != "table" and not uses_bundled_data:
+        gaps.append("unknown: whether the task runs on this data. A dry run follows the approval")
+    elif find_budget(name, config.data) is not None:
+        gaps.append("unknown: whether enough of the privacy budget is left. A dry run follows the approval")
+    return gaps

@@ -1,0 +1,128 @@
+"""Connects this site's dry runs to the replicated studies, the participant and the status."""
+
+from appliance.common.data_problems import ReadinessProblem
+from appliance.common.ids import StudyName
+from appliance.config.approvals import is_automatic
+from appliance.config.task_types.registry import task_type
+from appliance.federation.rounds.core import NodeCore
+from appliance.federation.runtime.readiness import SiteStudy
+from appliance.federation.studies.state import StudyState
+from appliance.node.handlers.origins import find_site_origins
+from appliance.node.services import Services
+from appliance.protocol.messages import MAX_SITE_READINESS, SiteReadiness
+from appliance.protocol.settings import StudiesSettings
+from appliance.protocol.versioning import READINESS_VERSION
+from appliance.sdk.views.status import ReadinessView
+from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.site.work_orders import is_served_by_own_program, start_id
+
+UNATTENDED_DELAY_S = 5.0
+"""The delay of a dry run that no operator waits for. Most such studies begin sooner, and then need none."""
+
+_UNAPPROVED = ReadinessView(state="unapproved", reason="the trainer's dry run follows this site's approval")
+
+
+class ReadinessObserver:
+    def __init__(self, core: NodeCore, services: Services, settings: StudiesSettings) -> None:
+        self._core = core
+        self._services = services
+        self._settings = settings
+        self._readiness = services.trainer.readiness
+        self._states: dict[str, StudyState] = {}
+
+    def update(self) -> None:
+        """Follow the approved studies, and keep the participant out of the rounds in which it would fail."""
+        core = self._core
+        readiness = self._readiness
+        now = self._services.clock()
+
+        known_names = {state.study.name for state in self._states.values()}
+        self._states = {}
+        for name, state in core.studies.by_name.items():
+            is_relevant = state.state != "finished" or name in known_names
+            if is_relevant and state.study.includes(core.node) and not core.exclusion_reason(name):
+                self._states[start_id(state.digest, state.started_at)] = state
+
+        readiness.retain(self._states)
+        for key, state in self._states.items():
+            if key not in readiness.studies:
+                readiness.studies[key] = self._new_study(key, state)
+            readiness.studies[key].is_finished = state.state == "finished"
+            readiness.studies[key].is_variant = bool(state.terms_of(core.node).variant_of)
+
+        # Before that protocol, only failed work tells the other sites the kind of problem.
+        unready = set()
+        if readiness.has_trainer(now) and core.studies.protocol >= READINESS_VERSION:
+            unready = {study.order.study.name for study in readiness.studies.values() if study.would_fail}
+        core.participant.unready_studies = unready
+
+        is_training = any(self._is_under_way(state) for state in self._states.values())
+        readiness.is_idle = self._services.trainer.idle_policy.may_train and not is_training
+
+    def _is_under_way(self, state: StudyState) -> bool:
+        return state.state == "open" and not self._core.scheduler.missing_approvals(state)
+
+    def _new_study(self, key: str, state: StudyState) -> SiteStudy:
+        node = self._core.node
+        origins = find_site_origins(self._core.studies.by_name, state, node)
+        study = SiteStudy(DryRunOrder(id=key, study=state.study, task=state.initial.task, origins=origins))
+
+        is_starter = state.started_by == node
+        if is_starter or is_automatic(state.study, self._settings):
+            study.due_at = self._services.clock() + UNATTENDED_DELAY_S
+        if self._has_own_program(state):
+            study.has_own_program = True
+        elif is_starter and task_type(state.study.task).source != "table":
+            study.work = DryRunResult(state="ready")  # it has created the initial model
+        return study
+
+    def _has_own_program(self, state: StudyState) -> bool:
+        if task_type(state.study.task).is_started_by_site:
+            return True
+        if not state.study.kind.has_model:
+            return False
+        return is_served_by_own_program(state.study, state.initial.task, is_starter=state.started_by == self._core.node)
+
+    def shared_problems(self) -> tuple[SiteReadiness, ...]:
+        """Return what all members may know. If there are too many problems, those of the latest studies."""
+        lacks_trainer = bool(self._trainer_fault())
+        problems = []
+        for key, state in self._states.items():
+            study = self._readiness.studies[key]
+            kind: ReadinessProblem | None = study.shared_problem
+            # Once a study is under way, its rounds name a site without a trainer.
+            awaits_approvals = state.state == "open" and not self._is_under_way(state)
+            if lacks_trainer and awaits_approvals and not study.has_own_program:
+                kind = "no-trainer"
+            if kind is not None:
+                problems.append(SiteReadiness(study=state.study.name, started_at=state.started_at, kind=kind))
+        return tuple(problems[-MAX_SITE_READINESS:])
+
+    def views(self) -> dict[StudyName, ReadinessView]:
+        """Return ``Status.readiness``."""
+        views = {}
+        for name, state in self._core.studies.by_name.items():
+            if state.state != "finished" and state.study.includes(self._core.node):
+                views[name] = _UNAPPROVED
+
+        trainer_fault = self._trainer_fault()
+        for study in self._readiness.studies.values():
+            result = self._readiness.result(study, self._services.clock())
+            if study.is_finished and result.state not in ("ready", "failed"):
+                continue
+            if trainer_fault and not study.is_finished and not study.has_own_program:
+                result = DryRunResult(state="failed", reason=trainer_fault)
+            views[study.order.study.name] = _build_view(result)
+        return views
+
+    def _trainer_fault(self) -> str:
+        status = self._services.trainer.status()
+        if status.absence is None or status.unserved_study:
+            return ""
+        return status.reason
+
+
+def _build_view(result: DryRunResult) -> ReadinessView:
+    if result.state == "partial":
+        return ReadinessView(state="unknown", reason=result.reason, warnings=result.warnings)
+    return ReadinessView(state=result.state, reason=result.reason, warnings=result.warnings)
