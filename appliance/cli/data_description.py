@@ -46,6 +46,7 @@ _TYPES: dict[Kind, ColumnType] = {
     Kind.TEXT: "text",
 }
 _MAX_NUMERIC_VALUES = 10
+_MIN_GROUP_COVERAGE = 0.95
 _BINARY = 2
 _DIGIT = re.compile(r"\d")
 _VALUE_AS_NAME = re.compile(r"\W*\d[\d\W]*|\S+@\S+\.\w+")
@@ -84,6 +85,9 @@ def describe_table(job: PublishJob) -> DescriptionDraft:
         for name, column in inferred.items():
             if name in groups or column is group or _may_identify_persons(column):
                 persons.append(column.name)
+
+        if group is not None and group.present < _MIN_GROUP_COVERAGE * table.num_rows:
+            group = None  # a study that splits by this column would lose the rows without a value
 
         keys = [table.identifier_column(name)[1] for name in persons]
         for index, name in enumerate(names):

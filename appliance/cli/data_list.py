@@ -91,10 +91,10 @@ def _print_comparison(descriptions: Mapping[NodeName, DataDescription]) -> None:
     by_name = defaultdict[str, dict[NodeName, DescribedColumn]](dict)
     for site, description in descriptions.items():
         for column in description.columns:
-            by_name[column.name][site] = column
+            by_name[column.name.casefold()][site] = column  # studies ignore the case of names
 
     comparison = table("column", "type", "frequent values", "sites")
-    for name, columns in by_name.items():
+    for columns in by_name.values():
         sites_by_cells = defaultdict[tuple[str, str], list[NodeName]](list)
         for site in descriptions:
             cells = ("not listed", "")
@@ -102,7 +102,7 @@ def _print_comparison(descriptions: Mapping[NodeName, DataDescription]) -> None:
                 cells = (_format_type(columns[site]), _format_values(columns[site]))
             sites_by_cells[cells].append(site)
 
-        heading = name
+        heading = next(iter(columns.values())).name
         for cells, sites in sorted(sites_by_cells.items(), key=lambda item: -len(item[1])):
             texts = (heading, *cells, _format_sites(sites, len(descriptions)))
             comparison.add_row(*map(Text, texts))

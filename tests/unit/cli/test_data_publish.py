@@ -104,6 +104,17 @@ def test_row_count_is_rounded_down(rows, rounded):
     assert round_rows(rows) == rounded
 
 
+@pytest.mark.parametrize(("missing", "is_group"), [(0, True), (20, False)])
+def test_key_is_a_group_only_if_nearly_all_rows_have_it(site, missing, is_group):
+    keys = [f"P{row // 2}" for row in range(100 - missing)] + [""] * missing
+    site.write(patient_id=keys, died=[1] * 4 + [0] * 96, country=["se"] * 100)
+    columns = site.publish()
+
+    assert columns["patient_id"].is_group == is_group
+    assert columns["died"].values == ("0",)
+    assert columns["country"].values == ("se",)
+
+
 def test_tiny_table_has_only_names(site):
     site.write(sex=["f"] * 19, died=[1] * 19)
     assert site.publish()["sex"] == DescribedColumn(name="sex", type="unknown")

@@ -33,22 +33,23 @@ function columnCell(column) {
 function datasetCard(name, sites) {
   const headings = ["Column"];
   const columnsBySite = [];
+  const names = new Map(); // by their lowercase form, because studies ignore the case of names
   for (const site of sites) {
     if (!Object.hasOwn(site.datasets, name)) continue;
     const { rows, published, columns } = site.datasets[name];
     headings.push([h("b", {}, site.site), note(rowsText(rows)), note(published)]);
-    columnsBySite.push(new Map(columns.map((column) => [column.name, column])));
+    columnsBySite.push(new Map(columns.map((column) => [column.name.toLowerCase(), column])));
+    for (const column of columns) names.set(column.name.toLowerCase(), column.name);
   }
 
   const subtitle = `Described by ${columnsBySite.length} of ${sites.length} sites`;
   const heading = { id: `data:${name}:card`, title: name, subtitle };
-  const names = new Set(columnsBySite.flatMap((columns) => [...columns.keys()]));
   if (names.size * columnsBySite.length > MAX_CELLS) {
     return card(heading, note("Too many columns for this page. Run ", command(`p2pfl-node data list ${name}`)));
   }
 
-  const rows = [...names].map((column) => {
-    const cells = columnsBySite.map((columns) => columnCell(columns.get(column)));
+  const rows = [...names].map(([key, column]) => {
+    const cells = columnsBySite.map((columns) => columnCell(columns.get(key)));
     return { cells: [column, ...cells] };
   });
   return card(heading, table(`Columns of ${name}`, headings, rows, { kind: "descriptions", visibleRows: 20 }));
