@@ -38,6 +38,7 @@ from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
 from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model
 from appliance.node.status.formatting import (
+    describe_absent_sites,
     describe_command,
     describe_result,
     describe_study,
@@ -206,7 +207,7 @@ def list_(file: Path, *, as_json: bool) -> None:
     listing = table("study", "best", "metric", "state", right=("best",))
     for view in views:
         best = "-" if view.best is None else str(view.best.version)
-        parts = (describe_study(view), view.approvals)
+        parts = (describe_study(view), view.approvals, describe_absent_sites(view))
         state = "; ".join(part for part in parts if part)
         listing.add_row(view.name, best, Text(format_study_metric(view)), Text(state))
     console().print(listing)
@@ -215,6 +216,8 @@ def list_(file: Path, *, as_json: bool) -> None:
     if mixed := [view.name for view in views if view.best is not None and view.may_mix_external_rows]:
         names = format_names(mixed)
         notes.append(f"{names}: the metric may mix internal and external rows. study result shows them apart.")
+    for view in views:
+        notes += [problem.what for problem in view.problems if problem.node]
     for note in notes:
         click.echo(textwrap.fill(note, width=80, subsequent_indent="  ", break_on_hyphens=False))
 
