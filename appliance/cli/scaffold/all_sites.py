@@ -50,7 +50,7 @@ def _merge(versions: Sequence[Column], tables: Sequence[Table], *, is_complete: 
     """Merge the versions that several tables have of one column."""
     varying = [column for column in versions if column.kind not in {Kind.CONSTANT, Kind.EMPTY}]
     if varying:
-        merged = _merge_varying(varying)
+        merged = merge_varying(varying)
     else:
         merged = _merge_constant(versions, tables, is_complete=is_complete)
 
@@ -83,7 +83,7 @@ def _deciding_column(versions: Sequence[Column]) -> Column:
     return next(column for column in versions if column.kind == kind)
 
 
-def _merge_varying(versions: Sequence[Column]) -> Column:
+def merge_varying(versions: Sequence[Column]) -> Column:
     """Return one column, with the category values of all its versions."""
     deciding = _deciding_column(versions)
     if deciding.kind != Kind.CATEGORY:

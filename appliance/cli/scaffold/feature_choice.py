@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Protocol
 
 from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, listed_values, value_counts
 from appliance.common.errors import OperatorError
@@ -25,13 +26,27 @@ class FeatureChoices:
     as_numbers: Sequence[str] = ()
 
 
+class FeatureSource(Protocol):
+    """The tables or the descriptions from which columns were inferred. The methods raise OperatorError."""
+
+    def study_name(self, given: str) -> str:
+        """Return the study's name for a column that the user has named."""
+
+    def as_feature(self, column: Column) -> Column:
+        """Return a column that would be left out, as a feature of the type that suits it."""
+
+    def as_category(self, column: Column) -> Column: ...
+
+    def as_number(self, column: Column) -> Column: ...
+
+
 def choose_features(
-    tables: Sequence[Table], columns: Sequence[Column], label: str, choices: FeatureChoices
+    source: FeatureSource, columns: Sequence[Column], label: str, choices: FeatureChoices
 ) -> list[Column]:
     """Return all columns but the label, with the kinds that the user has chosen. Raises OperatorError."""
 
     def resolve(option: str, names: Sequence[str]) -> set[str]:
-        return {find_column(tables[0], columns, name, option=option, label=label).name for name in names}
+        return {find_column(source, columns, name, option=option, label=label).name for name in names}
 
     features = resolve("--feature", choices.features)
     excluded = resolve("--exclude", choices.excluded)
@@ -51,26 +66,25 @@ def choose_features(
         if column.name == label:
             continue
 
-        table = tables[column.table]
         if column.name in excluded:
             chosen.append(replace(column, kind=Kind.EXCLUDED, values=[]))
         elif column.name in categories:
-            chosen.append(_as_category(table, column))
+            chosen.append(source.as_category(column))
         elif column.name in numbers:
-            chosen.append(_as_number(table, column))
-        elif column.name in features:
-            chosen.append(_as_feature(table, column))
+            chosen.append(source.as_number(column))
+        elif column.name in features and column.kind not in FEATURE_KINDS:
+            chosen.append(source.as_feature(column))
         else:
             chosen.append(column)
     return chosen
 
 
-def find_column(table: Table, columns: Sequence[Column], given: str, *, option: str, label: str) -> Column:
+def find_column(source: FeatureSource, columns: Sequence[Column], given: str, *, option: str, label: str) -> Column:
     """Return the column that an option names, by the study's name or this site's. Raises OperatorError."""
     by_name = {normalize_value(column.name): column for column in columns if column.kind != Kind.BAD_NAME}
     column = by_name.get(normalize_value(given))
     if column is None:
-        name = table.mapping.name_in_study(table.column_name_in_file(given))
+        name = source.study_name(given)
         column = by_name.get(normalize_value(name))
 
     if column is None:
@@ -80,27 +94,35 @@ def find_column(table: Table, columns: Sequence[Column], given: str, *, option: 
     return column
 
 
-def _as_feature(table: Table, column: Column) -> Column:
-    if column.kind in FEATURE_KINDS:
-        return column
+@dataclass(frozen=True, slots=True)
+class TableFeatures:
+    """The ``FeatureSource`` for tables, of which this site's is the first."""
 
-    summary = table.summary(table.column_name_in_file(column.name))
-    if summary.minimum is not None or column.kind == Kind.UNREADABLE:
-        return _as_number(table, column)
-    return _as_category(table, column)
+    tables: Sequence[Table]
 
+    def study_name(self, given: str) -> str:
+        table = self.tables[0]
+        return table.mapping.name_in_study(table.column_name_in_file(given))
 
-def _as_category(table: Table, column: Column) -> Column:
-    if column.kind == Kind.CATEGORY:
-        return replace(column, has_codes=True)
+    def as_feature(self, column: Column) -> Column:
+        table = self.tables[column.table]
+        summary = table.summary(table.column_name_in_file(column.name))
+        if summary.minimum is not None or column.kind == Kind.UNREADABLE:
+            return self.as_number(column)
+        return self.as_category(column)
 
-    file_name = table.column_name_in_file(column.name)
-    is_text = table.summary(file_name).minimum is None
-    counts = value_counts(table, file_name, as_text=is_text)
-    values = [] if column.is_constant else listed_values(counts)
-    return replace(column, kind=Kind.CATEGORY, distinct=len(counts), values=values, has_codes=True)
+    def as_category(self, column: Column) -> Column:
+        if column.kind == Kind.CATEGORY:
+            return replace(column, has_codes=True)
 
+        table = self.tables[column.table]
+        file_name = table.column_name_in_file(column.name)
+        is_text = table.summary(file_name).minimum is None
+        counts = value_counts(table, file_name, as_text=is_text)
+        values = [] if column.is_constant else listed_values(counts)
+        return replace(column, kind=Kind.CATEGORY, distinct=len(counts), values=values, has_codes=True)
 
-def _as_number(table: Table, column: Column) -> Column:
-    Table(table.file.path, [column.name], (), table.mapping)  # raises with the first cell that is no number
-    return replace(column, kind=Kind.NUMBER, values=[])
+    def as_number(self, column: Column) -> Column:
+        table = self.tables[column.table]
+        Table(table.file.path, [column.name], (), table.mapping)  # raises with the first cell that is no number
+        return replace(column, kind=Kind.NUMBER, values=[])

@@ -25,7 +25,7 @@ from appliance.tables.value_matching import (
     normalizer,
 )
 
-_MAX_NUMERIC_CLASSES = 10
+MAX_NUMERIC_CLASSES = 10
 _BINARY = 2
 _MAX_SHOWN_CHARS = 200
 _NUMBER_WITH_SYMBOLS = re.compile(r"\W*\d[\d\W]*")
@@ -72,7 +72,7 @@ def infer_label(
     summary = table.summary(file_name)
     warnings = _missing_label_warnings(table, file_name, classes)
     if classes:
-        _require_listed(name, value_counts(table, file_name), classes)
+        require_listed(name, value_counts(table, file_name), classes)
         warnings += _unlisted_class_warnings(name, classes, others)
         return Label(name=name, classes=[*classes], reason="classification", warnings=warnings)
     if summary.missing == table.num_rows:
@@ -97,7 +97,7 @@ def infer_label(
         _require_numbers(table, name)
 
     other_counts = [value_counts(other, other.column_name_in_file(name)) for other in others]
-    _add_classes(counts, other_counts)
+    add_classes(counts, other_counts)
     warnings += _unlisted_class_warnings(name, [*counts], others)
     _validate_class_count(name, counts)
     warnings += _rare_class_warnings(counts)
@@ -123,7 +123,7 @@ def _infer_regression(values: NDArray[np.floating]) -> tuple[bool, str]:
     distinct = len(np.unique(values))
     are_integers = (values == np.round(values)).all()
     if are_integers:
-        max_classes = min(_MAX_NUMERIC_CLASSES, len(values) // 2)
+        max_classes = min(MAX_NUMERIC_CLASSES, len(values) // 2)
     else:
         max_classes = _BINARY
 
@@ -146,7 +146,7 @@ def _validate_class_count(name: str, counts: Counter[str]) -> None:
         raise OperatorError(f"{name} has only one value at this site; name all classes: --class A --class B")
 
     rows = counts.total()
-    is_mostly_unique = 2 * num_classes > rows and num_classes > _MAX_NUMERIC_CLASSES
+    is_mostly_unique = 2 * num_classes > rows and num_classes > MAX_NUMERIC_CLASSES
     if num_classes > MAX_TABLE_CLASSES or is_mostly_unique:
         raise OperatorError(
             f"{name} has {num_classes} distinct values in {rows} rows, too many for classes; choose another --label"
@@ -179,7 +179,7 @@ def class_order_warnings(name: str, classes: Sequence[str]) -> list[str]:
     return [warning]
 
 
-def _add_classes(counts: Counter[str], others: list[Counter[str]]) -> None:
+def add_classes(counts: Counter[str], others: list[Counter[str]]) -> None:
     """Move the class counts of other tables from ``others`` into ``counts``.
 
     A table stays in ``others`` if it seems to use other codes for the same classes, such as 0 and 1 for no and yes.
@@ -213,7 +213,7 @@ def _unlisted_class_warnings(name: str, classes: Sequence[str], others: Sequence
     for table in others:
         try:
             counts = value_counts(table, table.column_name_in_file(name))
-            _require_listed(name, counts, classes)
+            require_listed(name, counts, classes)
         except OperatorError as error:
             warnings.append(f"in {short_path(table.file.path)}, {error}, or map them in that site's node.toml.")
     return warnings
@@ -221,7 +221,7 @@ def _unlisted_class_warnings(name: str, classes: Sequence[str], others: Sequence
 
 def _is_mostly_numbers(counts: Counter[str]) -> bool:
     numbers = [value for value in counts if _NUMBER_WITH_SYMBOLS.fullmatch(value)]
-    return len(numbers) > max(_MAX_NUMERIC_CLASSES, len(counts) // 2)
+    return len(numbers) > max(MAX_NUMERIC_CLASSES, len(counts) // 2)
 
 
 def order_classes(counts: Counter[str]) -> list[str]:
@@ -257,7 +257,7 @@ def _polarity(word: str) -> int:
     return 0
 
 
-def _require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> None:
+def require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> None:
     listed = CodeList(listed_keys(classes))
     normalize = normalizer(classes)
     unlisted = [value for value in counts if listed.find(normalize(value)) is None]

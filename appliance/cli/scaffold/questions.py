@@ -66,7 +66,7 @@ def find_value(values: Sequence[str], given: str, flag: str) -> str:
     key = CodeList(keys).find(normalize(given))
     if key is None:
         listed = ", ".join(values)
-        raise OperatorError(escape_unprintable(f"{flag}: this site has no value {given}, only {listed}"))
+        raise OperatorError(escape_unprintable(f"{flag}: there is no value {given}, only {listed}"))
     return values[keys.index(key)]
 
 

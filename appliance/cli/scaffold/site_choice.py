@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.cli.scaffold.draft import Draft
-from appliance.cli.scaffold.study_text import choose_edit, pair, with_sites
+from appliance.cli.scaffold.study_text import choose_edit, pair, with_names
+from appliance.common.absence_reasons import format_names
 from appliance.config.study_file import parse_study
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
@@ -28,23 +29,39 @@ _COMPARED_SUMS = (
 _FROZEN_WEIGHTS = "if the initial model depends on frozen random weights, it needs its own study's training.seed."
 
 
-def choose_sites(draft: Draft, sites: Sequence[str], out: Path) -> Draft:
-    """Return the draft of ``out`` with these sites; unchanged if none are given. Raises OperatorError."""
+def choose_sites(
+    draft: Draft, sites: Sequence[str], out: Path, *, validation_only: Sequence[str] = (), are_all: bool = False
+) -> Draft:
+    """Return the draft of ``out`` with these sites; unchanged if none are given. Raises OperatorError.
+
+    ``are_all`` says that the sites are all members.
+    """
     if not sites:
         return draft
 
-    text = with_sites(draft.text, sites)
-    former_privacy = tomllib.loads(draft.text).get("privacy", {})
-    former_sites = former_privacy.get("sites", ())
-    if set(former_sites) == set(sites):
+    text = with_names(draft.text, "privacy", "sites", sites, "only they take part, and control the study")
+    if validation_only:
+        text = with_names(text, "rounds", "validation_only", validation_only, "they evaluate, but never train")
+
+    former = tomllib.loads(draft.text)
+    former_sites = former.get("privacy", {}).get("sites", ())
+    former_validation = former.get("rounds", {}).get("validation_only", ())
+    has_other_roles = bool(validation_only) and set(validation_only) != set(former_validation)
+    if set(former_sites) == set(sites) and not has_other_roles:
         return dataclasses.replace(draft, text=text)
 
     study = parse_study(text, out)
-    report = [*draft.report]
-    warnings = [*draft.warnings, _COMPARED_SUMS]
+    report = [*draft.report, ("sites", format_names(sites))]
+    if validation_only:
+        report.append(("", f"validation only: {format_names(validation_only)}"))
+
+    warnings = [*draft.warnings]
+    if former_sites or validation_only or not are_all:
+        warnings.append(_COMPARED_SUMS)
     trains_model = study.kind.has_model and not study.is_evaluation_only
     if trains_model and _may_use_seed(study):
-        seed = _derive_seed(study.training.seed, sites)
+        training_sites = [site for site in sites if site not in validation_only]
+        seed = _derive_seed(study.training.seed, training_sites)
         text = _with_seed(text, seed)
         report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
         if study.initial is not None:

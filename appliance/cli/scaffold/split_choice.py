@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, name_words
-from appliance.cli.scaffold.feature_choice import find_column
+from appliance.cli.scaffold.feature_choice import TableFeatures, find_column
 from appliance.cli.scaffold.group_column import MANY_KEYS, find_group, is_named_as_id, repeats
 from appliance.cli.scaffold.study_text import Target, comment, pair
 from appliance.common.errors import OperatorError
@@ -94,7 +94,7 @@ def draft_split(
             keys["fallback"] = True
 
     if choices.time:
-        time = find_column(table, columns, choices.time, option="--time", label=label)
+        time = find_column(TableFeatures(tables), columns, choices.time, option="--time", label=label)
         _validate_time(tables, time)
         keys["time"] = time.name
         # With columns, rows without a label count for the start of the validation period too.
@@ -111,7 +111,7 @@ def draft_split(
 
     for each in tables:
         warnings += copy_warnings(each)
-    return SplitDraft(keys=keys, description=_describe(keys), warnings=warnings)
+    return SplitDraft(keys=keys, description=describe_split(keys), warnings=warnings)
 
 
 def _choose_group(
@@ -122,7 +122,7 @@ def _choose_group(
     if choices.no_group:
         return None, []
     if choices.group:
-        named = find_column(table, columns, choices.group, option="--group", label=label)
+        named = find_column(TableFeatures(tables), columns, choices.group, option="--group", label=label)
         if named.distinct <= 1:
             raise OperatorError(f"--group: {named.name} has too few values to split by ({named.kind})")
         if named.is_optional and not target.has_protocol_4:
@@ -215,7 +215,11 @@ def _deciding_columns(tables: Sequence[Table], columns: Sequence[Column]) -> lis
     lasting = [column for column in candidates if not _may_describe_export(tables[column.table], column)]
     if len(lasting) > 1:  # the label alone can't decide
         candidates = lasting
+    return fitting_names(candidates)
 
+
+def fitting_names(candidates: Sequence[Column]) -> list[str]:
+    """Return the names of as many columns as ``split.columns`` can hold."""
     # Of a wide table, the columns with most values tell its rows apart best.
     fitting = set()
     size = 0
@@ -227,9 +231,14 @@ def _deciding_columns(tables: Sequence[Table], columns: Sequence[Column]) -> lis
     return [column.name for column in candidates if column.name in fitting]
 
 
+def has_metadata_name(name: str) -> bool:
+    """Return whether a column's name suggests that it describes the export, and not the row."""
+    return _METADATA_NAME.fullmatch(name_words(name)) is not None
+
+
 def _may_describe_export(table: Table, column: Column) -> bool:
     """Return whether the next export may have other cells in a column for the same rows."""
-    if _METADATA_NAME.fullmatch(name_words(column.name)):
+    if has_metadata_name(column.name):
         return True
     if column.kind != Kind.DATE:
         return False
@@ -238,7 +247,7 @@ def _may_describe_export(table: Table, column: Column) -> bool:
     return len(np.unique(np.floor(days))) <= _MAX_EXPORT_DAYS
 
 
-def _describe(keys: dict[str, Value]) -> str:
+def describe_split(keys: dict[str, Value]) -> str:
     if "group" in keys and "time" in keys:
         return f"by the first {keys['time']} of each {keys['group']}; the latest validate"
     if "time" in keys:

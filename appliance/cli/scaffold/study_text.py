@@ -4,7 +4,7 @@ import contextlib
 import re
 import textwrap
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
@@ -20,8 +20,6 @@ from appliance.protocol.versioning import (
 
 _WIDTH = 80
 _COMMENT_COLUMN = 26
-_SITES_LINE = re.compile(r"(?m)^sites *= *\[[^]]*\].*\n?")
-_PRIVACY_HEADER = re.compile(r"(?m)^\[privacy\].*\n")
 ROUNDS = 30
 PATIENCE = 5
 TREE_ROUNDS = 100
@@ -76,6 +74,14 @@ def pair(key: str, value: Value, note: str = "", *, is_active: bool = True) -> s
     if note and len(with_note) <= _WIDTH:
         return f"{with_note}\n"
     return f"{comment(note)}{line}\n"
+
+
+def render_table(header: str, content: Mapping[str, Value]) -> str:
+    """Render a table with one line for each key; nothing if it is empty."""
+    if not content:
+        return ""
+    lines = [pair(key, value) for key, value in content.items()]
+    return f"\n[{header}]\n" + "".join(lines)
 
 
 def _wrap_items(items: Sequence[str]) -> str:
@@ -144,18 +150,18 @@ def render_analysis(name: str, task: str, target: Target) -> str:
     return "".join(parts)
 
 
-def with_sites(text: str, sites: Sequence[str]) -> str:
-    """Return a study file with ``privacy.sites`` set to these members. Raises OperatorError."""
+def with_names(text: str, section: str, key: str, names: Sequence[str], note: str) -> str:
+    """Return a study file with ``section.key`` set to these members' names. Raises OperatorError."""
     expected = tomllib.loads(text)
-    expected.setdefault("privacy", {})["sites"] = [*sites]
+    expected.setdefault(section, {})[key] = [*names]
 
-    line = pair("sites", [*sites], "only they take part, and control the study")
+    line = pair(key, [*names], note)
     edits = (
-        _SITES_LINE.sub(lambda _: pair("sites", [*sites]), text),
-        _PRIVACY_HEADER.sub(lambda header: header[0] + line, text),
-        f"{text}\n[privacy]\n{line}",
+        re.sub(rf"(?m)^{key} *= *\[[^]]*\].*\n?", lambda _: pair(key, [*names]), text),
+        re.sub(rf"(?m)^\[{section}\].*\n", lambda header: header[0] + line, text),
+        f"{text}\n[{section}]\n{line}",
     )
-    return choose_edit(edits, expected, f"privacy.sites = {format_value([*sites])}")
+    return choose_edit(edits, expected, f"{section}.{key} = {format_value([*names])}")
 
 
 def choose_edit(edits: Sequence[str], expected: object, setting: str) -> str:

@@ -1,10 +1,11 @@
 """``p2pfl-node study new``: writes a study file from a table, images, a template, a task or another study."""
 
+import math
 import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from appliance.cli.check.start import StartCheck
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
 from appliance.cli.jobs.trainer_links import require_trusted_output
+from appliance.cli.scaffold.described_sites import DescribedSites
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.earlier_splits import split_warnings
@@ -30,10 +32,12 @@ from appliance.cli.shared.options import FILE, config_argument, config_option, i
 from appliance.cli.shared.wrapping import wrap
 from appliance.cli.study import data_lookup
 from appliance.cli.study.code_options import CodeOptions, code_options
-from appliance.common.absence_reasons import format_names
+from appliance.cli.study.description_lookup import fetch_descriptions, is_forbidden, substitute_descriptions
+from appliance.cli.study.site_options import resolve_sites, site_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.approvals import APPROVALS_DIR, is_automatic
 from appliance.config.config import Config, load
 from appliance.config.study_file import parse_valid_study
 from appliance.config.task_types.registry import task_type
@@ -47,10 +51,10 @@ _IMAGE_OPTIONS = (*_NETWORK_OPTIONS, "size", "group")
 _ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
 """The values of --template and --task with which a dataset of images gives the classes."""
-_STATISTICS_OPTIONS = ("time", "terms", "event", "references", "as_categories", "as_numbers")
+_STATISTICS_OPTIONS = ("time", "terms", "event", "references", "as_categories", "as_numbers", "until", "is_count")
 _FEATURE_OPTIONS = ("features", "excluded", "as_categories", "as_numbers")
 _SPLIT_OPTIONS = ("group", "time", "no_group")
-_EVALUATION_OPTIONS = ("file", "name", "evaluated", "datasets", "sites", "yes", "force")
+_EVALUATION_OPTIONS = ("file", "name", "evaluated", "datasets", "sites", "all_sites", "yes", "force")
 _MAX_SHOWN_VALUES = 20
 
 
@@ -76,6 +80,10 @@ class _Options:
     datasets: tuple[str, ...]
     sheet: str | None
     sites: tuple[str, ...]
+    all_sites: bool
+    validation_only: tuple[str, ...]
+    from_descriptions: bool
+    where: tuple[str, ...]
     classes: tuple[str, ...]
     is_regression: bool | None
     hash_categories: bool
@@ -105,6 +113,10 @@ class _Options:
             datasets=values["datasets"],
             sheet=values["sheet"],
             sites=distinct_sites,
+            all_sites=values["all_sites"],
+            validation_only=tuple(dict.fromkeys(values["validation_only"])),
+            from_descriptions=values["from_descriptions"],
+            where=values["where"],
             classes=values["classes"],
             is_regression=values["is_regression"],
             hash_categories=values["hash_categories"],
@@ -128,9 +140,18 @@ class _Options:
         return self.label is not None and self.template is None
 
     @property
+    def is_built_in_for_tables(self) -> bool:
+        return self.is_tabular_model or self.template == "statistics"
+
+    @property
+    def names_files(self) -> bool:
+        """Whether an option makes sense only for tables that the command reads."""
+        return len(self.datasets) > 1 or self.sheet is not None
+
+    @property
     def allows_images(self) -> bool:
         """Whether these options give an image classifier if the dataset consists of images."""
-        if self.source or self.code.flower or self.evaluated is not None:
+        if self.source or self.code.flower or self.from_descriptions or self.evaluated is not None:
             return False
         return (self.template, self.task) in _FOR_IMAGES
 
@@ -158,6 +179,11 @@ class _Options:
 )
 @click.option("--no-group", is_flag=True, help="Don't split a table by a recognized identifier.")
 @click.option("--time", metavar="COLUMN", help="Validate on the latest rows. Statistics: the follow-up time.")
+@click.option(
+    "--where", metavar="CONDITION", multiple=True, help="Select rows: 'age>=65', 'age<=80' or sex=F. Repeat for each."
+)
+@click.option("--count", "is_count", is_flag=True, help="Statistics: only count the rows.")
+@click.option("--until", type=float, metavar="TIME", help="Statistics: the end of the survival curves.")
 @click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
 @click.option("--event", metavar="VALUE", help="Statistics: the label's value that is the event.")
 @click.option(
@@ -176,8 +202,16 @@ class _Options:
     multiple=True,
     help="A dataset in node.toml, a table, or images:DIR. Repeat for other sites.  [default: the only dataset]",
 )
+@click.option("--from-descriptions", is_flag=True, help="Read no rows: use what the sites have published (data list).")
 @click.option("--sheet", metavar="NAME", help="The workbook's sheet.  [default: as in node.toml, or the first]")
 @click.option("--site", "sites", metavar="NODE", multiple=True, help="Repeat for each site.  [default: any member]")
+@click.option("--all-sites", is_flag=True, help="Name every member, so that the study waits for all approvals.")
+@click.option(
+    "--validation-only",
+    metavar="NODE",
+    multiple=True,
+    help="This site never trains. Without --site, implies --all-sites.",
+)
 @click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
 @click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
 @click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
@@ -200,6 +234,9 @@ def new(*, file: Path, name: str, **values: Any) -> None:
     With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
     that init got for nodes on this machine. The study suits the cluster of the node's
     configuration; without one, a new cluster of at least three sites. Nothing is sent.
+
+    If you can't read the table, or this site lacks the dataset, a tabular model or the statistics are drafted from the
+    sites' published descriptions, as with --from-descriptions.
 
     All studies of one table validate on the same rows, whatever their label and features.
 
@@ -230,12 +267,20 @@ def new(*, file: Path, name: str, **values: Any) -> None:
     _validate_options(options, has_images=has_images)
 
     out = _output_path(name, options.source, force=options.force)
-    cluster = _observe_cluster(site.config, options.sites)
+    cluster = StartCheck.observe(site.config) if site.config else None
+    sites = resolve_sites(cluster, options.sites, options.validation_only, all_sites=options.all_sites)
+    options = replace(options, sites=sites)
     drafter = _Drafter(name=name, out=out, options=options, site=site, cluster=cluster, images=images)
     draft, other_data = drafter.draft()
 
     _review_and_write(
-        draft, out, site, has_images=has_images, has_other_data=bool(other_data), is_interactive=options.is_interactive
+        draft,
+        out,
+        site,
+        cluster,
+        has_images=has_images,
+        has_other_data=bool(other_data),
+        is_interactive=options.is_interactive,
     )
 
 
@@ -281,7 +326,9 @@ class _Drafter:
             draft = self._from_code()
 
         draft = options.code.attach_bundle(draft, self.out, options.source)
-        draft = choose_sites(draft, options.sites, self.out)
+        draft = choose_sites(
+            draft, options.sites, self.out, validation_only=options.validation_only, are_all=options.all_sites
+        )
         return draft, other_data
 
     def _from_study_file(self, source: Path) -> Draft:
@@ -320,11 +367,10 @@ class _Drafter:
     def _from_table(self, label: str) -> tuple[Draft, list[Data]]:
         """Return the draft of a tabular model, and the other sites' tables."""
         from appliance.cli.scaffold.feature_choice import FeatureChoices  # noqa: PLC0415 - needs PyArrow
-        from appliance.cli.scaffold.from_table import TableChoices, TableDraftJob  # noqa: PLC0415
+        from appliance.cli.scaffold.from_descriptions import DescribedTableJob  # noqa: PLC0415
+        from appliance.cli.scaffold.from_table import TableDraftJob  # noqa: PLC0415
         from appliance.cli.scaffold.split_choice import SplitChoices  # noqa: PLC0415
-
-        dataset, table = self._find_own_table()
-        others = self._find_other_data(dataset, table)
+        from appliance.cli.scaffold.tabular_plan import TableChoices  # noqa: PLC0415
 
         choices = TableChoices(
             label=label,
@@ -332,21 +378,53 @@ class _Drafter:
             is_regression=self.options.is_regression,
             hash_categories=self.options.hash_categories,
             has_trees=self.options.model == "trees",
+            where=self.options.where,
             features=FeatureChoices(**self.options.for_features),
             split=SplitChoices(**self.options.for_split),
         )
+        job: DraftJob
+        if described := self._find_descriptions():
+            job = DescribedTableJob(
+                name=self.name,
+                datasets=[],
+                target=self._target(described.dataset),
+                sites=described,
+                choices=choices,
+                validation_only=self.options.validation_only,
+            )
+            return _run_draft_job(job, self.site), []
+
+        dataset, table = self._find_own_table()
+        others = self._find_other_data(dataset, table)
         job = TableDraftJob(name=self.name, datasets=[table, *others], target=self._target(dataset), choices=choices)
         return _run_draft_job(job, self.site), others
 
     def _from_statistics_template(self) -> Draft:
-        from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, StatisticsDraftJob  # noqa: PLC0415 - needs PyArrow
-
-        dataset, table = self._find_own_table()
+        from appliance.cli.scaffold.analysis_columns import AnalysisChoices  # noqa: PLC0415 - needs PyArrow
+        from appliance.cli.scaffold.analysis_from_descriptions import DescribedStatisticsJob  # noqa: PLC0415
+        from appliance.cli.scaffold.analysis_from_table import StatisticsDraftJob  # noqa: PLC0415
 
         options = self.options
         choices = AnalysisChoices(
-            label=options.label, classes=options.classes, is_regression=options.is_regression, **options.for_statistics
+            label=options.label,
+            classes=options.classes,
+            is_regression=options.is_regression,
+            where=options.where,
+            **options.for_statistics,
         )
+        job: DraftJob
+        if described := self._find_descriptions():
+            job = DescribedStatisticsJob(
+                name=self.name,
+                datasets=[],
+                target=self._target(described.dataset),
+                sites=described,
+                choices=choices,
+                asks=options.is_interactive,
+            )
+            return _run_draft_job(job, self.site)
+
+        dataset, table = self._find_own_table()
         job = StatisticsDraftJob(
             name=self.name, datasets=[table], target=self._target(dataset), choices=choices, asks=options.is_interactive
         )
@@ -391,6 +469,23 @@ class _Drafter:
         sites = self.options.sites or cluster.members
         return Target(data=dataset, members=len(sites), protocol=protocol)
 
+    def _find_descriptions(self) -> DescribedSites | None:
+        """Return the descriptions to draft from; None if the draft reads tables."""
+        options = self.options
+        if options.from_descriptions:
+            return fetch_descriptions(self.cluster, self.name, options.own_data, options.sites)
+        if self.cluster is None or options.names_files:
+            return None
+
+        substitute = substitute_descriptions(self.cluster, self.name, options.own_data, options.sites)
+        if substitute is None:
+            return None
+        described, reason = substitute
+        click.echo(
+            wrap(f"{reason}, so the draft uses the sites' published descriptions.", "Note: ", indent=2), err=True
+        )
+        return described
+
     def _find_own_table(self) -> tuple[str, Data]:
         """Return the name by which the study refers to its table, and the table with the sheet of --sheet."""
         dataset, table = data_lookup.find_table(self.site.config, self.name, self.options.own_data)
@@ -404,7 +499,14 @@ class _Drafter:
 
 
 def _review_and_write(
-    draft: Draft, out: Path, site: LocalSite, *, has_images: bool, has_other_data: bool, is_interactive: bool
+    draft: Draft,
+    out: Path,
+    site: LocalSite,
+    cluster: StartCheck | None,
+    *,
+    has_images: bool,
+    has_other_data: bool,
+    is_interactive: bool,
 ) -> None:
     study = parse_valid_study(draft.text, out)
     _require_no_other_code(draft.code)
@@ -412,12 +514,13 @@ def _review_and_write(
     setup_warnings = _setup_warnings(study, site.config, site.file)
     if is_given("label"):
         setup_warnings += split_warnings(study, out)
+    setup_warnings += site_warnings(study, cluster)
     _print_report(draft, [*draft.warnings, *setup_warnings])
     origin, remedy = _describe_copied_values(study, has_images=has_images, has_other_data=has_other_data)
     _confirm_copy(out, draft.copied, origin, remedy, is_interactive=is_interactive)
 
     _write_draft(draft, study, out, is_interactive=is_interactive)
-    _print_next_steps(study, out, site.config)
+    _print_next_steps(study, out, site)
 
 
 def _run_draft_job(job: DraftJob, site: LocalSite) -> Draft:
@@ -461,6 +564,7 @@ def _validate_options(options: _Options, *, has_images: bool) -> None:
     elif _is_any_given((*_TABLE_OPTIONS, *_FEATURE_OPTIONS, "model", "time", "no_group")):
         raise click.UsageError("images take no options for a table's model, features or split, except --group")
     _validate_column_options(options, has_images=has_images)
+    _validate_row_options(options, has_images=has_images)
     _validate_statistics_options(options)
     if not has_images:
         _require_one_source(options)
@@ -487,6 +591,22 @@ def _validate_column_options(options: _Options, *, has_images: bool) -> None:
         raise click.UsageError("--group needs --label and no --template, or --data images:DIR")
     if options.template != "statistics" and _is_any_given(("time", "as_categories", "as_numbers")):
         raise click.UsageError("--time, --category and --number need --label, or --template statistics")
+
+
+def _validate_row_options(options: _Options, *, has_images: bool) -> None:
+    if _is_any_given(("where", "from_descriptions")) and (has_images or not options.is_built_in_for_tables):
+        raise click.UsageError("--where and --from-descriptions need a table's --label, or --template statistics")
+    if options.from_descriptions and options.names_files:
+        raise click.UsageError("--from-descriptions takes one --data, a dataset's name, and no --sheet")
+    if options.validation_only and options.template in _ANALYSIS_TEMPLATES:
+        raise click.UsageError("no site trains in an analysis; remove --validation-only")
+
+    is_statistics = options.template == "statistics"
+    if is_given("is_count") and (not is_statistics or options.label is not None):
+        raise click.UsageError("--count needs --template statistics, and no --label")
+    until = options.for_statistics["until"]
+    if until is not None and not (is_statistics and is_given("time") and 0 < until < math.inf):
+        raise click.UsageError("--until takes a positive number, and needs --template statistics and --time")
 
 
 def _validate_statistics_options(options: _Options) -> None:
@@ -586,17 +706,6 @@ def _load_config(file: Path) -> Config | None:
     return load(file)
 
 
-def _observe_cluster(config: Config | None, sites: Sequence[str]) -> StartCheck | None:
-    if config is None:
-        return None
-
-    cluster = StartCheck.observe(config)
-    unknown = set(sites).difference(cluster.members)
-    if unknown:
-        raise OperatorError(f"--site: {min(unknown)} is not a member; the members are {format_names(cluster.members)}")
-    return cluster
-
-
 def _is_label_of_table(options: _Options, config: Config | None) -> bool:
     """Return whether --label names a column of a tabular dataset, and not of a table of images' labels."""
     given = options.own_data
@@ -622,7 +731,7 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
         return [f"without --config, the study assumes {assumption}."]
 
     warnings = []
-    if task.data not in config.data and not task_type(task).is_started_by_site:
+    if study.includes(config.node) and task.data not in config.data and not task_type(task).is_started_by_site:
         warnings.append(f"{file} has no dataset {task.data}: add [data.{task.data}] with its source and path.")
     if is_plugin and config.studies.code is None:
         warnings.append(
@@ -702,11 +811,25 @@ def _write(path: Path, text: str) -> None:
         raise OperatorError(f"{path}: can't be written ({error.strerror})") from None
 
 
-def _print_next_steps(study: Study, out: Path, config: Config | None) -> None:
+def _can_approve(study: Study, site: LocalSite) -> bool:
+    """Return whether the user can give the approval that ``study start`` includes."""
+    if site.config is None or is_automatic(study, site.config.studies):
+        return True
+
+    approvals = site.file.parent / APPROVALS_DIR
+    if os.path.exists(approvals):
+        return os.access(approvals, os.W_OK)
+    return os.access(approvals.parent, os.W_OK)
+
+
+def _print_next_steps(study: Study, out: Path, site: LocalSite) -> None:
+    config = site.config
     program = program_command()
     option = config_argument()
     click.echo(f"Wrote {out}. Review it, and then:")
-    click.echo(f"  {program} check {out}{option}")
+    can_read_data = config is None or not is_forbidden(config, study.task.data)
+    if can_read_data:
+        click.echo(f"  {program} check {out}{option}")
 
     if task_type(study.task).is_started_by_site:
         if config:
@@ -718,6 +841,9 @@ def _print_next_steps(study: Study, out: Path, config: Config | None) -> None:
         click.echo(f"  {program} run --no-trainer{option} &  # at each site")
         click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site")
 
-    click.echo(f"  {program} study start {out} --wait{option}")
+    if can_read_data and _can_approve(study, site):
+        click.echo(f"  {program} study start {out} --wait{option}")
+    else:
+        click.echo(f"  {program} study propose {out}{option}")
     if not study.kind.has_model:
         click.echo(f"  {program} study result {study.name}{option}")

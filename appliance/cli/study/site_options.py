@@ -1,0 +1,67 @@
+"""The options of ``study new`` that name a study's sites."""
+
+from collections.abc import Iterator, Sequence
+
+import click
+
+from appliance.cli.check.start import StartCheck
+from appliance.cli.shared.disclosure import format_warning
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
+from appliance.config.approvals import is_automatic
+from appliance.config.start_rules import find_membership_error
+from appliance.protocol.study import Study
+from appliance.protocol.versioning import STUDY_SITES_VERSION
+
+
+def resolve_sites(
+    cluster: StartCheck | None, sites: Sequence[str], validation_only: Sequence[str], *, all_sites: bool
+) -> tuple[str, ...]:
+    """Return the members for ``privacy.sites``; empty if any member may take part. Raises OperatorError.
+
+    A study with validation sites always names its sites, because it could otherwise finish before these approve.
+    """
+    if sites and all_sites:
+        raise click.UsageError("give only one of --site and --all-sites")
+    if cluster is not None:
+        _require_members("--site", sites, cluster)
+        _require_members("--validation-only", validation_only, cluster)
+
+    if sites:
+        return tuple(dict.fromkeys([*sites, *validation_only]))
+    if not all_sites and not validation_only:
+        return ()
+
+    option = "--all-sites" if all_sites else "--validation-only"
+    if cluster is None:
+        raise OperatorError(f"{option} needs the members' names; give a node's --config, or use --site for each site")
+    if cluster.protocol < STUDY_SITES_VERSION:
+        raise OperatorError(
+            f"{option} needs protocol {STUDY_SITES_VERSION}; upgrade all nodes, and run p2pfl-node member finalize"
+        )
+    if not cluster.is_node_running:
+        warning = "the node does not answer, so the sites are those of node.toml. Members may have changed since."
+        click.echo(format_warning(warning), err=True)
+    return tuple(sorted(cluster.members))
+
+
+def _require_members(option: str, names: Sequence[str], cluster: StartCheck) -> None:
+    if unknown := set(names).difference(cluster.members):
+        members = format_names(cluster.members)
+        raise OperatorError(f"{option}: {min(unknown)} is not a member; the members are {members}")
+
+
+def site_warnings(study: Study, cluster: StartCheck | None) -> Iterator[str]:
+    """Yield a warning if too few sites train, or if the study may begin without the sites that approve last."""
+    if cluster is None or len(cluster.members) == 1:
+        return
+    if study.validation_sites and (problem := find_membership_error(study, cluster.members)):
+        yield f"the study can't start yet: {problem}."
+
+    waits_for_all = bool(study.privacy.sites) or not study.kind.has_model
+    needs_approvals = not is_automatic(study, cluster.config.studies)
+    if needs_approvals and not waits_for_all and cluster.protocol >= STUDY_SITES_VERSION:
+        yield (
+            "the study begins once enough sites have approved it, and may finish without the others. To wait for "
+            "every member, repeat this with --all-sites --force."
+        )
