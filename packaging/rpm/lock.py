@@ -23,6 +23,8 @@ PLATFORMS += [f"manylinux{old}_x86_64" for old in ("2014", "2010", "1")]
 """Platform tags compatible with RHEL 8's glibc 2.28. By default, pip would use the build host's glibc."""
 TRAINER_ONLY = {"dp-accounting", "pillow", "pyarrow", "python-calamine", "scipy", "torch", "torchvision", "xlsxwriter"}
 """Dependencies that the daemon and most commands don't need."""
+TRAINER_EXTRAS = ("onnx", "reports")
+"""The extras that the trainer's package includes, because pip can't add them to an installed node."""
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 """PyTorch's own index. PyPI has only the CUDA build, which pulls in 3 GB of other packages."""
 
@@ -32,15 +34,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--python", default="3.11", choices=("3.11", "3.12"), help="target version (default: 3.11)")
     python = parser.parse_args().python
-    listed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    dependencies = {re.split(r"[^\w-]", each)[0]: each for each in listed}
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    dependencies = {re.split(r"[^\w-]", each)[0]: each for each in project["dependencies"]}
     # The extra only guides pip in a user's environment, so the packages don't bundle it.
     dependencies["torch"] = dependencies["torch"].replace("[opt-einsum]", "")
     core = _lock_lines(python, (dependencies[name] for name in dependencies.keys() - TRAINER_ONLY))
     _write("core", python, core)
     build = _lock_lines(python, ["setuptools"])
     _write("build", python, build)
-    everything = _lock_lines(python, dependencies.values())
+    requirements = list(dependencies.values())
+    for extra in TRAINER_EXTRAS:
+        requirements += project["optional-dependencies"][extra]
+    everything = _lock_lines(python, requirements)
     _write("trainer", python, everything - core - build)
 
 

@@ -74,8 +74,8 @@ Requires:       %{name}-core = %{version}-%{release}
 @BUNDLED_TRAINER@
 
 %description -n p2pfl-trainer
-CPU-only PyTorch, and libraries for tables and images. To use a GPU, omit this
-package and set your own Python interpreter in /etc/sysconfig/p2pfl-trainer.
+CPU-only PyTorch, and libraries for tables, images, plots and ONNX. To use a
+GPU, set your own Python interpreter in /etc/sysconfig/p2pfl-trainer.
 %endif
 
 %package selinux
@@ -151,7 +151,7 @@ import appliance.node.process, appliance.cli.main, appliance.trainer.datasets.pr
 cd / && PYTHONDONTWRITEBYTECODE=1 %{python} -I -S -c "import sys; sys.path.append('%{buildroot}%{site}'); \
 import torch.export, torch.optim, appliance.trainer.process.study_session, appliance.tables.table; \
 import appliance.trainer.images.predict, appliance.trainer.vision as vision; vision.declare_operators(); \
-import torchvision"
+import torchvision, onnxscript, appliance.analysis.display.plots"
 %endif
 
 %pre core

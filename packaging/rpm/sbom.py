@@ -20,11 +20,22 @@ Component = dict[str, Any]
 
 GCC = "GPL-3.0-or-later WITH GCC-exception-3.1"
 UNDECLARED_LIBRARIES = {
+    "matplotlib": {
+        "fonts": "Bitstream-Charter AND Bitstream-Vera AND LicenseRef-BaKoMa AND OFL-1.1",
+        "FreeType": "FTL OR GPL-2.0-or-later",
+        "HarfBuzz": "MIT-Modern-Variant",
+        "libraqm": "MIT",
+        "Qhull": "Qhull",
+        "SheenBidi": "Apache-2.0",
+    },
+    "ml_dtypes": {"Eigen": "MPL-2.0"},
     "numpy": {
         "OpenBLAS": "BSD-3-Clause AND BSD-3-Clause-Open-MPI",
         "libgfortran": GCC,
         "libquadmath": "LGPL-2.1-or-later",
     },
+    # Its ThirdPartyNotices.txt lists the libraries of all its builds.
+    "onnxruntime": {"Abseil": "Apache-2.0", "Eigen": "MPL-2.0", "Protocol Buffers": "BSD-3-Clause"},
     "scipy": {
         "OpenBLAS": "BSD-3-Clause AND BSD-3-Clause-Open-MPI",
         "libgfortran": GCC,
@@ -36,14 +47,23 @@ UNDECLARED_LIBRARIES = {
 LICENCES = {
     "aiohappyeyeballs": "PSF-2.0",
     "aiosignal": "Apache-2.0",
+    "contourpy": "BSD-3-Clause",
+    "cycler": "BSD-3-Clause",
     "dm-tree": "Apache-2.0",
     "dp-accounting": "Apache-2.0",
+    "flatbuffers": "Apache-2.0",
+    "fonttools": "MIT",
     "frozenlist": "Apache-2.0",
     "Jinja2": "BSD-3-Clause",
+    "kiwisolver": "BSD-3-Clause",
     "markdown-it-py": "MIT",
+    "matplotlib": "Apache-2.0 AND CC0-1.0 AND MIT AND PSF-2.0",
     "mdurl": "MIT",
     "mpmath": "BSD-3-Clause",
+    "onnxruntime": "MIT",
+    "onnxscript": "MIT",
     "propcache": "Apache-2.0",
+    "protobuf": "BSD-3-Clause",
     # Its metadata has only its own licence. LICENSE.txt lists those of the linked libraries.
     "pyarrow": "Apache-2.0 AND BSD-2-Clause AND BSD-3-Clause AND BSL-1.0 AND MIT AND Zlib AND ZPL-2.1",
     "rich": "MIT",
@@ -53,6 +73,7 @@ LICENCES = {
     "sdnotify": "MIT",
     "sympy": "BSD-3-Clause",
     "torchvision": "BSD-3-Clause",
+    "tzdata": "Apache-2.0",
     "yarl": "Apache-2.0",
 }
 """Licences of wheels whose metadata has no SPDX expression, taken from their licence files."""
