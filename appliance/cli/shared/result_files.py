@@ -15,6 +15,7 @@ from appliance.analysis.result_view import ResultView
 from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.system.installation import install_advice
 
 JSON_FILE = "result.json"
 PRINTED_SUFFIX = ".printed.csv"
@@ -79,7 +80,7 @@ def _render_files(result: ResultView) -> tuple[dict[str, bytes], list[str]]:
     if not plotted:
         return contents, []
     if importlib.util.find_spec("matplotlib") is None:
-        return contents, ["no plots: matplotlib is not installed; to get them: pip install matplotlib"]
+        return contents, [f"no plots: matplotlib is not installed; {install_advice('matplotlib')}"]
     from appliance.analysis.display.plots import render  # noqa: PLC0415 - needs matplotlib
 
     notes = []

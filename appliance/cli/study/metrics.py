@@ -18,6 +18,7 @@ from appliance.sdk.node import Node
 from appliance.sdk.tracking.csv_table import render_csv
 from appliance.sdk.tracking.results import Result, study_results
 from appliance.sdk.views.studies import StudyDetails
+from appliance.system.installation import install_advice
 
 _MLFLOW_DEFAULTS = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
@@ -124,28 +125,26 @@ def _select_studies(api: NodeApi, names: Iterable[str]) -> list[StudyDetails]:
 def _open_trackers(details: StudyDetails, cluster: str, log_dir: Path | None, uri: str | None) -> list[_Tracker]:
     trackers: list[_Tracker] = []
     if log_dir is not None:
-        with _requiring_extra("tensorboard"):
+        with _requiring_extra("tensorboard", library="tensorboard"):
             from appliance.sdk.tracking.tensorboard_runs import TensorBoardRuns  # noqa: PLC0415 - an optional extra
         trackers.append(TensorBoardRuns(log_dir, details))
 
     if uri is not None:
         for variable, default in _MLFLOW_DEFAULTS.items():
             os.environ.setdefault(variable, default)
-        with _requiring_extra("mlflow"):
+        with _requiring_extra("mlflow", library="mlflow-skinny"):
             from appliance.sdk.tracking.mlflow_run import MlflowRun  # noqa: PLC0415 - an optional extra
         trackers.append(MlflowRun(uri, cluster, details))
     return trackers
 
 
 @contextlib.contextmanager
-def _requiring_extra(extra: str) -> Iterator[None]:
-    """Turn a missing module into an OperatorError that says how to install this extra."""
+def _requiring_extra(extra: str, library: str) -> Iterator[None]:
+    """Turn a missing module into an OperatorError that says how to install this extra's library."""
     try:
         yield
     except ModuleNotFoundError as error:
-        raise OperatorError(
-            f'--{extra} needs the module {error.name}: in the repository, run pip install ".[{extra}]"'
-        ) from None
+        raise OperatorError(f"--{extra} needs the module {error.name}; {install_advice(library)}") from None
 
 
 def _export(api: NodeApi, started: StudyDetails, trackers: list[_Tracker], *, by_site: bool) -> int:

@@ -16,8 +16,9 @@ from rich.text import Text
 from appliance.common.errors import OperatorError
 from appliance.local.experiment import plots
 from appliance.local.experiment.result import Cell, ReportTable, Result
+from appliance.system.installation import install_advice
 
-NO_PLOTS = "No plots: matplotlib is not installed. To get them: pip install matplotlib"
+NO_PLOTS = f"No plots: matplotlib is not installed; {install_advice('matplotlib')}"
 
 
 def create_output_dir(directory: Path) -> None:

@@ -16,12 +16,14 @@ from torch.export import ExportedProgram
 from torch.utils import _pytree as pytree
 
 from appliance.common.errors import OperatorError
+from appliance.system.installation import install_advice
 from appliance.trainer.export.program import trace_program, verification_batches
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.nested_tensors import Nested, tensors_in
 
 MAX_WEIGHT_BYTES = 2_000_000_000
 """An ONNX file is one Protocol Buffers message, of at most 2 GiB with the graph."""
+_LIBRARIES = ("onnx", "onnxscript", "onnxruntime")
 _MIN_TORCH = "2.6"
 _TOLERANCE = 1e-4
 """The allowed error, relative to the largest output. ONNX Runtime fuses operations, and sums in another order."""
@@ -33,9 +35,9 @@ _FATAL_SEVERITY = 4
 
 def require_onnx() -> None:
     """Raise OperatorError unless the extra ``onnx`` is installed."""
-    for package in ("onnx", "onnxscript", "onnxruntime"):
+    for package in _LIBRARIES:
         if importlib.util.find_spec(package) is None:
-            raise OperatorError("--format onnx needs the extra onnx: pip install 'p2pfl-node[onnx]'")
+            raise OperatorError(f"--format onnx needs {package}, which is not installed; {install_advice(*_LIBRARIES)}")
     if torch.__version__ < _MIN_TORCH:
         raise OperatorError(f"--format onnx needs PyTorch {_MIN_TORCH} or later; upgrade it, or use --format torch")
 

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.tree_settings import Directions
+from appliance.system.installation import install_advice
 from appliance.trainer.personalization.study_loss import StudyLoss
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.tabular.tree_model import MAX_DEPTH, serialize_trees
@@ -26,7 +27,6 @@ _MIN_SAMPLES_LEAF = 10
 _MIN_PROBABILITY = 1e-15
 _PSEUDO_COUNT = 0.5
 _POLL_INTERVAL_S = 0.05
-_INSTALL_HINT = "install LightGBM with: pip install 'p2pfl-node[trees]'"
 
 
 def is_available() -> bool:
@@ -85,7 +85,7 @@ def _fit(
     try:
         import lightgbm  # noqa: PLC0415 - optional, and takes a second
     except ImportError:
-        raise OperatorError(f"trees need LightGBM, which is not installed: {_INSTALL_HINT}") from None
+        raise OperatorError(f"trees need LightGBM, which is not installed; {install_advice('lightgbm')}") from None
     except OSError as error:  # libgomp, a system library, is missing
         raise OperatorError(f"LightGBM can't be loaded ({error}); install the system package libgomp") from None
 

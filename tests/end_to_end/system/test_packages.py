@@ -120,7 +120,7 @@ def test_core_package_trains_with_sites_own_python(bare: Guest) -> None:
     assert _trainer_command(bare).startswith(OWN_PYTHON)
     assert f"python      {OWN_PYTHON}" in bare.run("p2pfl-node check")
     refused = bare.run("p2pfl-node simulate /root/made/node0/study.toml 2>&1 || true")
-    assert "install the package p2pfl-trainer" in refused, refused
+    assert "dnf install p2pfl-trainer" in refused, refused
     report(f"p2pfl-node-core alone trains with {OWN_PYTHON}")
 
 

@@ -125,5 +125,5 @@ def test_network_above_2_gb_is_rejected_before_tracing(monkeypatch):
 @pytest.mark.parametrize("package", ["onnx", "onnxscript", "onnxruntime"])
 def test_missing_package_names_extra(package, monkeypatch):
     monkeypatch.setitem(sys.modules, package, None)
-    with pytest.raises(OperatorError, match=r"p2pfl-node\[onnx\]"):
+    with pytest.raises(OperatorError, match="pip install onnx"):
         require_onnx()

@@ -171,7 +171,7 @@ def test_fit_trees_returns_promptly_when_stopped() -> None:
 def test_missing_lightgbm_error_names_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     assert is_available()
     monkeypatch.setitem(sys.modules, "lightgbm", None)
-    with pytest.raises(OperatorError, match=r"pip install 'p2pfl-node\[trees\]'"):
+    with pytest.raises(OperatorError, match="pip install lightgbm"):
         fit(task(count=20))
 
 
