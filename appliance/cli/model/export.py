@@ -15,6 +15,7 @@ from appliance.cli.model.export_formats import Export
 from appliance.cli.model.export_job import Converted, ExportJob
 from appliance.cli.shared.model_options import (
     VERSION,
+    can_read_trainer_dir,
     check_overwrite,
     model_api,
     study_option,
@@ -29,6 +30,8 @@ from appliance.config.config import load
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
 from appliance.system.files import state_errors, write_atomically
+
+_GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personalized one, that needs sudo and --own."
 
 
 @click.command(short_help="Export a model version to a file.")
@@ -79,6 +82,11 @@ def export(
     """
     _validate_options(form, complete=complete, adapter_config=adapter_config)
     config = load(file)
+    if own and not can_read_trainer_dir(config):
+        raise OperatorError(
+            "--own needs this site's local model, which you can't read; run this command with sudo, or remove --own "
+            "to export the global model"
+        )
     output = _Output.for_format(out, form, overwrite=force)
     check_overwrite(*output.model_files, output.metadata_file, force=force)
 
@@ -100,6 +108,8 @@ def export(
     size = _write_files(output, conversion, converted)
     click.echo(f"{output.path}: {description}, {form}, {size} bytes; {output.metadata_file}: metadata")
     _print_notes(converted.notes)
+    if not can_read_trainer_dir(config):
+        _print_notes([_GLOBAL_MODEL_NOTE])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -65,7 +65,7 @@ class Export:
     notes: list[str] = field(default_factory=list)
 
     def needs_task(self, *, complete: bool, adapter_config: Path | None) -> bool:
-        """Return whether ``convert`` creates the task, which reads the data and may run the study's code."""
+        """Return whether ``convert`` creates the task, which may read the data and run the study's code."""
         if task_type(self.study.task).runs_program or self.form in ("committed", "lightgbm"):
             return False
         if self.form in PROGRAM_FORMATS:

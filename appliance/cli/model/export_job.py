@@ -80,9 +80,14 @@ class ExportJob(Job[Converted], frozen=True):
         return Converted(content=content, notes=export.notes, torch_version=TORCH_VERSION)
 
     def _load_task(self, cleanup: contextlib.ExitStack) -> "Task":
+        settings = self.study.task
+        if settings.is_built_in:
+            from appliance.trainer.export.synthetic_task import create_synthetic_task  # noqa: PLC0415 - imports PyTorch
+
+            return create_synthetic_task(settings, self.model, self.config.studies.code)
+
         from appliance.trainer.loading import task_loader  # noqa: PLC0415 - imports PyTorch (slow)
 
-        settings = self.study.task
         if settings.data not in self.config.data:
             raise OperatorError(f"this site has no dataset {settings.data}, which is needed to create the task")
 

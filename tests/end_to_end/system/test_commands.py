@@ -273,8 +273,11 @@ def test_analyst_gets_predictions_and_learns_how_roots_may_differ(machine, loans
     output = machine.run(f"{loans} own.csv".replace("rows.csv", "unlabelled.csv"), "analyst")
     assert "sudo" in output
     assert "chown" not in output
-    assert "sudo" in machine.fail("p2pfl-node model export latest --study loans --format torch --out m.pt2", "analyst")
-    machine.run("p2pfl-node model export latest --study loans --format torch --out m.pt2")
+
+
+def test_root_exports_in_the_sandbox(machine, loans):
+    for form in ("torch", "onnx"):
+        machine.run(f"p2pfl-node model export latest --study loans --format {form} --out model.{form}")
 
 
 def test_root_follows_no_link_of_the_trainer(machine, loans):

@@ -1,5 +1,7 @@
 """``model export`` against a fake node: each file loads in the library that it is for."""
 
+import asyncio
+import functools
 import importlib
 import json
 import re
@@ -18,6 +20,7 @@ from torch import nn
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays, state_name
 from appliance.cli.check.start import find_origin
 from appliance.cli.scaffold.from_code import render_plugin
+from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.approvals import Approvals
 from appliance.config.config import load
@@ -26,7 +29,9 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
+from appliance.sdk.node import Node
 from appliance.trainer.export.onnx_model import _open_session
+from appliance.trainer.export.synthetic_task import create_synthetic_task
 from appliance.trainer.loading import task_loader
 from appliance.trainer.loading.task_code import code_digest
 from appliance.trainer.task import fingerprint
@@ -40,7 +45,7 @@ from tests.ports import free_ports
 from tests.unit.aggregation.trees.test_monotone import DIRECTIONS, MONOTONE, NUMBERS, grown
 from tests.unit.cli.model.test_command import _error_message, _invoke
 from tests.unit.node.api.entries import details, entry
-from tests.unit.node.api.fake import FakeNode
+from tests.unit.node.api.fake import FakeNode, served
 
 pytestmark = pytest.mark.slow
 
@@ -257,6 +262,57 @@ async def test_onnx_model_predicts_like_network_and_carries_metadata(site):
     np.testing.assert_allclose(found, trained(rows).detach(), atol=1e-5)
     embedded = session.get_modelmeta().custom_metadata_map["p2pfl-node.json"]
     assert json.loads(embedded) == json.loads(site.out.with_suffix(".json").read_text())
+
+
+TABLE = {"label": "y", "numbers": ["a", "b"], "categories": {"c": ["x", "z"]}}
+TABLE_ROWS = torch.tensor([[0.5, -2, 1], [torch.nan, 3, 0], [1, 1, 3], [0, 0, 2]])
+BUILT_IN_TASKS = {
+    "classification": ("tabular", TABLE | {"classes": [0, 1]}, TABLE_ROWS),
+    "regression": ("tabular", TABLE, TABLE_ROWS),
+    "categories": ("tabular", TABLE | {"classes": [0, 1], "numbers": []}, TABLE_ROWS[:, 2:]),
+    "digits": ("cnn", {}, torch.full((4, 28, 28), 99, dtype=torch.uint8)),
+    "images": (
+        "image-classification",
+        {"classes": ["a", "b"], "architecture": "squeezenet1_1", "size": 32},
+        torch.full((4, 3, 32, 32), 0.3),
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", BUILT_IN_TASKS)
+async def test_built_in_task_is_exported_without_its_dataset(site, kind):
+    name, options, features = BUILT_IN_TASKS[kind]
+    settings = TaskSettings(name, data="elsewhere", options=options)
+    task = create_synthetic_task(settings, serialize_arrays({"weight": np.float32([0])}), None)
+    network = task.network().eval()
+    site.commit(settings, safetensors.torch.save(network.state_dict()), "fedavg")
+
+    await site.export("--format", "torch")
+    with site.out.open("rb") as file:
+        program = torch.export.load(file).module()
+    torch.testing.assert_close(program(features), task.answers(network(task.inputs(features))))
+
+
+async def test_user_without_the_trainers_directory_gets_only_the_global_model(site, monkeypatch):
+    monkeypatch.setattr("appliance.cli.model.export.can_read_trainer_dir", lambda _: False)
+    commit_trees(site, DIRECTIONS)
+    assert "global model only" in await site.export("--format", "torch")
+    assert "sudo" in _error_message(await site.invoke("--format", "torch", "--own"))
+
+
+async def test_python_client_exports_and_relays_notes_and_errors(site, caplog):
+    commit_trees(site, DIRECTIONS)
+    export = functools.partial(asyncio.to_thread, Node(site.file).export, "digits", site.out, 1, format="lightgbm")
+    async with served(site.node, site.config.state):
+        path = await export()
+        assert "monotone_constraints" in path.read_text()
+        assert "every tree" in caplog.text
+
+        with pytest.raises(OperatorError, match="already exists"):
+            await export(force=False)
+        with pytest.raises(OperatorError, match="--colour"):
+            await export(colour="red")
+        await export(force=True)
 
 
 async def test_onnx_for_boosted_trees_names_other_formats(site):
