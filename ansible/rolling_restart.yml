@@ -1,4 +1,4 @@
-# Restarts all nodes one at a time, each only while the whole cluster is healthy.
+# Restarts all nodes one at a time, each only while the cluster can spare a node.
 - name: Restart the nodes one at a time
   hosts: p2pfl_node
   become: true

@@ -1,4 +1,4 @@
-# Upgrades all nodes one at a time, each only while the whole cluster is healthy. The target is the repository's latest
+# Upgrades all nodes one at a time, each only while the cluster can spare a node. The target is the repository's latest
 # version, or p2pfl_node_version, which may also be older. If the two versions can't communicate, upgrade all nodes at
 # once: -e p2pfl_node_at_once=100%
 # With -e p2pfl_node_finalize=true it then finalizes the upgrade, after which no node can be downgraded.

@@ -22,13 +22,14 @@ p2pfl_node:
     #   p2pfl_node_join: true
     #   p2pfl_node_data: {digits: {source: digits, shard: 0, shards: 5}}
   vars:
-    ansible_user: operator
+    # Your own login on the machines, with sudo.
+    ansible_user: admin
     p2pfl_node_cluster: example
     p2pfl_node_repository_url: https://packages.example.com/p2pfl-node
     # The public key that make repo wrote next to the packages. Verify its fingerprint once: gpg --show-keys FILE
     p2pfl_node_repository_key: RPM-GPG-KEY-p2pfl-node
     # The cluster's first study; by default it trains on the bundled digits. File format: docs/guides/studies.md
-    # p2pfl_node_study: /home/operator/mortgages.toml
+    # p2pfl_node_study: /home/admin/mortgages.toml
     # Sections of node.toml, the same on every node. Reference: docs/reference/configuration.md
     p2pfl_node_settings:
       consensus: {period_s: 86400}

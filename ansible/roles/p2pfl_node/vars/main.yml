@@ -7,6 +7,7 @@ p2pfl_node_first_study: /etc/p2pfl-node/study.toml
 p2pfl_node_studies: >-
   {{ {'accept': p2pfl_node_accept} | combine({'first': p2pfl_node_first_study} if p2pfl_node_accept == 'all' else {}) }}
 p2pfl_node_largest_clock_offset_s: 30
+p2pfl_node_health_attempts: 60
 p2pfl_node_authority: "{{ p2pfl_node_control_folder | expanduser }}/ca"
 p2pfl_node_requests: "{{ p2pfl_node_control_folder | expanduser }}/requests"
 p2pfl_node_backups: "{{ p2pfl_node_control_folder | expanduser }}/backups"
