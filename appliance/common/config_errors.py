@@ -43,7 +43,15 @@ def format_validation_error(
         content: the data that failed to convert to the struct type ``root``.
         hook: the ``dec_hook`` of that conversion.
     """
-    problem, raw_path = _split_message(str(error))
+    try:
+        return _rewrite(str(error), content, root, hook)
+    except (LookupError, StopIteration, TypeError, ValueError, AttributeError):
+        # The message quotes the invalid key or value, which can imitate the path of any other key.
+        return escape_unprintable(str(error))
+
+
+def _rewrite(message: str, content: Mapping[str, object], root: type, hook: DecodeHook | None) -> str:
+    problem, raw_path = _split_message(message)
     parts = _resolve_path(raw_path, content, root, hook)
     path = escape_unprintable(".".join(parts))
 
@@ -143,7 +151,7 @@ def _find_invalid_key(content: Mapping[str, object], path: Sequence[str], root: 
             msgspec.convert({key: value}, dict[key_type, value_type], dec_hook=hook)  # type: ignore[valid-type]  # built at run time
         except msgspec.ValidationError:
             return str(key)
-    raise AssertionError("no invalid entry found")
+    raise LookupError("no invalid entry found")
 
 
 def _value_at(path: Sequence[str], content: Any) -> Any:
@@ -185,8 +193,13 @@ def _type_at(path: Sequence[str], root: type) -> type:
             structs = [choice for choice in choices if hasattr(choice, "__struct_fields__")]
             current = structs[0] if structs else choices[0]
 
+        current = _without_constraints(current)
         for _index in indices:
-            if get_origin(current) is Annotated:
-                current = get_args(current)[0]
-            current = get_args(current)[0]
+            current = _without_constraints(get_args(current)[0])
     return current  # type: ignore[no-any-return]  # introspection returns Any
+
+
+def _without_constraints(declared: Any) -> Any:
+    if get_origin(declared) is Annotated:
+        return get_args(declared)[0]
+    return declared

@@ -59,7 +59,7 @@ def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> Imag
     except msgspec.ValidationError as error:
         problem = format_validation_error(error, task.options, ImageOptions)
         raise OperatorError(f"task.options.{problem}") from None
-    except re.error as error:
+    except (re.error, OverflowError, RecursionError, ValueError) as error:
         raise OperatorError(f"task.options.group: is not a regular expression ({error})") from None
 
     distinct_classes = {unicodedata.normalize("NFC", name) for name in options.classes}
