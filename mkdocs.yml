@@ -34,6 +34,7 @@ nav:
   - Guides:
       - Describe your data: guides/data-descriptions.md
       - Run studies: guides/studies.md
+      - Work without root: guides/proposals-and-variants.md
       - Send code with a study: guides/code-bundles.md
       - Boosted trees: guides/boosted-trees.md
       - Regression: guides/regression.md
@@ -73,6 +74,7 @@ nav:
       - Tables with differential privacy: reference/private-tables.md
       - Options of statistics: reference/analyses.md
       - Flower apps: reference/flower-apps.md
+      - Proposals, variants and notes: reference/approvals.md
       - Commands that run code: reference/running-code.md
       - Python API: reference/python-api.md
       - Task API: reference/task-api.md
