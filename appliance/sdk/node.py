@@ -293,6 +293,17 @@ class Node:
         settings: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(details.study))
         return settings
 
+    def draft(self, name: str, **options: object) -> Path:
+        """Write the study file NAME.toml as ``study new`` does, and return its path. Its warnings are logged.
+
+        ``options`` are the command's, such as ``label="died", exclude=["stay"], all_sites=True``. Python's keywords
+        get an underscore: ``class_`` and ``from_``.
+        """
+        options = {key.removesuffix("_"): value for key, value in options.items()}
+        report = run_command(self._file, "study new", [name], options)
+        log.info("%s", report.rstrip())
+        return Path(name.removesuffix(".toml") + ".toml").absolute()
+
     def start(self, study: Path | str | Mapping[str, Any]) -> str:
         """Start a study on the cluster, approve it at this site, and return its name.
 
