@@ -23,6 +23,7 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk.views.studies import StudyView
 from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome, start_id
 from appliance.system.checksummed import read_or_default, write_checksummed
+from appliance.system.files import TRAINER_SERVICE_DIR
 
 _MAGIC = b"p2pfl-node server apps 1\n"
 _decoder = msgspec.msgpack.Decoder(dict[str, tuple[ServerAppOutcome, bool]])
@@ -139,6 +140,8 @@ class ServerAppHandler(Handler):
 
         kind = "overruled" if has_paused else outcome.kind
         note = _NOTES[outcome.kind].format(text)
+        if text.startswith(f"{TRAINER_SERVICE_DIR}/"):
+            note += " (readable with sudo)"
         return replace(view, server_app=kind, notes=[*view.notes, note])
 
 
