@@ -138,7 +138,7 @@ install -D -m 0644 packaging/firewalld/p2pfl-node.xml %{buildroot}/usr/lib/firew
 install -m 0644 packaging/monitoring/* %{buildroot}/usr/share/p2pfl-node
 install -D -m 0644 packaging/rpm/node.toml %{buildroot}/etc/p2pfl-node/node.toml
 install -D -m 0644 packaging/rpm/p2pfl-trainer.sysconfig %{buildroot}/etc/sysconfig/p2pfl-trainer
-install -d %{buildroot}/etc/p2pfl-node/approved
+install -d %{buildroot}/etc/p2pfl-node/approved %{buildroot}/etc/p2pfl-node/published
 install -d -m 0700 %{buildroot}/etc/p2pfl-node/pki
 install -d %{buildroot}/var/lib/p2pfl-node/site %{buildroot}/var/lib/p2pfl-trainer
 install -D -m 0644 packaging/selinux/p2pfl_node.pp.bz2 %{buildroot}/usr/share/selinux/packages/p2pfl_node.pp.bz2
@@ -245,6 +245,7 @@ fi
 %dir /etc/p2pfl-node
 %config(noreplace) /etc/p2pfl-node/node.toml
 %dir /etc/p2pfl-node/approved
+%dir /etc/p2pfl-node/published
 %dir %attr(0700,p2pfl-node,p2pfl-node) /etc/p2pfl-node/pki
 %dir %attr(0711,p2pfl-node,p2pfl-node) /var/lib/p2pfl-node
 %dir %attr(2750,p2pfl-node,p2pfl-site) /var/lib/p2pfl-node/site
