@@ -1,6 +1,5 @@
 """The cohort and the derived columns of a training study, for the operator who exports its model."""
 
-
 from appliance.analysis.statistics.disclosure import describe_where
 from appliance.protocol.settings import TaskSettings
 from appliance.sdk.review.cohort import find_cohort

@@ -8,21 +8,16 @@ import click
 from rich.table import Table
 from rich.text import Text
 
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import config_argument, config_option, with_config
 from appliance.cli.shared.rendering import console, details_grid
 from appliance.cli.shared.site_results import print_site_results
 from appliance.cli.shared.summary_output import print_best_model
 from appliance.cli.study.code import review_code
-from appliance.cli.study.review_job import Readiness, ReviewJob
+from appliance.cli.study.site_review import review_site
 from appliance.common.absence_reasons import format_names
-from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
-from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
-from appliance.config.privacy_limit import describe_exemption, find_budget_conflict
 from appliance.node.status.formatting import (
     describe_command,
     describe_result,
@@ -79,10 +74,8 @@ def show(file: Path, name: str) -> None:
 def review_here(details: StudyDetails, file: Path, config: Config, studies: list[StudyDetails]) -> StudyReview:
     """Return a study's review, with what an operator can find out about this site's data and the study's code."""
     code = review_code(details.study, config)
-    job = ReviewJob(config=config, study=details.study, bundle=code.bundle)
-    found = _find_readiness(job, file)
-    rows = _requirement_rows(details, file, config, found, code_error=code.error)
-    readiness = [Topic("columns", found.columns), *(Topic(heading, [text]) for heading, text in rows)]
+    site = review_site(details, file, config, code.bundle, code_error=code.error)
+    readiness = [Topic("columns", site.columns), Topic("warning", site.warnings), Topic("missing here", site.missing)]
 
     location = ""
     if data := config.data.get(details.study.task.data):
@@ -118,38 +111,6 @@ def _format_command(command: ReviewCommand) -> str:
     if command.options:
         text += f" \\\n    {command.options}"
     return text + "\n"
-
-
-def _requirement_rows(
-    details: StudyDetails, file: Path, config: Config, readiness: Readiness, *, code_error: str
-) -> Iterator[tuple[str, str]]:
-    """Yield the rows on what this site lacks to take part in a study."""
-    unmet = list(readiness.mismatches)
-    unmet += readiness.missing_packages
-    if code_error:
-        unmet.append(code_error)
-
-    exemption = describe_exemption(details.study, config.data)
-    if exemption and Approvals.of_node(file, config.studies).predates_shared_budgets(details.study):
-        yield "warning", exemption
-    elif conflict := find_budget_conflict(details.study, config.data):
-        unmet.append(conflict)
-
-    dataset = details.study.task.data
-    if dataset not in config.data:
-        unmet.append(f"the dataset {dataset}: configure it in node.toml under [data.{dataset}]")
-
-    if unmet and details.view.includes(config.node):
-        yield "missing here", "; ".join(unmet)
-    else:
-        yield "missing here", "nothing"
-
-
-def _find_readiness(job: ReviewJob, file: Path) -> Readiness:
-    try:
-        return run_job(job, LocalSite(file=file, config=job.config))
-    except OperatorError as error:  # the rest of the review does not depend on the trainer
-        return Readiness(mismatches=[f"unknown: {error}"])
 
 
 def describe_wait(view: StudyView) -> Iterator[str]:

@@ -6,16 +6,17 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.node.api.node_interface import NodeBackend
-from appliance.sdk.review.builder import build_review
+from appliance.sdk.review.builder import build_review, public_findings
 
 
 async def encode_review(node: NodeBackend, name: str) -> bytes:
     """Return a study's review as JSON, without what only operators may see. Raises OperatorError."""
     studies = node.studies()
-    site = node.status().node
+    status = node.status()
     for details in studies:
         if details.view.name == name:
+            findings = public_findings(details, status.readiness.get(name))
             # Parsing the options of hundreds of studies must not delay heartbeats.
-            review = await asyncio.to_thread(build_review, details, studies, site)
+            review = await asyncio.to_thread(build_review, details, studies, status.node, findings)
             return msgspec.json.encode(review)
     raise OperatorError(f"there is no study {name}")

@@ -48,6 +48,10 @@ def _describe_comparable(details: StudyDetails, studies: Iterable[StudyDetails])
 
 def _describe_sites(details: StudyDetails) -> str:
     view = details.view
+    if view.proposal:  # its view has only the proposing site
+        named = details.study.privacy.sites
+        return format_names(named) if named else "all members at its start"
+
     names = format_names(view.sites) if view.sites else "no site"
     is_fixed_from_start = bool(view.initial_sites or details.study.privacy.sites)
     has_run = bool(view.sums) or view.state == "finished"

@@ -17,7 +17,16 @@ from appliance.sdk.review.risks import may_sum_other_sites, privacy_risks, repet
 from appliance.sdk.review.shared_data import shared_data
 from appliance.sdk.review.sites import NOT_APPROVED, site_topics
 from appliance.sdk.views.review import ReviewCommand, ReviewSection, SectionKey, StudyReview, Topic
+from appliance.sdk.views.status import ReadinessView
 from appliance.sdk.views.studies import StudyDetails
+
+_DRY_RUN_TEXTS = {
+    "unapproved": "This site's trainer tries the study only after the approval.",
+    "checking": "This site's trainer is trying the study.",
+    "ready": "This site's trainer has tried the study, and can run it.",
+    "failed": "This site's trainer can't run the study.",
+    "unknown": "It is not known whether this site's trainer can run the study.",
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,7 +55,7 @@ def build_review(
     display one study and get another approved.
     """
     if local is None:
-        local = _unknown_findings(details)
+        local = public_findings(details)
 
     sections = [
         _section("overview", "Study", _overview(details, local)),
@@ -58,6 +67,7 @@ def build_review(
     ]
     return StudyReview(
         site=site,
+        state=escape_invisible(details.view.text),
         digest=details.study.digest,
         settings=render_study(details.study),
         sections=[section for section in sections if section.topics],
@@ -76,12 +86,19 @@ def _section(key: SectionKey, title: str, topics: Iterable[Topic]) -> ReviewSect
     return ReviewSection(key=key, title=title, topics=escaped)
 
 
-def _unknown_findings(details: StudyDetails) -> LocalFindings:
+def public_findings(details: StudyDetails, readiness: ReadinessView | None = None) -> LocalFindings:
+    """Return what the console says instead of an operator's findings. It omits the dry run's texts: they quote data."""
     name = details.view.name
     task = details.study.task
+    dry_run = []
+    if readiness is not None:
+        dry_run.append(_DRY_RUN_TEXTS[readiness.state])
+        if readiness.warnings:
+            dry_run.append("It warns of something that may spoil this site's contribution.")
+
     unknown = [
-        "The console has no access to this site's data. It can't tell whether the dataset, its columns, its privacy "
-        f"budget and the installed packages fit the study. An operator checks that with p2pfl-node study show {name}"
+        "The console has no access to this site's data, so it does not know how well the dataset, its columns, its "
+        f"privacy budget and the installed packages fit the study. To find out, run p2pfl-node study show {name}"
     ]
     if not task.is_built_in:
         unknown.append("That command also lists the other datasets that the study's code could read.")
@@ -92,7 +109,7 @@ def _unknown_findings(details: StudyDetails) -> LocalFindings:
             "Only operators can read the code, so the console has not checked it. To see its files, with warnings "
             f"of hidden text, run p2pfl-node study code {name}"
         )
-    return LocalFindings(code_files=files, readiness=[Topic("not checked", unknown)])
+    return LocalFindings(code_files=files, readiness=[Topic("dry run", dry_run), Topic("not checked", unknown)])
 
 
 def _overview(details: StudyDetails, local: LocalFindings) -> Iterator[Topic]:
@@ -120,6 +137,9 @@ def _overview(details: StudyDetails, local: LocalFindings) -> Iterator[Topic]:
 
 def _shared(details: StudyDetails, site: NodeName) -> Iterator[Topic]:
     yield Topic("in short", [_summarize_shared(details, site)])
+    if details.view.proposal:
+        text = "All members get the study's settings, with any values that they list, its code and any initial model."
+        yield Topic("at its start", [text])
     if details.study.kind.has_model:
         yield from shared_data(details, site)
     else:
@@ -131,19 +151,22 @@ def _summarize_shared(details: StudyDetails, site: NodeName) -> str:
     study = details.study
     if not study.includes(site) or not details.view.includes(site):
         return (
-            "Nothing: this site is not among the study's sites. The following, and the risks, apply to a site that "
-            "takes part."
+            "Nothing from its dataset: this site is not among the study's sites, so they don't wait for its approval. "
+            "The following, and the risks, apply to a site that takes part."
         )
     if not study.task.is_built_in:
         return (
             "The study runs code that is not part of p2pfl-node, and that code can send anything, even rows. The "
             "following holds only if the code is honest, so have it read before you approve."
         )
+
     if not study.kind.has_model:
-        return "No rows are sent. This site sends exact counts and sums of its rows, which are added to the others'."
-    if study.is_evaluation_only:
-        return "No rows are sent. This site tests an existing model on its rows, and sends how well it did."
-    return "No rows are sent. The sites train one model in rounds, and send numbers that they compute from their rows."
+        sent = "This site sends exact counts and sums of its rows."
+    elif study.is_evaluation_only:
+        sent = "This site tests an existing model on its rows, and sends how well it did."
+    else:
+        sent = "The sites train one model in rounds, and send numbers that they compute from their rows."
+    return f"{sent} No rows are sent, but the numbers can reveal something about them: see the risks."
 
 
 def _risks(details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings) -> Iterator[Topic]:

@@ -53,7 +53,7 @@ def _update_risks(study: Study) -> Iterator[str]:
     if privacy.exchange != "sum":
         return
 
-    text = "A member that compares a sum with this site and a sum without it can work out this site's update."
+    text = "A member can work out this site's update by comparing two sums, of which only one includes this site."
     if privacy.epsilon is None:
         yield f"{text} Only differential privacy protects against that, and this study has none."
     else:

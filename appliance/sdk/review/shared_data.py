@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.ids import NodeName
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
 from appliance.protocol.study import Study
 from appliance.sdk.views.review import Topic
@@ -56,15 +57,27 @@ def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
     elif study.is_evaluation_only:
         yield _VALIDATION_STATISTICS
 
-    if not details.columns or site in study.validation_sites:
-        return
-    if not study.kind.sums_histograms:
-        columns = f"each of {details.columns} columns"
+    if site not in study.validation_sites:
+        yield from _column_statistics(details)
+
+
+def _column_statistics(details: StudyDetails) -> Iterator[str]:
+    study = details.study
+    is_table = task_type(study.task).has_feature_columns
+    if not is_table:
+        columns = f"each of {details.columns} columns" if details.columns else "each column"
     elif study.task.options.get("classes"):
         columns = "each numeric column, and of its logarithm"
     else:
         columns = "each numeric column and the outcome, and of their logarithms"
-    yield f"The count, sum and sum of squares of {columns}. They give its average and its spread."
+    text = f"count, sum and sum of squares of {columns}. They give the column's average and spread."
+
+    # The initial model says whether there is a statistics round, and a proposal has none yet.
+    is_unknown = bool(details.view.proposal) and (is_table or not study.task.is_built_in)
+    if details.columns:
+        yield f"The {text}"
+    elif is_unknown and not study.is_evaluation_only:
+        yield f"If the model needs them to scale its inputs, the {text}"
 
 
 def _sent_by_name(study: Study, site: NodeName) -> Iterator[str]:

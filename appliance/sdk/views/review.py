@@ -34,12 +34,14 @@ class StudyReview(Struct, frozen=True, kw_only=True):
     """A study in plain words, as it concerns one site. Each text of a topic is one line of visible characters.
 
     Attributes:
+        state: the study's state, such as "is waiting for approvals".
         digest, settings: the digest to which an approval is bound, and the study file that has this digest.
         commands: what the site's operator can do about the study.
         is_open: whether the site can still approve or refuse the study.
     """
 
     site: NodeName
+    state: str
     digest: Digest
     settings: str
     sections: list[ReviewSection]

@@ -8,7 +8,6 @@ import pytest_asyncio
 from msgspec.structs import replace
 from playwright.async_api import Browser, expect
 
-from appliance.common.ids import short_digest
 from appliance.protocol.settings import Rounds, TaskSettings
 from tests.end_to_end.browser import scenes, study_scenes
 from tests.end_to_end.browser.conftest import ConsolePage, open_console, open_node
@@ -130,15 +129,12 @@ async def test_roc_curve_places_its_points_at_squared_false_positive_rates(typic
     assert (points[0], points[-1]) == ("0.0,1000.0", "1000.0,0.0")
 
 
-async def test_approvals_name_each_decision_and_bind_the_command_to_the_digest(typical: ConsolePage) -> None:
+async def test_approvals_name_each_decision_and_link_to_the_review(typical: ConsolePage) -> None:
     await typical.open("/study/loans")
     decisions = await _rows(typical, "Decision of each site")
     assert decisions[:3] == [["node3", "not approved"], ["node4", "refused"], ["node0 this site", "approved"]]
-    digest = next(each.digest for each in typical.node.details if each.study.name == "loans")
-    assert await typical.page.locator("#approvals code").all_inner_texts() == [
-        "p2pfl-node study show loans",
-        f"p2pfl-node study approve loans --digest {short_digest(digest)}",
-    ]
+    await typical.page.locator("#approvals a").click()
+    await expect(typical.page.locator("#review-sites")).to_contain_text("node4: it has refused")
 
 
 async def test_curves_count_the_study_rounds_and_reveal_a_rollback_and_its_cause(typical: ConsolePage) -> None:

@@ -8,7 +8,8 @@ import { capitalize, count, number, plural } from "./format.js";
 import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard } from "./methods.js";
 import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
 import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
-import { compareLink } from "./routes.js";
+import { reviewCards, reviewOrigin } from "./review.js";
+import { compareLink, studyLink } from "./routes.js";
 import { forestCard, siteCard } from "./sites.js";
 import { curvesOf, detailsOf, methodsOf, store, summaryOf } from "./store.js";
 import {
@@ -23,7 +24,6 @@ import { table } from "./tables.js";
 import { timingCard } from "./timing.js";
 import {
   card,
-  command,
   figure,
   figures,
   note,
@@ -34,8 +34,8 @@ import {
   roundsText,
   siteName,
   stateBadge,
+  studyFile,
   textList,
-  wrapMatches,
 } from "./widgets.js";
 
 /** The absences in `StudyView.sites` that stand for a decision (appliance/common/absence_reasons.py). */
@@ -43,10 +43,7 @@ const DECISIONS = new Map([
   ["approval", "not approved"],
   ["refused", "refused"],
 ]);
-const SHORT_DIGEST_LENGTH = 40; // as SHORT_DIGEST_DIGITS in common/ids.py
 const MAX_HEADLINE_METRICS = 5;
-const TOML_COMMENT_LINE = /^# .*\n/gm;
-const TOML_TABLE_HEADER = /^(\[.*\])$/m;
 
 // --- the result ---
 
@@ -191,21 +188,7 @@ function approvalRow(study, site) {
   return { key: site, cells: [siteName(site), decisionCell] };
 }
 
-function approvalSteps(study, details) {
-  const digest = details?.digest.replace("sha256:", "").slice(0, SHORT_DIGEST_LENGTH);
-  if (!digest || study.state === "finished") return null;
-
-  return h(
-    "div",
-    { class: "steps" },
-    note("To approve, a site's operator first reviews the study on that site's node:"),
-    command(`p2pfl-node study show ${study.name}`),
-    note("The digest binds the approval to the settings on this page:"),
-    command(`p2pfl-node study approve ${study.name} --digest ${digest}`),
-  );
-}
-
-function approvalCard(study, details) {
+function approvalCard(study) {
   const sites = Object.keys(study.sites);
   const approved = sites.filter((site) => decisionOf(study, site) === "approved");
   const notApproved = sites.filter((site) => decisionOf(study, site) !== "approved");
@@ -216,17 +199,14 @@ function approvalCard(study, details) {
   return card(
     { id: "approvals", title: "Approvals", subtitle },
     table("Decision of each site", ["Site", "Decision"], rows, { kind: "words" }),
-    notApproved.length > 0 && approvalSteps(study, details),
+    note(h("a", { href: viewLink(study, "review") }, "The review"), " has the sites' notes, and the commands."),
   );
 }
 
 function settingsCard(detailsEntry) {
   const header = { id: "settings", title: "Settings", subtitle: "The study file; most defaults are omitted" };
   if (!detailsEntry.value) return card(header, pending(detailsEntry));
-
-  const settings = detailsEntry.value.file.replace(TOML_COMMENT_LINE, "");
-  const highlighted = wrapMatches(settings, TOML_TABLE_HEADER, "b");
-  return card(header, h("pre", { tabindex: 0, role: "group", "aria-label": "Study file" }, highlighted));
+  return card(header, studyFile(detailsEntry.value.file));
 }
 
 // --- the page ---
@@ -247,6 +227,37 @@ function taskNote(study, details) {
   return note(`${kind} ${task.name} on ${task.data} · started by ${details.by}, `, relativeTime(details.at));
 }
 
+function viewLink(study, view) {
+  return `${studyLink(study.name)}?view=${view}`;
+}
+
+function viewLinks(study, current) {
+  const links = ["review", "results"].map((view) => {
+    const attributes = { href: viewLink(study, view), "aria-current": view === current && "page" };
+    return h("a", attributes, capitalize(view));
+  });
+  return h("nav", { id: "views", "aria-label": "Views of the study" }, links);
+}
+
+/** Return whether to show the review. Unless the address says, it comes first while a decision is due. */
+function showsReview(study, query) {
+  if (study.proposal) return true;
+  if (query.has("view")) return query.get("view") === "review";
+  if (study.state === "finished") return false;
+  return study.awaits_approval || study.sites[store.status.node]?.absence === "approval";
+}
+
+function reviewHeading(study) {
+  const printButton = h("button", { type: "button", class: "button", onclick: () => print() }, "Print");
+  return h(
+    "div",
+    { id: "heading" },
+    h("div", { class: "name" }, h("h1", {}, study.name), stateBadge(study), printButton),
+    reviewOrigin(study),
+    !study.proposal && viewLinks(study, "review"),
+  );
+}
+
 function studyHeading(study, details) {
   const title = [h("h1", {}, study.name), stateBadge(study)];
   const isComparable = !study.is_analysis && store.status.studies.length > 1;
@@ -259,6 +270,7 @@ function studyHeading(study, details) {
     h("div", { class: "name" }, title),
     description && h("p", { class: "description" }, description),
     details && taskNote(study, details),
+    viewLinks(study, "results"),
   );
 }
 
@@ -280,7 +292,7 @@ function analysisSections(study, detailsEntry) {
   return [
     h("section", { id: "summary", class: "card", "aria-label": "Progress" }, progress(study), analysisSites(study)),
     analysisCards(study),
-    pair("setup", approvalCard(study, detailsEntry.value), settingsCard(detailsEntry)),
+    pair("setup", approvalCard(study), settingsCard(detailsEntry)),
     detailsEntry.value && digestCard(methodsOf(study).value),
   ];
 }
@@ -319,7 +331,7 @@ function trainingPage(study, detailsEntry) {
   const points = curvesOf(study).value;
 
   const timing = points && timingCard(study, points);
-  const stackedCards = h("div", { class: "stack" }, sections.importance, timing, approvalCard(study, details));
+  const stackedCards = h("div", { class: "stack" }, sections.importance, timing, approvalCard(study));
   return [
     sections.summary,
     sections.curves,
@@ -333,9 +345,10 @@ function trainingPage(study, detailsEntry) {
   ];
 }
 
-export function studyPage({ name }) {
+export function studyPage({ name, query }) {
   const study = store.status.studies.find((candidate) => candidate.name === name);
   if (!study) return unknownStudy(name);
+  if (showsReview(study, query)) return [reviewHeading(study), reviewCards(study)];
 
   const detailsEntry = detailsOf(study);
   const problems = store.status.problems.filter((problem) => concernsStudy(problem, study));

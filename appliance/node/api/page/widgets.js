@@ -12,6 +12,8 @@ const FINAL_PUNCTUATION = /[.!?]$/;
 const WORD = /([\w.-]*\w)/;
 /** A command with one argument, without the punctuation after it. */
 const STUDY_COMMAND = /(p2pfl-node study \w+ \S*[^\s.,;)])/;
+const TOML_COMMENT_LINE = /^# .*\n/gm;
+const TOML_TABLE_HEADER = /^(\[.*\])$/m;
 
 const absoluteTime = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 
@@ -120,6 +122,13 @@ export function withCommands(text) {
   return wrapMatches(text, STUDY_COMMAND, "code");
 }
 
+/** Show the text of a study file, without its comments. */
+export function studyFile(text) {
+  const settings = text.replace(TOML_COMMENT_LINE, "");
+  const highlighted = wrapMatches(settings, TOML_TABLE_HEADER, "b");
+  return h("pre", { tabindex: 0, role: "group", "aria-label": "Study file" }, highlighted);
+}
+
 // --- a study's state ---
 
 function isBlocked(study) {
@@ -136,6 +145,7 @@ function isQueued(study) {
 }
 
 function stateLabel(study) {
+  if (study.proposal) return "proposed";
   if (study.state === "training" && study.is_analysis) return "running";
   if (study.state === "training" && study.only_judges) return "evaluating";
   if (study.state === "waiting" && isQueued(study)) return "queued";
@@ -191,6 +201,7 @@ export function stateSentence(study) {
 }
 
 export function nextStep(study) {
+  if (study.proposal) return ["To review it, at this site: ", command(`p2pfl-node study show ${study.name}`)];
   if (study.awaits_approval) {
     return ["To review and approve it, at each site: ", command(`p2pfl-node study show ${study.name}`)];
   }

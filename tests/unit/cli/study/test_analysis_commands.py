@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from appliance.analysis.statistics.disclosure import describe_totals
+from appliance.analysis.statistics.disclosure import describe_risks, describe_totals
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.cli.scaffold.analysis_from_table import AnalysisChoices, draft_statistics
 from appliance.cli.scaffold.study_text import Target
@@ -170,6 +170,7 @@ def test_show_lists_totals_and_other_analyses_of_the_data_and_renders_the_same_s
     others = analysis_details(earlier, ("node1", "node7"), sums=3), analysis_details(unrelated)
     review, settings = show(monkeypatch, *others, analysis_details(ANALYSIS, text="is next"))
     assert all(line in review for line in describe_totals(parse_options(OPTIONS)))
+    assert all(line in review for line in describe_risks(parse_options(OPTIONS)))
     assert "earlier: age from 19; at node1 and node7" in review
     assert all(word in review for word in ("every total", "<10"))
     assert not any(word in review for word in ("unrelated", "train", "weights", "model", " round"))

@@ -86,7 +86,7 @@ async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNo
     result = await _invoke(folder, fake, "study", "show", "loans")
     output, _, settings = result.stdout.partition("\nAn approval applies to exactly these settings:\n\n")
     text = " ".join(output.split())
-    facts = [LOANS.description, "by node1", "14 columns", "sealed", "Risks", "at most 50", "[data.loans]", "node2: it"]
+    facts = [LOANS.description, "by node1", "squares", "sealed", "Risks", "at most 50", "[data.loans]", "node2: it"]
     assert sorted(facts, key=text.index) == facts
     assert max(len(line) for line in output.splitlines() if "--config" not in line) <= 80
     assert settings.splitlines()[0] == f"  # {LOANS.digest}"

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgspec
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -17,10 +18,13 @@ from appliance.config.study_file import load_study, render_study
 from appliance.node.api import operator_server
 from appliance.node.api.admin_routes import admin_routes
 from appliance.node.api.reviews import REVIEWS_FILE
+from appliance.node.api.study_review import encode_review
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Privacy, StudiesSettings, TaskSettings
 from appliance.protocol.study import Study
+from appliance.sdk.views.review import StudyReview
+from appliance.sdk.views.status import ReadinessView
 from p2pfl_node import Node
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details
@@ -237,6 +241,29 @@ async def test_review_of_code_names_the_ledgers_the_other_data_and_who_reports_e
     review = " ".join((await site.study("show", "loans")).stdout.split())
     for fact in ("ledger", "biopsies", "2.75", "as reported by the study's code"):
         assert (fact in review) == (task != BUILT_IN.task)
+
+
+@pytest.mark.parametrize("study", [BUILT_IN, SCRIPT])
+async def test_console_review_has_the_statements_of_show_but_nothing_local(site, study, tmp_path):
+    site.propose(study, Bundle({**CODE.files, "helper.py": ""}))
+    failed = ReadinessView(state="failed", reason="no column secret", warnings=("the value secret",))
+    site.node.state = replace(site.node.state, readiness={"loans": failed})
+    body = (await encode_review(site.node, "loans")).decode()
+    output = " ".join((await site.study("show", "loans")).stdout.split())
+
+    for local in (str(tmp_path), "biopsies", "helper.py", "secret"):
+        assert local not in body
+    for section in msgspec.json.decode(body, type=StudyReview).sections:
+        if section.key in ("shared", "risks", "sites"):
+            assert all(text in output for topic in section.topics for text in topic.texts)
+
+
+async def test_show_computes_the_digest_and_settings_instead_of_trusting_the_node(site):
+    site.node.details = [replace(details(BUILT_IN), digest=SCRIPT.digest, file=render_study(SCRIPT))]
+    output = (await site.study("show", "loans")).stdout
+    assert BUILT_IN.digest in output
+    assert SCRIPT.digest not in output
+    assert "train.py" not in output
 
 
 async def test_invisible_characters_are_escaped_in_every_view(site, tmp_path):

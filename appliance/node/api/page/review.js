@@ -1,0 +1,82 @@
+// A study's review, for the person who decides on it. The node writes its texts (appliance/sdk/review/).
+
+import { h } from "./elements.js";
+import { capitalize } from "./format.js";
+import { reviewOf, store } from "./store.js";
+import { card, command, factList, note, pending, studyFile, textList, withCommands } from "./widgets.js";
+
+const SIGNATURE_FIELDS = ["Decision", "Note", "Name and date", "Signature"];
+
+function sectionCard({ key, title, topics }) {
+  const facts = topics.map(({ heading, texts }) => {
+    // Other topics may quote a peer, whose text must not look like a command to run.
+    const hasCommands = heading === "not checked" || heading === "code";
+    const items = hasCommands ? texts.map(withCommands) : texts;
+    return [capitalize(heading), textList({}, items)];
+  });
+  return card({ id: `review-${key}`, title }, factList(facts));
+}
+
+function commandFact(step) {
+  const line = `${step.command} ${step.options}`.trim();
+  return [capitalize(step.purpose), command(line)];
+}
+
+function decisionCard(review) {
+  const digest = [
+    h("code", { id: "review-digest" }, review.digest),
+    note(
+      "The digest is a checksum of all settings below. An approval that names it fails if they have changed. ",
+      "It does not cover the weights of an initial model, the site that started the study, or installed packages.",
+    ),
+  ];
+  const facts = factList([["Digest", digest], ...review.commands.map(commandFact)]);
+  if (!review.is_open) return card({ id: "decision", title: "Digest of the study" }, facts);
+
+  const blankFields = SIGNATURE_FIELDS.map((label) => [label, ""]);
+  return card(
+    { id: "decision", title: `Decision of ${review.site}` },
+    facts,
+    note(
+      `This page changes nothing. An administrator runs the command on ${review.site}, with sudo if it is installed `,
+      "from packages. To record a reason or a reference, which all members can read, add ",
+      h("code", {}, '--note "TEXT"'),
+      ".",
+    ),
+    h("div", { id: "signature" }, factList(blankFields)),
+  );
+}
+
+/** Put the digest at the foot of each printed page. A page's margin inherits only from the root element. */
+function setPageFooter(digest) {
+  document.documentElement.style.setProperty("--review-digest", JSON.stringify(digest));
+}
+
+/** Say in which state, for whom and when the study was reviewed, because a printout has no header. */
+export function reviewOrigin(study) {
+  const review = reviewOf(study).value;
+  const { node, cluster, at } = store.status;
+  const [date] = new Date(1000 * at).toISOString().split("T");
+  return [
+    review && h("p", { class: "description" }, `The study ${review.state}`),
+    note("Review for the site ", h("b", {}, node), ` of the cluster ${cluster}, on ${date} (UTC)`),
+  ];
+}
+
+/** Return the review's cards. They come from one response, so the digest always belongs to the texts. */
+export function reviewCards(study) {
+  const entry = reviewOf(study);
+  const review = entry.value;
+  if (!review) return card({ id: "review-pending", title: "Review" }, pending(entry));
+
+  setPageFooter(review.digest);
+  const settingsHeader = { id: "review-settings", title: "Settings", subtitle: "An approval applies to exactly these" };
+  return h(
+    "div",
+    { id: "review" },
+    entry.error && pending(entry),
+    review.sections.map(sectionCard),
+    decisionCard(review),
+    card(settingsHeader, studyFile(review.settings)),
+  );
+}

@@ -1,0 +1,82 @@
+"""The review says what applies to this site, whatever another member has put into the study."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.invisible_characters import is_visible
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings
+from appliance.sdk.review.builder import build_review
+from appliance.sdk.views.studies import ParticipationView, SiteView
+from tests.unit.node.api.entries import LOANS, details
+
+SUMMED = replace(LOANS, privacy=Privacy("sum", sites=("node0", "node1", "node2")))
+
+
+def with_view(study, **changes):
+    found = details(study)
+    return replace(found, view=replace(found.view, **changes))
+
+
+def text_of(review, *keys):
+    sections = [section for section in review.sections if section.key in keys]
+    return " ".join(text for section in sections for topic in section.topics for text in topic.texts)
+
+
+@pytest.mark.parametrize(
+    ("changes", "verbs"),
+    [
+        ({"sites": {"node0": SiteView.missing("approval")}}, ["approve", "refuse"]),
+        ({"sites": {"node0": SiteView.missing("refused")}}, ["approve"]),
+        ({"sites": {"node0": SiteView.missing("task")}}, ["refuse"]),
+        ({"sites": {}}, []),
+        ({"state": "finished"}, []),
+        ({"is_archived": True}, []),
+    ],
+)
+def test_commands_offer_only_the_decisions_that_remain(changes, verbs):
+    review = build_review(with_view(LOANS, **changes), [], "node0")
+    assert [each.command.split()[2] for each in review.commands] == verbs
+
+
+@pytest.mark.parametrize(
+    ("rounds", "sends"), [(Rounds(), True), (Rounds(last=0), False), (Rounds(validation_only=("node0",)), False)]
+)
+def test_update_and_its_risks_appear_only_if_this_site_trains(rounds, sends):
+    study = replace(LOANS, privacy=Privacy("sum", site_metrics="shared"), rounds=rounds)
+    review = build_review(details(study), [], "node0")
+    for key in ("shared", "risks"):
+        assert ("this site's update" in text_of(review, key).lower()) is sends
+
+
+@pytest.mark.parametrize("name", ["ann", "script", "ours:make"])
+def test_only_a_built_in_task_is_said_to_send_no_rows(name):
+    review = build_review(details(replace(LOANS, task=TaskSettings(name))), [], "node0")
+    assert ("No rows" in text_of(review, "shared")) is (name == "ann")
+
+
+@pytest.mark.parametrize(("present", "warns"), [(3, False), (2, True)])
+def test_variant_warns_of_its_original_only_if_a_site_missed_a_round(present, warns):
+    original = with_view(SUMMED, participation={"node1": ParticipationView(rounds=3, present=present)})
+    variant = with_view(replace(SUMMED, name="again"), variant_sites=["node0"])
+    assert ("loans" in text_of(build_review(variant, [original, variant], "node0"), "risks")) is warns
+
+
+@pytest.mark.parametrize("task", [LOANS.task, TaskSettings("statistics", kind="analysis")], ids=lambda task: task.name)
+@pytest.mark.parametrize("key", ["label", "classes", "where", "derived", "trees", "analyses", "expect", "\u3164"])
+@pytest.mark.parametrize("value", [1, "a\u202e\n", [{}], {"a\ufe0f": {"b": []}}])
+def test_invalid_options_give_a_review_of_visible_text(task, key, value):
+    task = replace(task, options={**task.options, key: value})
+    study = replace(SUMMED, task=task, rounds=Rounds())
+    review = build_review(with_view(study, awaits_approval=True), [], "node0")
+    assert is_visible(text_of(review, "shared", "risks", "work", "sites"))
+
+
+def test_proposal_lists_the_column_statistics_before_it_has_an_initial_model():
+    proposal = replace(with_view(LOANS, proposal="pending"), columns=0)
+    assert "sum of squares" in text_of(build_review(proposal, [], "node0"), "shared")
+
+
+def test_proposed_analysis_names_the_sites_of_its_settings():
+    study = replace(SUMMED, task=TaskSettings("statistics", kind="analysis"), rounds=Rounds())
+    proposal = with_view(study, proposal="pending", sites={"node0": SiteView.missing("approval")})
+    assert "node2" in text_of(build_review(proposal, [], "node0"), "shared")
