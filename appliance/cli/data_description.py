@@ -7,7 +7,6 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from appliance.cli.data_job import DescriptionDraft, PublishJob
 from appliance.cli.scaffold.columns import (
     MIN_VALUE_ROWS,
     Column,
@@ -23,6 +22,7 @@ from appliance.cli.scaffold.columns import (
 from appliance.cli.scaffold.group_column import find_group, is_named_as_id, repeats
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.config.publications import ColumnChoices, DescriptionDraft
 from appliance.protocol.data_descriptions import (
     MAX_DESCRIBED_COLUMNS,
     MAX_NAME_CHARS,
@@ -32,6 +32,7 @@ from appliance.protocol.data_descriptions import (
     DataDescription,
     DescribedColumn,
 )
+from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.table import Table
 from appliance.tables.value_matching import listed_keys, normalize_value
@@ -59,15 +60,17 @@ _PERSONAL_NAME = re.compile(
 )
 
 
-def describe_table(job: PublishJob) -> DescriptionDraft:
+def describe_table(
+    data: Data, choices: ColumnChoices, *, today: str, has_budget: bool, has_header: bool
+) -> DescriptionDraft:
     """Return the description that the operator is asked to confirm. Raises OperatorError."""
-    assert job.data.path is not None  # noqa: S101 - a table source always has a path
-    table = Table(job.data.path, mapping=ColumnMapping(job.data))
-    if not job.has_header:
+    assert data.path is not None  # noqa: S101 - a table source always has a path
+    table = Table(data.path, mapping=ColumnMapping(data))
+    if not has_header:
         _require_header(table)
 
-    excluded = _find_columns(table, job.choices.excluded, "--exclude")
-    groups = _find_columns(table, job.choices.groups, "--group")
+    excluded = _find_columns(table, choices.excluded, "--exclude")
+    groups = _find_columns(table, choices.groups, "--group")
     wanted = [name for name in table.names if name not in excluded]
     names = [name for name in wanted if _has_usable_name(table, name)]
     if not names:
@@ -75,7 +78,7 @@ def describe_table(job: PublishJob) -> DescriptionDraft:
     if len(names) > MAX_DESCRIBED_COLUMNS:
         raise OperatorError(f"a description holds {MAX_DESCRIBED_COLUMNS} columns; leave out some with --exclude")
 
-    rows = None if job.has_budget else round_rows(table.num_rows // job.data.shards)
+    rows = None if has_budget else round_rows(table.num_rows // data.shards)
     columns = [_describe_name(table, name) for name in names]
     persons = []
     if rows:
@@ -96,7 +99,7 @@ def describe_table(job: PublishJob) -> DescriptionDraft:
             else:
                 columns[index] = _describe_content(table, columns[index], inferred[name], keys)
 
-    description = DataDescription(published=job.today, rows=rows, has_budget=job.has_budget, columns=tuple(columns))
+    description = DataDescription(published=today, rows=rows, has_budget=has_budget, columns=tuple(columns))
     unusable = [name for name in wanted if name not in names]
     return DescriptionDraft(description=description, persons=persons, unusable=[*unusable, *table.unreadable])
 

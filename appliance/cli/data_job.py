@@ -5,8 +5,7 @@ from typing import Any, ClassVar
 from msgspec import Struct
 
 from appliance.cli.jobs.job import Caller, Inputs, Job
-from appliance.config.publications import ColumnChoices
-from appliance.protocol.data_descriptions import DataDescription
+from appliance.config.publications import ColumnChoices, DescriptionDraft
 from appliance.protocol.settings import Data
 
 
@@ -72,19 +71,6 @@ class DescribeJob(Job[TableDescription], frozen=True):
         )
 
 
-class DescriptionDraft(Struct, frozen=True, kw_only=True):
-    """A description, with what only its operator is told.
-
-    Attributes:
-        persons: the columns by which the persons behind a value were counted.
-        unusable: the columns that are left out for their name or their format.
-    """
-
-    description: DataDescription
-    persons: list[str]
-    unusable: list[str]
-
-
 class PublishJob(Job[DescriptionDraft], frozen=True, kw_only=True):
     """Computes a description. ``has_header``: the operator has confirmed that the first line holds names."""
 
@@ -111,4 +97,6 @@ class PublishJob(Job[DescriptionDraft], frozen=True, kw_only=True):
     def run(self, _: Caller) -> DescriptionDraft:
         from appliance.cli.data_description import describe_table  # noqa: PLC0415 - needs PyArrow
 
-        return describe_table(self)
+        return describe_table(
+            self.data, self.choices, today=self.today, has_budget=self.has_budget, has_header=self.has_header
+        )

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.data_job import DescriptionDraft, PublishJob
+from appliance.cli.data_job import PublishJob
 from appliance.cli.data_list import print_description
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
@@ -17,7 +17,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.config.privacy_limit import find_budget
-from appliance.config.publications import ColumnChoices, Publication, Publications
+from appliance.config.publications import ColumnChoices, DescriptionDraft, Publication, Publications
 from appliance.protocol.settings import Data
 
 

@@ -36,6 +36,19 @@ class ColumnChoices(Struct, frozen=True, kw_only=True):
     groups: tuple[str, ...] = ()
 
 
+class DescriptionDraft(Struct, frozen=True, kw_only=True):
+    """A description, with what only its operator is told.
+
+    Attributes:
+        persons: the columns by which the persons behind a value were counted.
+        unusable: the columns that are left out for their name or their format.
+    """
+
+    description: DataDescription
+    persons: list[str]
+    unusable: list[str]
+
+
 class Publication(Struct, frozen=True, kw_only=True):
     """A description, with the configuration under which it was confirmed. Only ``description`` leaves the site.
 

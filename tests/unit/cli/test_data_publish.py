@@ -10,6 +10,8 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from appliance.cli.data_description import round_rows
+from appliance.cli.jobs import runner
+from appliance.cli.jobs.child_process import child_worker
 from appliance.cli.main import main
 from appliance.config import template
 from appliance.config.config import load
@@ -113,6 +115,12 @@ def test_key_is_a_group_only_if_nearly_all_rows_have_it(site, missing, is_group)
     assert columns["patient_id"].is_group == is_group
     assert columns["died"].values == ("0",)
     assert columns["country"].values == ("se",)
+
+
+def test_worker_process_gives_the_same_description(site, monkeypatch):
+    expected = site.publish("--exclude", "died")
+    monkeypatch.setattr(runner, "_start_worker", lambda *_, **__: child_worker(""))
+    assert site.publish() == expected
 
 
 def test_tiny_table_has_only_names(site):
