@@ -123,8 +123,8 @@ def compare_settings(original: Study, study: Study) -> Comparison:
     """Compare a study with an original. Either may come from another member, and have any options."""
     if error := find_original_error(original):
         return Comparison(changes=[], errors=[error])
-    if study.task.name != original.task.name:
-        return Comparison(changes=[], errors=["task.name must stay the same"])
+    if type(task_type(study.task)) is not type(task_type(original.task)):
+        return Comparison(changes=[], errors=[f"the task must stay {task_type(original.task).noun}"])
 
     try:
         task_type(study.task).validate(study)

@@ -83,6 +83,8 @@ def _count_summed_columns(study: Study) -> int:
     schema = kind.schema()
     if schema is None or not kind.has_feature_columns or study.is_evaluation_only:
         return 0
-    if schema.classes:
-        return len(schema.numbers)
-    return len(schema.numbers) + 1  # the target of a regression
+
+    columns = 2 * len(schema.numbers)  # each numeric feature and its logarithm
+    if not schema.classes:
+        columns += 1  # the target of a regression
+    return columns

@@ -188,6 +188,7 @@ class Cluster:
 
     async def _run_node(self, process: VirtualProcess) -> None:
         async def run() -> None:
+            approvals = Approvals(self.folder / "c" / process.name, "ask")
             environment = Environment(
                 mesh=functools.partial(VirtualMesh, network=self.network, wall=wall),
                 worker=functools.partial(VirtualWorker, random=Random(process.random.getrandbits(64))),
@@ -200,7 +201,8 @@ class Cluster:
                 keys=functools.partial(FixedKeyPool, taken=self._keys),
                 clock=lambda: Monotonic(self.loop.time()),
                 wall=wall,
-                has_approval_file=Approvals(self.folder / "c" / process.name, "ask").is_approved_by_operator,
+                has_approval_file=approvals.is_approved_by_operator,
+                read_variant_approval=approvals.read_variants,
                 random=Random(process.random.getrandbits(64)),
             )
             async with running_node(process.config, environment, lambda: self.configs[process.name]) as node:

@@ -94,6 +94,11 @@ async def start(cluster: Cluster, name: NodeName, study: Study, initial: Digest 
     await _run_at_node(cluster, name, cluster[name].start_study(study, initial))
 
 
+async def propose(cluster: Cluster, name: NodeName, study: Study) -> None:
+    """Propose a study at a site, without approving it. Raises OperatorError."""
+    await _run_at_node(cluster, name, cluster[name].propose_study(study, None, None, "its analyst"))
+
+
 async def read_evidence(cluster: Cluster, name: NodeName, study: StudyName) -> bytes:
     return await asyncio.to_thread(b"".join, cluster[name].evidence_chunks(study))
 
