@@ -112,6 +112,9 @@ class AnalysisColumns(ABC):
     def draft(self, text: str) -> Draft:
         """Return the draft of a study file's text, with the report and the warnings."""
 
+    def default_reference(self, column: Column) -> str:
+        return column.values[0]
+
     def error(self, problem: str) -> OperatorError:
         return OperatorError(problem)
 
@@ -203,7 +206,7 @@ class AnalysisColumns(ABC):
             if positive is not None:
                 return next(value for value in column.values if value != positive)
 
-        default = column.values[0]
+        default = self.default_reference(column)
         if self._ask and may_ask:
             return self._ask(f"Which value of {column.name} is the reference?", column.values, default)
         return default

@@ -1,5 +1,6 @@
 """Drafts the built-in statistics from the sites' published descriptions. It reads no row."""
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -17,6 +18,7 @@ from appliance.cli.scaffold.statistics_plan import draft_analyses
 from appliance.cli.scaffold.study_text import Target, comment
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
+from appliance.tables.value_matching import normalize_value
 
 _UNCHECKED = "missing values, ranges and persons with several rows"
 
@@ -95,6 +97,13 @@ class _DescribedColumns(AnalysisColumns):
                 f"study does not list can't run it; ask, and add the value to categories.{name}."
             )
         return pooled.category
+
+    def default_reference(self, column: Column) -> str:
+        """Return the first of the values that most sites list. One site's own value would make a poor baseline."""
+        listings = Counter[str]()
+        for version in self._columns.find(column.name).detailed.values():
+            listings.update(map(normalize_value, version.values))
+        return max(column.values, key=lambda value: listings[normalize_value(value)])
 
     def codes(self, name: str) -> tuple[int, bool]:
         column = self._columns.find(name)

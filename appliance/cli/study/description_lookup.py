@@ -58,7 +58,7 @@ def substitute_descriptions(
         if not is_forbidden(config, dataset):
             return None
 
-        reason = f"you can't read this site's table of {dataset} (Permission denied)"
+        reason = f"you can't read this site's dataset {dataset} (Permission denied)"
         try:
             return fetch_descriptions(cluster, study, dataset, sites), reason
         except OperatorError as error:
