@@ -69,7 +69,7 @@ def test_every_argument_of_submit_is_described():
         ("answers_within_s=60.0", "answers_within_s=30.0"),
         ("Site.work(study=None, *, first=None, ", "Site.work(study=None, *, "),
         ("`Work.epochs` |", "|"),
-        ("`Node.refuse(study)`", "`Node.refuse(study)`, `Node.delete(study)`"),
+        ("`Node.pause(study)`", "`Node.pause(study)`, `Node.delete(study)`"),
     ],
 )
 def test_wrong_default_parameter_or_name_is_noticed(old, new):
