@@ -40,7 +40,7 @@ class ReadinessObserver:
         self._states = {}
         for name, state in core.studies.by_name.items():
             is_relevant = state.state != "finished" or name in known_names
-            if is_relevant and state.study.includes(core.node) and not core.exclusion_reason(name):
+            if is_relevant and self._is_approved(state):
                 self._states[start_id(state.digest, state.started_at)] = state
 
         readiness.retain(self._states)
@@ -58,6 +58,12 @@ class ReadinessObserver:
 
         is_training = any(self._is_under_way(state) for state in self._states.values())
         readiness.is_idle = self._services.trainer.idle_policy.may_train and not is_training
+
+    def _is_approved(self, state: StudyState) -> bool:
+        node = self._core.node
+        if not state.approvals.get(node) or node not in state.sites([node]):
+            return False
+        return not self._core.is_approval_inherited(state)
 
     def _is_under_way(self, state: StudyState) -> bool:
         return state.state == "open" and not self._core.scheduler.missing_approvals(state)
@@ -108,7 +114,7 @@ class ReadinessObserver:
         trainer_fault = self._trainer_fault()
         for study in self._readiness.studies.values():
             result = self._readiness.result(study, self._services.clock())
-            if study.is_finished and result.state not in ("ready", "failed"):
+            if study.is_finished and study.work is None and result.state not in ("ready", "failed"):
                 continue
             if trainer_fault and not study.is_finished and not study.has_own_program:
                 result = DryRunResult(state="failed", reason=trainer_fault)

@@ -58,6 +58,13 @@ class SiteStudy:
         return self.work is not None and self.work.state == "failed"
 
     @property
+    def needs_dry_run(self) -> bool:
+        """Whether a dry run is possible, and no successful work has made it needless."""
+        if self.has_own_program or self.is_variant:
+            return False
+        return self.work is None or self.has_failed_work
+
+    @property
     def shared_problem(self) -> ReadinessProblem | None:
         """What all members may know of the dry run."""
         if self.dry_run is None or self.dry_run.problem is None:
@@ -103,12 +110,9 @@ class Readiness:
         self._polled_at = now
         orders = []
         for study in self.studies.values():
-            if study.has_own_program or study.is_variant:
-                continue
-
             is_working = work is not None and work.study == study.order.study
-            is_untried = study.work is None and now >= study.due_at and not study.is_finished
-            if is_working or not (is_untried or study.has_failed_work):
+            is_due = study.has_failed_work or (now >= study.due_at and not study.is_finished)
+            if is_working or not is_due or not study.needs_dry_run:
                 continue
 
             order = _build_order(study, is_idle=self.is_idle and work is None)
@@ -119,7 +123,7 @@ class Readiness:
     def on_dry_run(self, key: str, result: DryRunResult) -> None:
         """Record the result of the order with this ``id``. ``checking`` reports that its data has changed."""
         study = self.studies.get(key)
-        if study is None:
+        if study is None or not study.needs_dry_run:
             return
 
         earlier = study.dry_run
@@ -152,16 +156,17 @@ class Readiness:
         if dry_run is not None and dry_run.state == "failed":
             return dry_run
 
-        is_repeated = dry_run is not None and dry_run.state == "checking"
-        if study.work is not None and not is_repeated:
+        is_pending = dry_run is None or dry_run.state == "checking"
+        if is_pending and study.needs_dry_run and self.has_trainer(now):
+            return _CHECKING
+        if study.work is not None:
             return study.work
-        if dry_run is not None and not is_repeated:
+        if dry_run is not None and not is_pending:
             return dry_run
+
         if study.has_own_program:
             return _OWN_PROGRAM
-        if study.is_variant:
-            return _VARIANT
-        return _CHECKING if self.has_trainer(now) else _NO_DRY_RUN
+        return _VARIANT if study.is_variant else _NO_DRY_RUN
 
 
 def _build_order(study: SiteStudy, *, is_idle: bool) -> DryRunOrder:

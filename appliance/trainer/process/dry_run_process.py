@@ -4,6 +4,7 @@ import contextlib
 import logging
 import os
 import shutil
+import signal
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -14,7 +15,7 @@ import msgspec
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Monotonic
 from appliance.common.timing import Backoff
-from appliance.site.client import Site
+from appliance.site.client import RESPONSE_TIMEOUT_S, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.trainer.process.supervisor import clean_up_child, describe_exit, fork_child, kill_group
 from appliance.trainer.process.task_process import ProcessSetup, init_process
@@ -22,6 +23,8 @@ from appliance.trainer.process.task_process import ProcessSetup, init_process
 TIMEOUT_S = 600.0
 REQUEST_TIMEOUT_S = 1.0
 """A hung node must not block the supervisor."""
+_REPORTED_STATUS = 78
+"""The exit status of a child that has a result. It is not 0, with which a study's code might exit."""
 
 _orders_decoder = msgspec.json.Decoder(list[DryRunOrder])
 
@@ -129,8 +132,8 @@ class DryRunProcess:
             init_process()
             tempfile.tempdir = directory  # the parent removes it, also if this process is killed
             logging.disable(logging.WARNING)  # the task's messages would read like those of a round
-            self._report(order, self._check(order))
-            os._exit(0)
+            self._report(order, self._check(order), RESPONSE_TIMEOUT_S)
+            os._exit(_REPORTED_STATUS)
         except BaseException:  # it must not unwind into the parent's code
             log.exception("the dry run failed")
         finally:
@@ -146,7 +149,8 @@ class DryRunProcess:
         shutil.rmtree(child.directory, ignore_errors=True)
         if attempts := self._attempts.get(child.order.id):
             attempts.retry.record_attempt(now)
-        if status and not child.is_killed:
+        has_crashed = os.waitstatus_to_exitcode(status) not in (_REPORTED_STATUS, -signal.SIGTERM)
+        if has_crashed and not child.is_killed:
             reason = f"in the dry run, {describe_exit(status)}"
             self._report(child.order, DryRunResult(state="failed", reason=reason, problem="other"))
 
@@ -164,7 +168,7 @@ class DryRunProcess:
         child.is_killed = True
         kill_group(child.pid)
 
-    def _report(self, order: DryRunOrder, result: DryRunResult) -> None:
+    def _report(self, order: DryRunOrder, result: DryRunResult, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         # A node that misses the result orders the run again.
-        with contextlib.suppress(OperatorError), Site(self._setup.socket, REQUEST_TIMEOUT_S) as site:
+        with contextlib.suppress(OperatorError), Site(self._setup.socket, timeout_s) as site:
             site.ask("PUT", f"/v1/dry-runs/{order.id}", result.encode())
