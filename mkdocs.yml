@@ -34,6 +34,7 @@ nav:
   - Guides:
       - Describe your data: guides/data-descriptions.md
       - Run studies: guides/studies.md
+      - Review a study: guides/review.md
       - Work without root: guides/proposals-and-variants.md
       - Send code with a study: guides/code-bundles.md
       - Boosted trees: guides/boosted-trees.md
