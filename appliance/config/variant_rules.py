@@ -146,8 +146,8 @@ def _compare_keys(original: Study, study: Study) -> Comparison:
         if key in _LABELS or before == after:
             continue
 
-        bound = HYPERPARAMETERS.get(key)
-        if bound is None or key not in expected or key not in actual or not _is_typed(key, original):
+        bound = _find_bound(key, original)
+        if bound is None or key not in expected or key not in actual:
             comparison.errors.append(f"{escape_unprintable(key)} must stay the same")
         elif bound.allows(expected[key], actual[key]):
             comparison.changes.append(f"{key} is {after} instead of {before}")
@@ -156,9 +156,13 @@ def _compare_keys(original: Study, study: Study) -> Comparison:
     return comparison
 
 
-def _is_typed(key: str, study: Study) -> bool:
-    """Return whether a key's type is validated. Only the tabular task knows the allow-listed options."""
-    return not key.startswith("task.options.") or task_type(study.task).has_feature_columns
+def _find_bound(key: str, original: Study) -> Bound | None:
+    """Return the values that the variants of a study may give a key; None if it must stay the same."""
+    if key.startswith("task.options.") and not task_type(original.task).has_feature_columns:
+        return None
+    if key == "rounds.patience" and original.rounds.last is not None:
+        return _ANY  # ``rounds.last`` already limits the number of sums
+    return HYPERPARAMETERS.get(key)
 
 
 def _flatten(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:

@@ -65,7 +65,7 @@ ALLOWED = {
     "training.epochs": lambda value: value <= 4,
     "training.batch_size": lambda value: value % 64 == 0,
     "rounds.last": lambda value: 1 <= value <= 20,
-    "rounds.patience": lambda value: value <= 5,
+    "rounds.patience": lambda _: True,
 }
 ALLOWED_OPTIONS = {
     "task.options.numbers": lambda value: value == ["dose"],
@@ -157,7 +157,6 @@ def test_no_batch_of_a_variant_is_smaller_than_the_smallest_of_the_original(rows
         {"task.options.split": REMOVED},
         {"task.options": {"label": 5}},
         {"rounds.last": REMOVED},
-        {"rounds.patience": REMOVED},
         {"privacy.sites": REMOVED},
     ],
 )
@@ -177,6 +176,15 @@ def test_change_outside_the_bounds_is_rejected(changes):
 )
 def test_invalid_options_of_another_member_raise_nothing(original, key, value):
     assert not passes(original, {f"task.options.{key}": value})
+
+
+def test_patience_is_bounded_only_if_nothing_else_ends_the_study():
+    assert passes(NETWORK, {"rounds.patience": REMOVED})
+
+    open_ended = changed(NETWORK, {"rounds.last": REMOVED})
+    assert passes(open_ended, {"rounds.patience": 4})
+    assert not passes(open_ended, {"rounds.patience": 6})
+    assert not passes(open_ended, {"rounds.patience": REMOVED})
 
 
 def test_dropped_feature_takes_its_entries_along_and_a_kept_feature_keeps_them():
