@@ -114,7 +114,8 @@ class VariantApprover(Handler):
 
     def find_coverage(self, study: Study, proposer: NodeName, initial: InitialModel | None) -> Coverage:
         """Find an approval that covers a study. ``initial`` is None if the initial model is not created yet."""
-        if self._core.is_refused(study.digest):
+        is_training = study.kind.has_model and not study.is_evaluation_only
+        if not is_training or self._core.is_refused(study.digest):
             return Coverage()
 
         candidates = []
