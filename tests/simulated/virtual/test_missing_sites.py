@@ -6,11 +6,12 @@ from random import Random
 import msgspec
 
 from appliance.common.ids import NodeName
+from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Delivery, Rounds
 from appliance.sdk.views.studies import SiteView
 from tests.simulated.virtual.cluster import TOY, Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
-from tests.simulated.virtual.operators import require_approval, set_approval
+from tests.simulated.virtual.operators import require_approval, set_approval, submit_request
 
 MISSING = "node3"
 
@@ -87,6 +88,26 @@ async def test_site_that_requires_privacy_budget_is_reported_missing(tmp_path: P
         await cluster.wait_for_round(1)
         await _assert_missing(cluster, "its privacy budget is spent")
         assert cluster.find_logs("the study toy has no privacy budget", MISSING)
+
+
+@on_virtual_time
+async def test_spent_budget_of_a_needed_site_stops_the_study_and_is_not_resolved_by_its_end(tmp_path: Path) -> None:
+    async with running(tmp_path, nodes=3, start=False) as cluster:
+        for site in ("node1", "node2"):
+            data = cluster.configs[site].data
+            limited = {name: msgspec.structs.replace(each, epsilon=1.0) for name, each in data.items()}
+            cluster.configure([site], data=limited)
+        cluster.start()
+        await cluster.until(lambda: cluster.find_logs("node2 is missing", "node0"), within_s=120)
+
+        problem = next(each for each in cluster["node0"].status().problems if each.kind == "site-privacy")
+        assert problem.stops
+        assert problem.command == "p2pfl-node study stop toy"
+
+        await submit_request(cluster, "node0", SetStudyState(study="toy", to="stop"))
+        await cluster.run(10)
+        assert not cluster["node0"].status().problems
+        assert not cluster.find_logs("Resolved: node2", "node0")
 
 
 @on_virtual_time
