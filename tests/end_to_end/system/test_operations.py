@@ -70,6 +70,17 @@ def _drop_from_inventory(control: Control, cluster: Cluster, guest: Guest) -> No
     cluster.guests.remove(guest)
 
 
+def test_rolling_restart_names_the_node_that_is_down_and_restarts_none(control: Control, cluster: Cluster) -> None:
+    first, *_, stopped = cluster.guests
+    stopped.run("systemctl stop p2pfl-node")
+    until(lambda: cluster.status(first)["peers"][stopped.name] == "down", "the peer is down", 60)
+    refused = control.play_failing("rolling_restart.yml", p2pfl_node_health_attempts="2")
+    stopped.run("systemctl start p2pfl-node")
+    assert f"{stopped.name} is down" in " ".join(refused.output.split()), refused.output
+    assert refused.changed == 0
+    cluster.wait_leader()
+
+
 def test_certificates_are_renewed_without_restart(control: Control, cluster: Cluster) -> None:
     assert control.play("renew_certificates.yml").changed == 0, "they last longer than 90 days"
     serials, process = (
@@ -115,11 +126,26 @@ def test_restore_recovers_cluster_from_backup(control: Control, cluster: Cluster
     report(f"restore.yml after all state and keys were lost: {result.seconds:.1f} s; {len(kept)} models are back")
 
 
-def test_rolling_upgrade_keeps_models_and_configuration(control: Control, cluster: Cluster) -> None:
+def _break_data_until_restart(cluster: Cluster, guest: Guest) -> None:
+    """Start the trainer with a dataset that is missing, and then correct node.toml."""
+    guest.run(f"""
+cp -p {CONFIGURATION} /root/node.toml
+sed -i -E 's,^"?source"? = "digits",source = "mnist"\\npath = "/srv/renamed",' {CONFIGURATION}
+systemctl restart p2pfl-trainer
+""")
+    until(lambda: "/srv/renamed" in str(cluster.status(guest)["faults"]), "a fault of the data", 90)
+    guest.run(f"cp -p /root/node.toml {CONFIGURATION}")
+
+
+def test_rolling_upgrade_passes_a_data_problem_and_keeps_models_and_configuration(
+    control: Control, cluster: Cluster
+) -> None:
     before = cluster.lineage(cluster.guests[0])
+    _break_data_until_restart(cluster, cluster.guests[1])
     for guest in cluster.guests:
         guest.run(f"echo '# mine' >>{CONFIGURATION}")
     result = control.play("rolling_upgrade.yml", p2pfl_node_version=VERSIONS[1])
+    assert "/srv/renamed" in result.output
     assert result.output.count(f"running version {VERSIONS[1]}") == len(cluster.guests)
     for guest in cluster.guests:
         assert "# mine" in guest.run(f"cat {CONFIGURATION}")
