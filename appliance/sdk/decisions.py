@@ -40,10 +40,10 @@ def describe_variants(details: StudyDetails, studies: Sequence[StudyDetails]) ->
 
     counts = list(_describe_counts(details))
     yield from counts
-    if counts:
-        yield VARIANT_SCOPE
-    elif details.view.awaits_approval and not find_original_error(details.study):
+    if details.view.awaits_approval and not find_original_error(details.study):
         yield f"With --variants N, an approval also covers N variants that {details.by} starts. {VARIANT_SCOPE}"
+    elif counts:
+        yield VARIANT_SCOPE
 
 
 def _describe_differences(details: StudyDetails, original: Original, studies: Sequence[StudyDetails]) -> Iterator[str]:
