@@ -7,11 +7,16 @@ from appliance.common.ids import NodeName
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.variant_rules import compare_settings, find_original_error
 from appliance.protocol.approval_terms import Original
+from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyDetails
 
+CHANGED_DATA_RISK = (
+    "A variant trains on the dataset as it is then, so a comparison with the original can reveal the rows that have "
+    "changed since. To prevent that, withdraw the approval of variants before you change the data (--variants 0)."
+)
 VARIANT_SCOPE = (
-    "A variant has fewer features or other hyperparameters within fixed bounds, and the same rows, sites and privacy "
-    "settings. Each variant shares its own models and metrics, and runs only with all training sites."
+    "A variant has fewer features or other hyperparameters within fixed bounds, and the same cohort, sites and privacy "
+    f"settings. It shares its own models and metrics, and runs only with all training sites. {CHANGED_DATA_RISK}"
 )
 
 
@@ -51,6 +56,8 @@ def _describe_differences(details: StudyDetails, original: Original, studies: Se
         if other.digest == original.digest:
             comparison = compare_settings(other.study, details.study)
             yield from comparison.changes
+            if note := compare_studies([other, details]).get(details.view.name):
+                yield note
             yield from (f"it is not a variant: {error}" for error in comparison.errors)
             return
     yield f"{original.study} was deleted, so the differences are unknown"
