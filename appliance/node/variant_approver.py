@@ -10,9 +10,9 @@ from appliance.config.approvals import VariantApproval
 from appliance.config.variant_rules import compare_settings, find_budget_error
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.state import StudyState
-from appliance.federation.studies.variants import find_absence_error, find_coverage_error
+from appliance.federation.studies.variants import find_coverage_error
 from appliance.node.handlers.operator_requests import RequestHandler
-from appliance.protocol.approval_terms import MAX_NOTE_CHARS, Original
+from appliance.protocol.approval_terms import Original
 from appliance.protocol.operator_requests import SetApproval
 from appliance.protocol.settings import Data
 from appliance.protocol.study import InitialModel, Study
@@ -25,10 +25,16 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Coverage:
-    """The original whose approval covers a study. Without one, ``error`` says why the most similar study does not."""
+    """The original whose approval covers a study.
+
+    Attributes:
+        error: if there is no such original, why the most similar study is none.
+        is_deferred: whether the study only waits for its original to finish.
+    """
 
     original: Original | None = None
     error: str = ""
+    is_deferred: bool = False
 
 
 class VariantApprover(Handler):
@@ -84,27 +90,24 @@ class VariantApprover(Handler):
 
             original = state.terms_of(node).variant_of
             if original is not None and state.approvals.get(node):
-                if reason := self._find_withdrawal_reason(original):
-                    note = reason[:MAX_NOTE_CHARS]
+                if self._has_withdrawn(original):
+                    note = f"the approval of the variants of {original.study} has ended"
                     yield SetApproval(study=name, digest=state.digest, approves=False, variant_of=original, note=note)
             elif original := self.coverage_of(state).original:
                 yield SetApproval(study=name, digest=state.digest, approves=True, variant_of=original)
 
-    def _find_withdrawal_reason(self, original: Original) -> str:
-        """Return why this site leaves the unfinished variants of a study; empty if it stays."""
-        withdrawn = f"the approval of the variants of {original.study} has ended"
+    def _has_withdrawn(self, original: Original) -> bool:
+        """Return whether this site's approval of a study's variants has ended. Deleting the study does not end it."""
         try:
             if self._read_approval(original.digest) is None:
-                return withdrawn
+                return True
         except OperatorError:
-            return ""  # the trainer stops, and reports the error
+            return False  # the trainer stops, and reports the error
 
         state = self._core.studies.by_name.get(original.study)
         if state is None or state.digest != original.digest:
-            return ""
-        if not state.terms_of(self._core.node).variants:
-            return withdrawn
-        return find_absence_error(state, self._core.node)
+            return False
+        return not state.terms_of(self._core.node).variants
 
     def coverage_of(self, state: StudyState) -> Coverage:
         """Return the coverage of a study that has started. It is empty unless the study waits for this site."""
@@ -122,16 +125,25 @@ class VariantApprover(Handler):
         for state in self._core.studies.by_name.values():
             if state.study.task.data == study.task.data and state.terms_of(self._core.node).variants:
                 candidates.append(state)
-        candidates.sort(key=lambda state: len(self._compare(state, study)))
+        candidates.sort(key=lambda state: self._distance(state, study))
 
-        first_error = ""
+        closest = Coverage()
         for state in candidates:
+            name = state.study.name
             error = self._find_error(state, study, proposer, initial)
+            if not error and state.state == "finished":
+                return Coverage(original=Original(study=name, digest=state.digest))
+
             if not error:
-                return Coverage(original=Original(study=state.study.name, digest=state.digest))
-            if not first_error:
-                first_error = f"the approval of {state.study.name} does not cover it: {error}"
-        return Coverage(error=first_error)
+                closest = Coverage(error=f"the approval of {name} covers it once {name} has finished", is_deferred=True)
+            elif not closest.error:
+                closest = Coverage(error=f"the approval of {name} does not cover it: {error}")
+        return closest
+
+    def _distance(self, original: StudyState, study: Study) -> tuple[bool, int]:
+        """Return a sort key that is smaller for a more similar original."""
+        has_other_kind = original.study.kind != study.kind
+        return has_other_kind, len(self._compare(original, study))
 
     def _compare(self, original: StudyState, study: Study) -> list[str]:
         key = original.digest, study.digest

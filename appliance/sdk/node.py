@@ -164,6 +164,8 @@ def _describe_remedy(view: StudyView) -> str:
 
 POLL_INTERVAL_S = 0.5
 """The interval at which ``Node.watch`` polls the node, in seconds."""
+VARIANT_APPROVAL_S = 10.0
+"""The time that the other nodes get to approve a variant, before ``Node.watch`` reports the wait."""
 
 log = logging.getLogger(__name__)
 
@@ -390,7 +392,8 @@ class Node:
 
             missing_approvals = view.lacks
             is_training = view.state == "training" and not missing_approvals
-            wait_reason = "" if is_training else view.text
+            expects_approvals = bool(view.variant_sites) and view.age_s < VARIANT_APPROVAL_S
+            wait_reason = "" if is_training or expects_approvals else view.text
             if wait_reason and wait_reason != last_reason:
                 _log_wait(view)
             last_reason = wait_reason

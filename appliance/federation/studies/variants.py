@@ -18,7 +18,8 @@ _Studies = Mapping[StudyName, StudyState]
 def find_coverage_error(original: StudyState, site: NodeName, proposer: NodeName, initial: InitialModel | None) -> str:
     """Return why a site's approval of ``original`` covers no further variant; otherwise an empty string.
 
-    ``initial`` is the variant's initial model, or None if it is not created yet.
+    ``initial`` is the variant's initial model, or None if it is not created yet. A variant must also wait until the
+    original has finished, because a later round of the original might lack a site.
     """
     name = original.study.name
     terms = original.terms_of(site)
@@ -30,16 +31,13 @@ def find_coverage_error(original: StudyState, site: NodeName, proposer: NodeName
         return f"its initial model differs from that of {name}"
 
     training_sites = original.study.training_sites(original.initial_sites)
-    if missing := training_sites - original.approvers(training_sites):
+    missing = training_sites - original.approvers(training_sites)
+    if missing and original.state == "finished":
         return f"a variant needs all training sites, and {name} lacks the approval of {format_names(missing)}"
-    return find_absence_error(original, site)
 
-
-def find_absence_error(original: StudyState, site: NodeName) -> str:
-    """Return an error if a sum of the original lacks a site, whose update a variant's sum would add; else ""."""
     has_missed_round = any(site in model.absent for model in original.lineage.models if model.updates)
-    if has_missed_round and original.study.trains_at(site):
-        return f"{site} has missed a round of {original.study.name}, so a variant could reveal its update"
+    if has_missed_round and site in training_sites:
+        return f"{site} has missed a round of {name}, so a variant could reveal its update"
     return ""
 
 
@@ -94,6 +92,8 @@ def _find_claim_error(
     original = studies.get(claimed.study)
     if original is None or original.digest != claimed.digest:
         return f"the study {claimed.study} was deleted"
+    if original.state != "finished":
+        return f"the study {claimed.study} has not finished"
     return find_coverage_error(original, site, proposer, initial)
 
 

@@ -87,8 +87,12 @@ class ProposalHandler(Handler):
         return [self._view(name, proposal) for name, proposal in self.listed().items()]
 
     def details(self) -> list[StudyDetails]:
-        listed = self.listed()
-        return [proposal_details(view, listed[view.name], self._core.node) for view in self.views()]
+        details = []
+        for name, proposal in self.listed().items():
+            view = self._view(name, proposal)
+            is_replacement = self._store.is_replacement(proposal.study.name)
+            details.append(proposal_details(view, proposal, self._core.node, is_replacement=is_replacement))
+        return details
 
     def find_bundle(self, digest: Digest) -> Bundle | None:
         """Return a proposal's code with this value of ``task.bundle``; None if no proposal has uploaded it."""
@@ -117,6 +121,8 @@ class ProposalHandler(Handler):
 
         if not self._is_accepted(study):
             coverage = self._variants.find_coverage(study, self._core.node, attempt.uncovered_model)
+            if coverage.is_deferred:
+                return "queued", coverage.error
             if coverage.original is None:
                 return "pending", coverage.error
         if self._core.leader is None:
@@ -151,6 +157,7 @@ class ProposalHandler(Handler):
                 raise OperatorError(
                     f"this node has {MAX_PROPOSALS} proposals; remove one: p2pfl-node study delete NAME"
                 )
+            self._store.require_same_weights(proposal)
             await self._starter.validate_proposal(study, initial, bundle)
             for digest in proposal.uploads:
                 await asyncio.to_thread(_copy, digest, self._models, self._store.uploads)
@@ -217,7 +224,7 @@ class ProposalHandler(Handler):
         started = [name for name, proposal in self._store.by_name.items() if self._has_started(proposal)]
         for name in started:
             try:
-                self._store.remove(name)
+                self._store.remove(name, has_started=True)
             except StateError as error:
                 self._executor.report_fault("state", error)
             self._attempts.pop(name, None)

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName
 from appliance.federation.storage.models import ModelStore
 from appliance.protocol.study import Study
@@ -13,6 +14,7 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory, remove_durably
 
 _MAGIC = b"p2pfl-node proposal 1\n"
+_HISTORY_MAGIC = b"p2pfl-node proposal history 1\n"
 _SUFFIX = ".proposal"
 
 
@@ -41,7 +43,11 @@ class Proposal(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return [digest for digest in (self.initial, self.bundle) if digest is not None]
 
 
+_History = dict[StudyName, dict[Digest, Digest | None]]
+"""By name, the digest of each study that was proposed since one last started, with that of its uploaded model."""
+
 _decoder = msgspec.msgpack.Decoder(Proposal)
+_history_decoder = msgspec.msgpack.Decoder(_History)
 
 
 class ProposalStore:
@@ -53,6 +59,10 @@ class ProposalStore:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._history_path = directory / "history"
+        self._history: _History = read_or_default(
+            default={}, path=self._history_path, magic=_HISTORY_MAGIC, decode=_history_decoder.decode
+        )
 
         proposals = []
         for path in directory.glob(f"*{_SUFFIX}"):
@@ -67,10 +77,26 @@ class ProposalStore:
         prepare_directory(self._directory)
         return ModelStore(self._directory / "uploads")
 
+    def is_replacement(self, name: StudyName) -> bool:
+        """Return whether a reviewer may have seen another proposal with this name, even one that was deleted."""
+        return len(self._history.get(name, ())) != 1
+
+    def require_same_weights(self, proposal: Proposal) -> None:
+        """Raise OperatorError if a proposal's digest, which a reviewer may have noted, has stood for other weights."""
+        earlier = self._history.get(proposal.study.name, {})
+        if earlier.get(proposal.study.digest, proposal.initial) != proposal.initial:
+            raise OperatorError(
+                "initial: these settings were proposed with other weights; rename the file, so that the study gets "
+                "another digest"
+            )
+
     def put(self, proposal: Proposal) -> None:
         """Add a proposal whose files are in ``uploads``. It replaces a proposal with the same name."""
         name = proposal.study.name
+        self.require_same_weights(proposal)
         prepare_directory(self._directory)
+        self._history.setdefault(name, {})[proposal.study.digest] = proposal.initial
+        self._save_history()
         write_checksummed(self._path(name), _MAGIC, msgspec.msgpack.encode(proposal))
 
         replaced = self.by_name.pop(name, None)
@@ -78,9 +104,15 @@ class ProposalStore:
         if replaced is not None:
             self._release_uploads(replaced)
 
-    def remove(self, name: StudyName) -> None:
+    def remove(self, name: StudyName, *, has_started: bool = False) -> None:
         remove_durably(self._path(name))
         self._release_uploads(self.by_name.pop(name))
+        if has_started:
+            self._history.pop(name, None)
+            self._save_history()
+
+    def _save_history(self) -> None:
+        write_checksummed(self._history_path, _HISTORY_MAGIC, msgspec.msgpack.encode(self._history))
 
     def _release_uploads(self, proposal: Proposal) -> None:
         unused = set(proposal.uploads)

@@ -12,6 +12,7 @@ from appliance.sdk.views.studies import ProposalPhase, SiteView, StudyDetails, S
 
 _PHRASES: dict[ProposalPhase, str] = {
     "pending": "proposed, and waits for this site's approval",
+    "queued": "proposed, and waits for its original",
     "starting": "proposed, and is about to start",
     "refused": "proposed, but this site has refused it",
     "failed": "proposed, but could not start",
@@ -29,7 +30,7 @@ def proposal_view(name: str, proposal: Proposal, site: NodeName, phase: Proposal
     command = f"p2pfl-node study delete {name}"
     if phase == "pending":
         command = f"p2pfl-node study approve {name}"
-    elif phase == "starting":
+    elif phase in ("queued", "starting"):
         site_view = SiteView("waiting")
         command = ""
 
@@ -59,7 +60,7 @@ def proposal_view(name: str, proposal: Proposal, site: NodeName, phase: Proposal
     )
 
 
-def proposal_details(view: StudyView, proposal: Proposal, site: NodeName) -> StudyDetails:
+def proposal_details(view: StudyView, proposal: Proposal, site: NodeName, *, is_replacement: bool) -> StudyDetails:
     study = proposal.study
     return StudyDetails(
         view=view,
@@ -68,6 +69,7 @@ def proposal_details(view: StudyView, proposal: Proposal, site: NodeName) -> Stu
         by=site,
         at=proposal.at,
         proposed_by=proposal.user,
+        is_replacement=is_replacement,
         columns=_count_summed_columns(study),
         file=render_study(study),
         classes=class_names(study),

@@ -13,6 +13,7 @@ from collections import Counter
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from appliance.config.config import load
 from appliance.evidence import check
@@ -20,7 +21,7 @@ from appliance.local.cluster import LocalCluster, cli_command
 from appliance.local.cluster_checks import agreed_leader, wait_until
 from appliance.local.demo.survival.patients import generate_patients, write_patients
 from appliance.sdk.client import NodeApi
-from p2pfl_node import Node
+from p2pfl_node import Node, OperatorError
 from tests.end_to_end.stories.test_consortium import _fingerprint
 from tests.ports import free_ports
 
@@ -111,6 +112,11 @@ def compare_variants(analyst):
     analyst.propose({**settings, "name": "sixth"})
     listed = NodeApi(load(config("north")).state).study("sixth")
     assert listed.view.proposal == "pending"
+
+    analyst.propose({**settings, "name": "sixth", "description": "changed after the review"})
+    analyst.settings("sixth")
+    with pytest.raises(OperatorError, match="--digest"):
+        analyst.approve("sixth")
 
 
 def test_project_needs_three_approvals_at_each_site(tmp_path, monkeypatch):

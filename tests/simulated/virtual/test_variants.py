@@ -197,6 +197,23 @@ async def test_site_that_missed_a_round_of_the_original_approves_no_variant(tmp_
 
 
 @on_virtual_time
+async def test_variant_waits_until_its_original_has_finished(tmp_path):
+    async with consortium(tmp_path) as cluster:
+        await start(cluster, "node0", BASE)
+        await submit_request(cluster, "node0", SetStudyState(study="base", to="pause"))
+        await approve_variants(cluster, count=2)
+        await propose(cluster, "node0", variant(cluster, "proposed"))
+        await start(cluster, "node0", variant(cluster, "started"))
+        await cluster.run(10)
+        assert view(cluster, "node0", "proposed").proposal == "queued"
+        assert view(cluster, "node0", "started").undecided == list(SITES[1:])
+
+        await submit_request(cluster, "node0", SetStudyState(study="base", to="resume"))
+        await until_finished(cluster, "proposed")
+        await until_finished(cluster, "started")
+
+
+@on_virtual_time
 async def test_variant_needs_the_same_model_behind_initial(tmp_path):
     async with consortium(tmp_path) as cluster:
 

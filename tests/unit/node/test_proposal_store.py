@@ -1,0 +1,41 @@
+"""A proposal's name and digest can't come to stand for something that nobody has reviewed."""
+
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.node.proposals.store import Proposal, ProposalStore
+from appliance.protocol.study import Study
+
+
+def proposal(store, weights, name="a", description=""):
+    study = Study(name=name, description=description, initial="w.safetensors")
+    return Proposal(study=study, initial=store.uploads.put(weights), bundle=None, user="u", at=0.0, sequence_number=1)
+
+
+def test_history_outlasts_a_deletion_and_a_restart_but_not_a_start(tmp_path):
+    store = ProposalStore(tmp_path)
+    store.put(proposal(store, b"reviewed"))
+    store.put(proposal(store, b"reviewed"))
+    assert not store.is_replacement("a")
+    store.remove("a")
+
+    store = ProposalStore(tmp_path)
+    with pytest.raises(OperatorError, match="initial"):
+        store.put(proposal(store, b"other"))
+    store.put(proposal(store, b"other", description="changed"))
+    assert store.is_replacement("a")
+
+    store.remove("a", has_started=True)
+    store.put(proposal(store, b"other"))
+    assert not store.is_replacement("a")
+
+
+def test_upload_is_removed_with_its_last_proposal(tmp_path):
+    store = ProposalStore(tmp_path)
+    for name in ("a", "b"):
+        store.put(proposal(store, b"shared", name))
+
+    store.remove("a")
+    assert store.uploads.get(store.by_name["b"].initial) == b"shared"
+    store.remove("b")
+    assert not store.uploads.digests()
