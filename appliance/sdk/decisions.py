@@ -56,8 +56,7 @@ def _describe_differences(details: StudyDetails, original: Original, studies: Se
         if other.digest == original.digest:
             comparison = compare_settings(other.study, details.study)
             yield from comparison.changes
-            if note := compare_studies([other, details]).get(details.view.name):
-                yield note
+            yield from compare_studies([other, details]).values()
             yield from (f"it is not a variant: {error}" for error in comparison.errors)
             return
     yield f"{original.study} was deleted, so the differences are unknown"
