@@ -1,7 +1,9 @@
 """Decides what the published description of a table may say. Runs with the trainer's permissions."""
 
 import re
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 
 import numpy as np
 from msgspec.structs import replace
@@ -35,7 +37,7 @@ from appliance.protocol.data_descriptions import (
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.table import Table
-from appliance.tables.value_matching import listed_keys, normalize_value
+from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
 
 _TYPES: dict[Kind, ColumnType] = {
     Kind.NUMBER: "number",
@@ -57,7 +59,22 @@ _IDENTIFYING_VALUE = re.compile(r"\d{4}|@|\d+[-/. ]\w+[-/.]\d+")
 _OWN_NAME = re.compile(r"((first|last|full|sur|patient|customer|client) ?)?name")
 _PERSONAL_NAME = re.compile(
     r".*name|(.* )?(doctor|physician|clinician|nurse|surgeon|provider|initials|notes?|comments?|remarks?)"
+    r"|(.* )?(resident|attending|consultant|therapist|midwife|caregiver|guardian|author)"
 )
+_FULL_NAME = re.compile(r"[^\W\d]{2,}[.,]? [^\W\d]{2,}")
+
+
+@dataclass(frozen=True, slots=True)
+class _Omissions:
+    """Why values with enough rows are not listed.
+
+    Attributes:
+        by_key: for each key, the columns with a value that too few of its persons have.
+        by_shape: the columns with a value that looks like an identifier.
+    """
+
+    by_key: dict[str, list[str]] = field(default_factory=dict)
+    by_shape: list[str] = field(default_factory=list)
 
 
 def describe_table(
@@ -81,6 +98,8 @@ def describe_table(
     rows = None if has_budget else round_rows(table.num_rows // data.shards)
     columns = [_describe_name(table, name) for name in names]
     persons = []
+    keys = {}
+    omissions = _Omissions()
     if rows:
         # Excluded columns count too: leaving out the patient's key must not make one patient's value frequent.
         inferred = {name: infer_column(table, name, table.mapping.name_in_study(name)) for name in table.names}
@@ -92,16 +111,43 @@ def describe_table(
         if group is not None and group.present < _MIN_GROUP_COVERAGE * table.num_rows:
             group = None  # a study that splits by this column would lose the rows without a value
 
-        keys = [table.identifier_column(name)[1] for name in persons]
+        for name, column in inferred.items():
+            is_guess = group is not None and column is not group and name not in groups
+            is_overridden = is_guess and bool(groups) and column.distinct < MIN_VALUE_ROWS
+            if column.name in persons and not is_overridden:
+                keys[column.name] = _person_of_each_row(table, column.name, is_secondary=is_guess)
+
         for index, name in enumerate(names):
             if inferred[name].name in persons:
                 columns[index] = replace(columns[index], type="identifier", is_group=inferred[name] is group)
             else:
-                columns[index] = _describe_content(table, columns[index], inferred[name], keys)
+                columns[index] = _describe_content(table, columns[index], inferred[name], keys, omissions)
 
     description = DataDescription(published=today, rows=rows, has_budget=has_budget, columns=tuple(columns))
     unusable = [name for name in wanted if name not in names]
-    return DescriptionDraft(description=description, persons=persons, unusable=[*unusable, *table.unreadable])
+    return DescriptionDraft(
+        description=description,
+        persons=[*keys],
+        unusable=[*unusable, *table.unreadable],
+        few_persons=omissions.by_key,
+        like_identifiers=omissions.by_shape,
+        like_names=[column.name for column in columns if _lists_names(column)],
+    )
+
+
+def _person_of_each_row(table: Table, key: str, *, is_secondary: bool) -> NDArray[np.int64]:
+    """Number the persons by a key. All rows without it are one person, unless it is secondary and mostly empty."""
+    values, persons = table.identifier_column(key)
+    is_empty = np.array([not value for value in values])[persons]
+    if is_secondary and 2 * is_empty.sum() > len(persons):
+        unused_numbers = len(values) + np.arange(len(persons))
+        return np.where(is_empty, unused_numbers, persons)
+    return persons
+
+
+def _lists_names(column: DescribedColumn) -> bool:
+    names = [value for value in column.values if value.istitle() and _FULL_NAME.fullmatch(value)]
+    return 2 * len(names) > len(column.values)
 
 
 def round_rows(rows: int) -> int:
@@ -140,7 +186,8 @@ def _find_columns(table: Table, names: Sequence[str], option: str) -> list[str]:
         if not matches:
             raise OperatorError(
                 f"{option} {escape_unprintable(name)}: the table has no such column; see p2pfl-node data describe. "
-                "If an earlier publication made this choice, withdraw that description first"
+                "If an earlier publication made this choice, withdraw that description, and publish with the other "
+                "choices that data withdraw prints"
             )
         found += matches
     return found
@@ -174,7 +221,11 @@ def _describe_name(table: Table, file_name: str) -> DescribedColumn:
 
 
 def _describe_content(
-    table: Table, described: DescribedColumn, column: Column, keys: Sequence[NDArray[np.int64]]
+    table: Table,
+    described: DescribedColumn,
+    column: Column,
+    keys: Mapping[str, NDArray[np.int64]],
+    omissions: _Omissions,
 ) -> DescribedColumn:
     """Add a column's type and frequent values. ``keys`` has each row's person, by each column that identifies one."""
     file_name = table.column_name_in_file(column.name)
@@ -189,31 +240,66 @@ def _describe_content(
 
     may_be_classes = False
     if kind == Kind.NUMBER and not described.units:
-        are_whole = bool((summary.values == np.round(summary.values)).all())
-        may_be_classes = are_whole and summary.distinct <= _MAX_NUMERIC_VALUES
+        may_be_classes = _are_few_whole_numbers(summary.values)
     if kind != Kind.CATEGORY and not may_be_classes:
         return described
 
     counts = value_counts(table, file_name, as_text=summary.minimum is None)
-    harmless = [value for value in listed_values(counts) if _is_harmless(value)]
-    values = _values_of_many_persons(table, column.name, harmless, keys)
-    return replace(described, values=tuple(values), has_other_values=0 < len(values) < len(counts))
+    common = Counter({value: count for value, count in counts.items() if count >= MIN_VALUE_ROWS})
+    if counts.total() - common.total() < MIN_VALUE_ROWS:
+        counts = common  # a few rows must not decide whether the other values are listed
+
+    frequent = listed_values(counts)
+    harmless = [value for value in frequent if _is_harmless(value)]
+    if harmless != frequent:
+        omissions.by_shape.append(column.name)
+    if not harmless:
+        return described
+    return _with_values(table, described, harmless, keys, omissions)
+
+
+def _are_few_whole_numbers(numbers: NDArray[np.floating]) -> bool:
+    """Return whether the numbers may be classes. Fewer than ``MIN_VALUE_ROWS`` exceptions make no difference."""
+    distinct, counts = np.unique(numbers, return_counts=True)
+    is_rare = counts < MIN_VALUE_ROWS
+    if counts[is_rare].sum() < MIN_VALUE_ROWS:
+        distinct = distinct[~is_rare]
+    return len(distinct) <= _MAX_NUMERIC_VALUES and bool((distinct == np.round(distinct)).all())
 
 
 def _is_harmless(value: str) -> bool:
     return value.isprintable() and not _IDENTIFYING_VALUE.search(value)
 
 
-def _values_of_many_persons(table: Table, name: str, values: list[str], keys: Sequence[NDArray[np.int64]]) -> list[str]:
-    """Return the values that enough persons have. All rows without a key count as one person."""
-    if not values or not keys:
-        return values
-
-    spellings, indices = table.categorical_column(name, values)
+def _with_values(
+    table: Table,
+    described: DescribedColumn,
+    values: list[str],
+    keys: Mapping[str, NDArray[np.int64]],
+    omissions: _Omissions,
+) -> DescribedColumn:
+    """Add the values that enough persons have, and whether enough persons have other values."""
+    spellings, indices = table.categorical_column(described.name, values)
+    is_other = np.array([not is_missing(spelling) for spelling in spellings])[indices]
     frequent = []
+    limiting_keys = set()
     for value, listed_key in zip(values, listed_keys(values), strict=True):
-        is_match = np.array([spelling == listed_key for spelling in spellings])
-        has_value = is_match[indices]
-        if all(len(np.unique(key[has_value])) >= MIN_VALUE_ROWS for key in keys):
+        has_value = np.array([spelling == listed_key for spelling in spellings])[indices]
+        if names := _keys_with_few_persons(keys, has_value):
+            limiting_keys.update(names)
+        else:
             frequent.append(value)
-    return frequent
+            is_other &= ~has_value
+
+    for name in sorted(limiting_keys):
+        omissions.by_key.setdefault(name, []).append(described.name)
+    if not frequent:
+        return described
+
+    # Beside "no", the mere existence of another value would reveal one person's "yes".
+    has_others = int(is_other.sum()) >= MIN_VALUE_ROWS and not _keys_with_few_persons(keys, is_other)
+    return replace(described, values=tuple(frequent), has_other_values=has_others)
+
+
+def _keys_with_few_persons(keys: Mapping[str, NDArray[np.int64]], rows: NDArray[np.bool_]) -> list[str]:
+    return [name for name, persons in keys.items() if len(np.unique(persons[rows])) < MIN_VALUE_ROWS]

@@ -1,5 +1,7 @@
 """``p2pfl-node data publish`` and ``data withdraw``."""
 
+import contextlib
+import shlex
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -73,8 +75,18 @@ def withdraw(file: Path, name: str) -> None:
     load(file)  # a wrong path must not pass for a site without descriptions
     publications = Publications(file)
     publications.require_write_access()
+    choices = ColumnChoices()
+    if name in publications.names():
+        with contextlib.suppress(OperatorError):  # a damaged publication can be withdrawn too
+            choices = publications.read(name).choices
+
     publications.remove(name)
     click.echo(wrap(f"The description of {name} is withdrawn. Copies that its readers have made remain."))
+    options = [f"--exclude {shlex.quote(column)}" for column in choices.excluded]
+    options += [f"--group {shlex.quote(column)}" for column in choices.groups]
+    if options:
+        click.echo("Its options are forgotten. To keep them, repeat them when you publish again:")
+        click.echo(escape_unprintable(f"  {' '.join(options)}"))
 
 
 def _require_table(config: Config, name: str) -> Data:
@@ -108,6 +120,15 @@ def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
             "Values of few rows are left out. If a person can have several rows, name the column that identifies the "
             "person with --group COLUMN."
         )
+
+    for key, columns in draft.few_persons.items():
+        yield f"Counted by {key}, too few persons have some values of {', '.join(columns)}."
+    if draft.few_persons and len(draft.persons) > 1 and not choices.groups:
+        yield "If that column identifies nobody, name the one that does with --group COLUMN."
+    if draft.like_identifiers:
+        yield f"Values with four digits in a row, a date or an @ are left out of {', '.join(draft.like_identifiers)}."
+    if draft.like_names:
+        yield f"Check that the values of {', '.join(draft.like_names)} are not the names of persons."
     yield "To leave out a column, add --exclude COLUMN."
 
 

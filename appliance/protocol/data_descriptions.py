@@ -33,7 +33,7 @@ class DescribedColumn(Struct, frozen=True, kw_only=True, omit_defaults=True):
         type: ``unknown`` if the column has too few values or can't be read, or if the dataset has a privacy budget.
         values: the frequent values of a category, or of a number that has only a few whole values, such as 0 and 1.
             Their order says nothing about their frequencies.
-        has_other_values: whether the column has values besides ``values``; False if none are listed.
+        has_other_values: whether at least 10 persons have values besides ``values``; False if none are listed.
         is_group: whether this identifier says which rows belong to one person.
         units: the units to which the site's node.toml converts the column.
     """

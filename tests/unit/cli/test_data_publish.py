@@ -81,7 +81,7 @@ def test_only_frequent_categories_and_classes_have_values(site):
 
     listed = {name: column.values for name, column in columns.items() if column.values}
     assert listed == {"ward": ("a", "b"), "died": ("0", "1")}
-    assert columns["ward"].has_other_values
+    assert not columns["ward"].has_other_values
     assert not columns["died"].has_other_values
     types = {"mrn": "identifier", "weight": "number", "seen": "date", "story": "text", "sparse": "unknown"}
     assert {name: columns[name].type for name in types} == types
@@ -237,3 +237,42 @@ async def test_list_of_forty_sites_is_narrow_and_names_the_exceptions(site):
     rows = description_rows(node.descriptions)
     assert len(rows) == 40
     assert rows[0].keys() == rows[-1].keys()
+
+
+@pytest.mark.parametrize(("usual", "rare"), [(["No"], "Yes"), (["a", "b"], "c"), ([0], 1), ([0, 1], 0.5)])
+def test_few_rows_with_another_value_leave_no_trace(site, usual, rare):
+    descriptions = []
+    for count in (0, 1, 9):
+        site.write(drug=[rare] * count + (usual * 40)[count:40], died=[0, 1] * 20)
+        descriptions.append(site.publish())
+    assert descriptions[0] == descriptions[1] == descriptions[2]
+
+
+@pytest.mark.parametrize(("visits", "has_others"), [(1, True), (2, False)])
+def test_other_values_are_indicated_only_for_ten_persons(site, visits, has_others):
+    site.write(patient_id=[f"P{row // visits}" for row in range(100)], ward=["a"] * 90 + ["b", "c"] * 5)
+    assert site.publish()["ward"].has_other_values == has_others
+
+
+def test_side_column_does_not_erase_the_values(site):
+    columns = {"patient_id": [f"P{row // 2}" for row in range(120)], "sex": ["f", "m"] * 60}
+    site.write(**columns, mother_patient_id=["P1", "P2", "P3", "P4"] + [""] * 116)
+    assert site.publish()["sex"].values
+
+    site.write(**columns, account=["basic", "gold", "pro"] * 40)
+    assert "--group" in site.run("publish", "visits").output
+    assert site.publish("--group", "patient_id")["sex"].values
+
+
+def test_preview_explains_omissions_and_warns_of_names(site):
+    names = ["Aa Bb", "Cc Dd"] * 20
+    site.write(dose=["500 mg", "1000 mg"] * 20, resident=names, seen_by=names)
+    output = site.run("publish", "visits").output
+    assert "four digits" in output
+    assert "values of seen_by" in output
+    assert not site.publish()["resident"].values
+
+
+def test_withdrawal_prints_the_forgotten_options(site):
+    site.publish("--exclude", "sex")
+    assert "--exclude sex" in site.run("withdraw", "visits").output
