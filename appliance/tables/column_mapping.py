@@ -2,14 +2,14 @@
 
 import copy
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
 from appliance.tables.column_units import Conversion, choose_conversion, read_conversions
-from appliance.tables.value_matching import CodeList, normalize_value
+from appliance.tables.value_matching import CodeList, listed_keys, normalize_value
 
 _MAX_VALUE_CHARS = 30
 """Values in reports are truncated to this many characters."""
@@ -156,9 +156,13 @@ class ColumnMapping:
             yield escape_unprintable(f"{key}.{name} in node.toml has no effect: {problem}")
 
 
-def value_mapping_hint(column: str, value: str, listed: Sequence[str]) -> str:
-    """Return a hint on mapping an unexpected value in node.toml."""
-    similar = get_close_matches(value, listed, n=1)
+def value_mapping_hint(column: str, value: str, listed: Sequence[str], found: Collection[str]) -> str:
+    """Return a hint on mapping an unexpected value in node.toml.
+
+    It suggests none of the normalized values ``found`` at this site, because that would merge two of its values.
+    """
+    unused = [text for text, key in zip(listed, listed_keys(listed), strict=True) if key not in found]
+    similar = get_close_matches(value, unused, n=1)
     suggestion = truncate_value(similar[0]) if similar else "..."
     example = f'values."{escape_unprintable(column)}" = {{ "{truncate_value(value)}" = "{suggestion}" }}'
     return f"If this site uses different codes for the listed values, map them in node.toml, under this data: {example}"

@@ -65,10 +65,15 @@ def parse_options(options: Mapping[str, object], version: int = VERSION) -> Opti
     """Validate the options and return them as ``Options``. Raises OperatorError."""
     content = _convert(options, _Content, prefix="")
     analyses = _parse_analyses(content.analyses)
+    where = parse_where(content.where, prefix="")
+    named = {*content.numbers, *content.categories, *content.derived}
+    where_only = {name: values for name, values in where.items() if name not in named and isinstance(values, list)}
+    categories = content.categories | where_only
     declared = Options(
         numbers=content.numbers,
-        categories=dict(sorted(content.categories.items())),
-        where=parse_where(content.where, prefix=""),
+        categories=dict(sorted(categories.items())),
+        where=where,
+        where_only=tuple(where_only),
         analyses=analyses,
         derived={},
         captions=content.labels,
@@ -185,7 +190,7 @@ def _add_derived(options: Options, entries: Mapping[str, Any]) -> Options:
     _require_none(_column_errors(options))
 
     derived = {}
-    levels = {column: options.levels(column) for column in options.categories}
+    levels = {column: options.levels(column) for column in options.categories if column not in options.where_only}
     for name, entry in sorted(entries.items()):
         if name in options:
             raise _error(f"derived.{name}: must be a new name, and can't be the source of a derived column")
@@ -211,6 +216,8 @@ def _column_errors(options: Options) -> Iterator[str]:
 
     for column, values in options.categories.items():
         section = "derived" if column in options.derived else "categories"
+        if column in options.where_only:
+            section = "where"
         key = f"{section}.{column}"
         if not is_value_list(values) or len(values) > MAX_VALUES:
             yield f'{key}: must list 1 to {MAX_VALUES} values, such as [0, 1] or ["no", "yes"]'
@@ -295,7 +302,7 @@ def _key_errors(analysis: Method, options: Options) -> Iterator[str]:
         if column in options.categories:
             levels = len(options.levels(column))
 
-        if column not in options:
+        if column not in options or column in options.where_only:
             yield f"{key}: {column} is not declared; add it to numbers or categories"
         elif column in seen and key != "require":
             yield f"{key}: {column} is used twice in this analysis"
@@ -328,6 +335,8 @@ def _term_errors(terms: list[str], options: Options) -> Iterator[str]:
 def _method_errors(analysis: Method, options: Options) -> Iterator[str]:
     if isinstance(analysis, Regression):
         yield from _term_errors(analysis.terms, options)
+    if isinstance(analysis, Summary) and options.where_only and not options.used_columns(analysis):
+        yield "method: a summary needs a column in numbers or categories"
     if isinstance(analysis, Cox) and analysis.ph_test and analysis.weights:
         yield "ph_test: is not available with weights"
 

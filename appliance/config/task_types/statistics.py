@@ -22,6 +22,8 @@ class Statistics(Analysis):
         features = {f"task.options.{key}": ANALYSIS_2_VERSION for key in version_2_keys(self.task.options)}
         if "expect" in self.task.options:
             features["task.options.expect"] = DATASET_RULES_VERSION
+        if parse_options(self.task.options).where_only:
+            features["task.options.where on a column outside numbers and categories"] = DATASET_RULES_VERSION
         return features
 
     def key_rules(self) -> KeyRules:

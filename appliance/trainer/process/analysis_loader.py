@@ -64,7 +64,14 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
 
     options = parse_options(task.options)
     columns = [*options.declared_numbers, *options.declared_categories]
-    rows = TableRows(data, columns, is_legacy=is_legacy, expect=options.expect, labels=options.captions)
+    rows = TableRows(
+        data,
+        columns,
+        is_legacy=is_legacy,
+        expect=options.expect,
+        labels=options.captions,
+        where_only=options.where_only,
+    )
 
     # Parse each column, so that a bad value is an error before the first sum, while the file may still change.
     for column in options.declared_numbers:

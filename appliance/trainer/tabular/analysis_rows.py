@@ -50,10 +50,12 @@ class TableRows:
         is_legacy: bool = False,
         expect: Mapping[str, Expectation] | None = None,
         labels: Mapping[str, str] | None = None,
+        where_only: Collection[str] = (),
     ) -> None:
         """``columns`` names the columns that will be needed. With None, all are read, to parse the file only once.
 
-        ``expect`` and ``labels`` are the study's keys of these names.
+        ``expect`` and ``labels`` are the study's keys of these names. In the categories ``where_only``, an unlisted
+        value is read as missing, so that its row is not selected.
         """
         if data.path is None or data.source == "mnist":
             raise OperatorError(f'an analysis needs a table, not {data.source}: set source = "table" and a path')
@@ -62,6 +64,7 @@ class TableRows:
 
         self.site = ""
         self._labels = labels or {}
+        self._where_only = where_only
         mapping = ColumnMapping(data).with_rules(is_legacy=is_legacy)
         mapping = mapping.with_expectations(expect or {}, hides_few=True)
         self._tables = [_ExactTable(path, mapping, columns) for path in (data.path, data.held_out) if path]
@@ -128,7 +131,9 @@ class TableRows:
         for column, missing in self._missing.items():
             present = self.count - missing
             line = f"{escape_unprintable(column)}: {present} values"
-            if missing:
+            if column in self._where_only:
+                line = f"{escape_unprintable(column)}: {present} of {self.count} rows match"
+            elif missing:
                 line += f", {missing} missing"
             lines.append(line)
             lines += self._describe_values(column)
@@ -176,7 +181,10 @@ class TableRows:
     def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:
         """See ``Rows``."""
         listed = [str(value) for value in values]
-        array = self._read(f"{column!r} as {listed!r}", lambda table: table.categories(column, listed))
+        allows_unlisted = column in self._where_only
+        array = self._read(
+            f"{column!r} as {listed!r}", lambda table: table.categories(column, listed, allows_unlisted=allows_unlisted)
+        )
         self._missing[column] = int((array == MISSING).sum())
         counts = np.bincount(array[array != MISSING], minlength=len(values)).tolist()
         self._value_counts[column] = dict(zip(map(format_value, values), counts, strict=True))
@@ -268,7 +276,7 @@ class _ExactColumns(Table):
         self._column_warnings[index] = column.warnings + _warn_if_empty(np.isnan(values))
         return values
 
-    def categories(self, name: str, listed: Sequence[str]) -> NDArray[np.int64]:
+    def categories(self, name: str, listed: Sequence[str], *, allows_unlisted: bool = False) -> NDArray[np.int64]:
         """Return each row's index into ``listed``, or ``MISSING``. Raises OperatorError for an unlisted value."""
         codes = {value: code for code, value in enumerate(listed_keys(listed))}
         shown = escape_unprintable(", ".join(listed))[:300]
@@ -281,14 +289,23 @@ class _ExactColumns(Table):
 
         values, indices = self.categorical_column(name, listed)
         for position, value in enumerate(values):
-            if value not in codes and not is_missing(value):
+            if value not in codes and not is_missing(value) and not allows_unlisted:
                 row = int(np.argmax(indices == position))
                 raise UnlistedValueError(
                     f"{self.location(row)}: {escape_unprintable(name)} is "
-                    f"{value[:40]!r}, but the study lists only {shown}. {value_mapping_hint(name, value, listed)}"
+                    f"{value[:40]!r}, but the study lists only {shown}. "
+                    f"{value_mapping_hint(name, value, listed, values)}"
                 )
         value_codes = np.array([codes.get(value, MISSING) for value in values], np.int64)
         row_codes: NDArray[np.int64] = value_codes[indices]
+
+        if allows_unlisted:
+            self._column_warnings[index] = [
+                f"has no value {value[:40]!r}, which the study selects. If it has another code here, map it"
+                for value in sorted(codes.keys() - set(values))
+            ]
+            self._column_warnings[index] += self.merged_spellings(name, listed)
+            return row_codes
 
         doubtful = DOUBTFUL_MARKERS.intersection(values) - codes.keys()
         self._column_warnings[index] = [

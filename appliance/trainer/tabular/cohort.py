@@ -179,7 +179,7 @@ def _value_warnings(source: Table, column: str, cohort: CohortOptions, in_cohort
     else:
         return warnings
 
-    return [*warnings, f"{name} has {finding}. {value_mapping_hint(column, example, listed)}"]
+    return [*warnings, f"{name} has {finding}. {value_mapping_hint(column, example, listed, values)}"]
 
 
 def _add_column(table: Table, name: str, columns: Columns, *, has_condition: bool) -> None:

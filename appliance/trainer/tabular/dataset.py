@@ -334,7 +334,7 @@ def _class_labels(table: Table, options: Options, groups: NDArray[np.int64] | No
         message = (
             f"{table.location(row)}: {escape_unprintable(options.label)} is {value[:40]!r}, "
             f"but the study lists only {listed}. If it is another class, the study must list it: study new --class. "
-            f"{value_mapping_hint(options.label, value, options.classes)}"
+            f"{value_mapping_hint(options.label, value, options.classes, values)}"
         )
         count = int(is_unknown.sum())
         # An error would tell other sites that the cohort has these few people.

@@ -48,6 +48,7 @@ class ColumnMatch:
         is_present: whether this site has the column.
         hashes_unlisted: whether the model tells the unexpected values apart.
         is_optional: whether the study lets this site's file lack the column.
+        found: the listed values that this site has, normalized.
     """
 
     column: str
@@ -58,6 +59,7 @@ class ColumnMatch:
     is_present: bool = True
     hashes_unlisted: bool = False
     is_optional: bool = False
+    found: frozenset[str] = frozenset()
 
     @property
     def _num_unexpected(self) -> int:
@@ -102,7 +104,7 @@ class ColumnMatch:
 
         examples = _join_examples(map(truncate_value, self.listed))
         most_frequent, _ = self.unexpected[0]
-        hint = value_mapping_hint(self.column, most_frequent, self.listed)
+        hint = value_mapping_hint(self.column, most_frequent, self.listed, self.found)
         return f"The study lists {examples}. {effect}. {hint}"
 
 
@@ -145,6 +147,7 @@ def check_columns(table: Table, options: Options, labelled: NDArray[np.bool_]) -
             matching=matching,
             unexpected=tuple((value, count) for value, count in unexpected.most_common() if count),
             listed=tuple(listed.values()),
+            found=frozenset(listed).intersection(values),
             is_present=table.has_column(name),
             hashes_unlisted=bool(options.unlisted_buckets),
             is_optional=table.mapping.may_lack(name),
@@ -195,7 +198,8 @@ def _match_warnings(results: Iterable[ColumnMatch]) -> list[str]:
     warnings: list[str] = []
     for match in results:
         if match.is_poor:
-            problem: DataProblem | None = "merged-categories" if match.is_merged else None
+            has_only_other_codes = bool(match.unexpected) and not match.matching
+            problem: DataProblem | None = "merged-categories" if match.is_merged or has_only_other_codes else None
             text = f"{match}. {match.remedy}"
             line = warning_line(text, problem)
             line.mismatch = text

@@ -59,7 +59,7 @@ def test_tables_are_named_after_their_method_unless_they_have_a_name():
         ("hormon = [0, 1]", f"hormon = {list(range(21))}", "analyses[0].by"),
         ("hormon = [0, 1]", "hormon = [0]", "analyses[1].terms"),
         ("death = [0, 1]", "death = [0, 1, 2]", "analyses[1].outcome"),
-        ("age = { from = 18 }", "weight = [1]", "where.weight"),
+        ("age = { from = 18 }", "weight = { to = 1 }", "where.weight"),
         ("age = { from = 18 }", "hormon = [2]", "where.hormon"),
         ("age = { from = 18 }", "hormon = { to = 1 }", "where.hormon"),
         ("age = { from = 18 }", 'age = ["old"]', "where.age"),

@@ -1,0 +1,45 @@
+"""An analysis selects rows by a category without listing its other values."""
+
+import pytest
+
+from appliance.analysis.statistics.columns import read_columns
+from appliance.analysis.statistics.option_parsing import parse_options
+from appliance.common.errors import OperatorError
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.settings import Data, TaskSettings
+from appliance.tables.column_mapping import value_mapping_hint
+from appliance.trainer.tabular.analysis_rows import TableRows
+
+COUNT = {"where": {"code": [428]}, "analyses": [{"method": "count"}]}
+DECLARED = COUNT | {"categories": {"code": [428]}}
+
+
+def select(tmp_path, content):
+    path = tmp_path / "t.csv"
+    path.write_text("code,x\n428,1\nV57,2\n,3\n428,4\n428.1,5\n")
+    options = parse_options(content)
+    rows = TableRows(Data("table", path), where_only=options.where_only)
+    return read_columns(rows, options).index.tolist()
+
+
+def test_unlisted_value_is_an_error_only_in_a_declared_category(tmp_path):
+    assert select(tmp_path, COUNT) == [0, 3]
+    with pytest.raises(OperatorError, match="lists only"):
+        select(tmp_path, DECLARED)
+
+
+@pytest.mark.parametrize(("options", "versions"), [(COUNT, [4]), (DECLARED, [])])
+def test_undeclared_column_needs_protocol_4(options, versions):
+    task = TaskSettings(name="statistics", kind="analysis", data="table", options=options)
+    assert [*task_type(task).protocol_features().values()] == versions
+
+
+@pytest.mark.parametrize("analysis", [{"method": "count", "by": "code"}, {"method": "summary"}])
+def test_no_table_describes_an_undeclared_column(analysis):
+    with pytest.raises(OperatorError, match="categories"):
+        parse_options(COUNT | {"analyses": [analysis]})
+
+
+def test_hint_for_an_unlisted_value_never_merges_two_values_of_a_site():
+    assert "500 mg" not in value_mapping_hint("dose", "1000 mg", ["500 mg"], ["500 mg", "1000 mg"])
+    assert "500 mg" in value_mapping_hint("dose", "500mg", ["500 mg"], ["500mg"])
