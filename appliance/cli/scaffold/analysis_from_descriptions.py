@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from appliance.cli.jobs.job import Ask, Caller
-from appliance.cli.scaffold.analysis_columns import AnalysisChoices, AnalysisColumns
+from appliance.cli.scaffold.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns
 from appliance.cli.scaffold.cohort import Cohort
 from appliance.cli.scaffold.columns import Column, Kind
 from appliance.cli.scaffold.described_columns import PooledColumn, PooledColumns
@@ -20,7 +20,7 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.tables.value_matching import normalize_value
 
-_UNCHECKED = "missing values, ranges and persons with several rows"
+_UNCHECKED = "rare and missing values, ranges and persons with several rows"
 
 
 class DescribedStatisticsJob(DraftJob, frozen=True):
@@ -94,7 +94,7 @@ class _DescribedColumns(AnalysisColumns):
         if sites := pooled.incomplete_sites:
             self.warnings.append(
                 f"not all values of {name} are described at {format_names(sites)}. A site with a value that the "
-                f"study does not list can't run it; ask, and add the value to categories.{name}."
+                f"study does not list can't run it; leave the column out, or have such values mapped there."
             )
         return pooled.category
 
@@ -107,7 +107,9 @@ class _DescribedColumns(AnalysisColumns):
 
     def codes(self, name: str) -> tuple[int, bool]:
         column = self._columns.find(name)
-        return len(column.category.values), not column.incomplete_sites
+        count = len(column.category.values)
+        # A longer list may be a count, whose rare values are not described.
+        return count, count == len(ZERO_ONE) and not column.incomplete_sites
 
     def group(self, _: Sequence[Column]) -> None:
         """A description calls its group an identifier, and does not say whether its values repeat."""
@@ -117,6 +119,11 @@ class _DescribedColumns(AnalysisColumns):
         numbers = [column.name for column in used if column.kind == Kind.NUMBER]
         self.expect, unit_warnings = self._columns.expectations(numbers)
         self.warnings += unit_warnings
+        if categories := [column.name for column in used if column.kind == Kind.CATEGORY]:
+            self.warnings.append(
+                f"a site with a rare value of {format_names(categories)} can't run the study until it maps that value "
+                "in node.toml. It is told so at its approval."
+            )
 
         for column in used:
             pooled = self._columns.find(column.name)

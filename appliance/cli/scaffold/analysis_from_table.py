@@ -80,8 +80,15 @@ class _Columns(AnalysisColumns):
                 return dataclasses.replace(column, kind=Kind.CATEGORY, values=ZERO_ONE, distinct=len(ZERO_ONE))
         return column
 
-    def review(self, used: Sequence[Column], _cohort: Cohort) -> None:
-        """Warn of values such as "None", which count as missing unless the study lists them."""
+    def review(self, used: Sequence[Column], cohort: Cohort) -> None:
+        """Check the conditions, and warn of values such as "None", which count as missing unless they are listed."""
+        for name in cohort.where:
+            file_name = self.table.column_name_in_file(name)
+            cohort.require_suitable(name, self.infer(file_name).kind)
+            if not self.holds_numbers(name):
+                unseen = cohort.unseen_values(name, [*value_counts(self.table, file_name)])
+                cohort.warn_of_unseen_values(name, unseen, "the table")
+
         categories = {column.name: column.values for column in used if column.kind == Kind.CATEGORY}
         for name, listed in categories.items():
             values, _ = self.table.categorical_column(name, listed)

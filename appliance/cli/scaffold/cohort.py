@@ -5,14 +5,15 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from appliance.analysis.statistics.conditions import Range, describe_conditions, parse_conditions, to_number
-from appliance.cli.scaffold.columns import Column, Kind
+from appliance.analysis.statistics.conditions import Range, bounds_of, describe_conditions, parse_conditions, to_number
+from appliance.analysis.statistics.site_differences import looks_like_date
+from appliance.cli.scaffold.columns import Column, Kind, has_identifier_name
 from appliance.cli.scaffold.questions import find_value
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.tables.value_matching import code_value, normalize_value
 
-_CONDITION = re.compile(r"(?P<column>.*?[^<>=!\s])\s*(?P<operator>>=|<=|==?)\s*(?P<value>\S.*)")
+_CONDITION = re.compile(r"(?P<column>.*?[^<>=!\s])\s*(?P<operator>>=|<=|==?)\s*(?P<value>[^=\s].*)")
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,14}")
 _BOUND_KEYS = {">=": "from", "<=": "to"}
 
@@ -64,16 +65,37 @@ class Cohort:
     def has_one_value(self, name: str) -> bool:
         return len(self._values(name)) == 1
 
+    def require_varying(self, label: str) -> None:
+        if self.has_one_value(label):
+            raise OperatorError(f"--where leaves only one value of the label {label}; remove that condition")
+
+    def require_suitable(self, name: str, kind: Kind) -> None:
+        """Reject a condition that a column of this kind can't meet, or that selects individuals."""
+        if kind == Kind.IDENTIFIER and has_identifier_name(name):
+            raise OperatorError(f"--where: {name} is an identifier, so it would select individuals; use another column")
+        if kind not in {Kind.NUMBER, Kind.DATE}:
+            return
+
+        for given in bounds_of(parse_conditions(self.where)[name]):
+            bound = _parse_bound(str(given))
+            if isinstance(bound, str):
+                if kind == Kind.NUMBER:
+                    raise OperatorError(f"--where: {name} holds numbers; instead of {bound}, write a number")
+            elif kind == Kind.DATE and looks_like_date(to_number(bound)):
+                raise OperatorError(f"--where: {name} holds dates; instead of {bound}, write a date such as 2024-01-31")
+
     def _values(self, name: str) -> list[str]:
         condition = self.where.get(name)
         if isinstance(condition, list):
             return [str(value) for value in condition]
         return []
 
-    def warn_of_unseen_values(self, name: str, known: Sequence[str], origin: str) -> None:
-        """Warn of selected values that are not among a column's ``known`` values, which ``origin`` has."""
+    def unseen_values(self, name: str, known: Sequence[str]) -> list[str]:
         codes = {code_value(normalize_value(value)) for value in known}
-        unseen = [value for value in self._values(name) if code_value(normalize_value(value)) not in codes]
+        return [value for value in self._values(name) if code_value(normalize_value(value)) not in codes]
+
+    def warn_of_unseen_values(self, name: str, unseen: Sequence[str], origin: str) -> None:
+        """Warn of the selected values that ``origin`` lacks, if there are any."""
         if unseen:
             self.warnings.append(
                 f"{name} = {' or '.join(unseen)} is not in {origin}, so --where may select no row there. Check the "
@@ -125,5 +147,7 @@ def _parse_bound(text: str) -> Value:
     except ValueError:
         bound = text
     if math.isnan(to_number(bound)):
-        raise OperatorError(f"--where: {text} is neither a number nor a date such as 2024-01-31")
+        raise OperatorError(
+            f"--where: {text} is neither a number nor a date such as 2024-01-31; a range takes >= or <="
+        )
     return bound

@@ -61,7 +61,7 @@ class PooledColumn:
 
     @property
     def incomplete_sites(self) -> list[str]:
-        """The sites that may have values which they don't list."""
+        """The sites that are known to have unlisted values. Any site may have a few rows with such values."""
         return [site for site, version in self.detailed.items() if version.has_other_values or not version.values]
 
     @property
@@ -162,8 +162,14 @@ class PooledColumns:
                 raise OperatorError(
                     f"--where: a range needs numbers or dates ({name}: {column.describe_types()}); name its values"
                 )
+            cohort.require_suitable(name, column.common_kind())
+
+            sites_by_unseen = defaultdict(list)
             for site, version in sorted(column.detailed.items()):
-                cohort.warn_of_unseen_values(name, version.values, f"the description of {site}")
+                if version.values:
+                    sites_by_unseen[tuple(cohort.unseen_values(name, version.values))].append(site)
+            for unseen, sites in sites_by_unseen.items():
+                cohort.warn_of_unseen_values(name, unseen, f"the frequent values of {format_names(sites)}")
 
     def expectations(self, numbers: Iterable[str]) -> tuple[dict[str, Value], list[str]]:
         """Return ``task.options.expect`` for numeric columns, and warnings. A site converts only to a stated unit."""

@@ -24,7 +24,7 @@ from appliance.tables.value_matching import code_value, normalize_value
 _ASSUMED_ROWS = 1000
 """The size that the training settings suit if no site describes its own."""
 _MAX_TYPE_WARNINGS = 10
-_UNCHECKED = "label leakage, missing values, ranges and copies of rows"
+_UNCHECKED = "label leakage, rare classes, missing values, ranges and copies of rows"
 _TREATMENTS = {
     Kind.NUMBER: "It is read as numbers; a site with text in it can't run the study",
     Kind.DATE: "It is read as dates; a site with other text in it can't run the study",
@@ -41,11 +41,18 @@ class DescribedTableJob(DraftJob, frozen=True):
 
     def run(self, _: Caller) -> Draft:
         choices = self.choices
+        if choices.where and self.sites.with_budget:
+            raise OperatorError(
+                f"{self.sites.dataset} has a privacy budget at {format_names(self.sites.with_budget)}, which allows no "
+                "cohort; remove --where, or choose other sites with --site"
+            )
+
         pooled = PooledColumns(self.sites)
         source = _DescribedFeatures(pooled)
         label = described_label(pooled.require(choices.label), choices.classes, is_regression=choices.is_regression)
         split = described_split(pooled, choices.split)
         cohort = Cohort.parse(choices.where, source.study_name)
+        cohort.require_varying(label.name)
         pooled.review_cohort(cohort)
 
         columns = [self._infer(column) for column in pooled]
@@ -66,11 +73,14 @@ class DescribedTableJob(DraftJob, frozen=True):
             rows=self._typical_rows(),
             has_trees=choices.has_trees,
             expect=expect,
+            is_described=True,
+            has_budget=bool(self.sites.with_budget),
         )
         note = comment(f"Drafted from the sites' descriptions, so not checked for {_UNCHECKED}.")
         report = [*self.sites.report(), *plan.report(self.target)]
         warnings = [
             *self._warnings(label),
+            *_optional_warnings(pooled, columns),
             *plan.warnings(self.target),
             *_type_warnings(pooled, columns),
             *unit_warnings,
@@ -150,6 +160,16 @@ def _numeric_names(columns: Sequence[Column], label: Label, cohort: Cohort) -> l
     if not label.classes:
         names.append(label.name)
     return names
+
+
+def _optional_warnings(pooled: PooledColumns, columns: Sequence[Column]) -> Iterator[str]:
+    optional = [column for column in select_kinds(columns, *FEATURE_KINDS) if column.is_optional]
+    sites = {site for column in optional for site in pooled.find(column.name).lacking}
+    if optional:
+        yield (
+            f"not described everywhere: {format_columns(optional)} (see {format_names(sorted(sites))}). A site that "
+            "has such a column still uses it; elsewhere it counts as missing, unless node.toml maps another name to it."
+        )
 
 
 def _type_warnings(pooled: PooledColumns, columns: Sequence[Column]) -> Iterator[str]:

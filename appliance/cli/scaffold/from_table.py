@@ -69,6 +69,11 @@ def draft_from_table(
     columns = infer_columns(tables, is_complete=is_complete, has_protocol_3=target.has_protocol_3)
     source = TableFeatures(tables)
     cohort = _draft_cohort(source, choices, target)
+    cohort.require_varying(label_name)
+    for column in columns:
+        if column.name in cohort.where:
+            cohort.require_suitable(column.name, column.kind)
+
     split = draft_split(tables, columns, label_name, choices.split, target)
     columns = choose_features(source, split.mark_group(columns), label_name, choices.features)
     columns = fit_columns(columns, label, split, choices)
@@ -110,7 +115,7 @@ def _draft_cohort(source: TableFeatures, choices: TableChoices, target: Target) 
             values += value_counts(table, table.column_name_in_file(name))
             if cohort.has_range(name):
                 source.as_number(Column(name=name, kind=Kind.NUMBER, table=index))
-        cohort.warn_of_unseen_values(name, values, "the tables")
+        cohort.warn_of_unseen_values(name, cohort.unseen_values(name, values), "the tables")
     return cohort
 
 

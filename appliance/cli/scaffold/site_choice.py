@@ -56,6 +56,11 @@ def choose_sites(
         report.append(("", f"validation only: {format_names(validation_only)}"))
 
     warnings = [*draft.warnings]
+    promoted = [site for site in former_validation if site in sites and site not in validation_only]
+    if validation_only and promoted:
+        warnings.append(
+            f"unlike in the original, {format_names(promoted)} will train; to prevent it, repeat --validation-only."
+        )
     if former_sites or validation_only or not are_all:
         warnings.append(_COMPARED_SUMS)
     trains_model = study.kind.has_model and not study.is_evaluation_only

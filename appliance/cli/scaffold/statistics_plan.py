@@ -34,6 +34,8 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
     """Draft a count, or a summary table with the models that the label allows. Raises OperatorError."""
     cohort = Cohort.parse(choices.where, columns.study_name)
     outcome = columns.outcome(choices.label, choices) if choices.label else None
+    if outcome:
+        cohort.require_varying(outcome.name)
     time = None
     grid: dict[str, Value] = {}
     if choices.time:
@@ -42,7 +44,7 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
 
     responses = [column for column in (time, outcome) if column]
     all_levels, left_out = _choose_terms(columns, responses, cohort, choices)
-    declared = _declare(columns, [*all_levels, *responses], cohort)
+    declared = _declare(columns, [*all_levels, *responses], cohort, target)
     terms = columns.put_references_first([cohort.restrict(term) for term in all_levels], choices)
     for term in terms:  # a category also lists the values outside the cohort
         outside = [value for value in declared[term.name].values if value not in term.values]
@@ -108,7 +110,7 @@ def _choose_terms(
     return columns.categorize_codes(terms, choices), left_out
 
 
-def _declare(columns: AnalysisColumns, used: Sequence[Column], cohort: Cohort) -> dict[str, Column]:
+def _declare(columns: AnalysisColumns, used: Sequence[Column], cohort: Cohort, target: Target) -> dict[str, Column]:
     """Return the used columns and those of the cohort, by name. Conditions on categories get their listed values."""
     declared = {column.name: column for column in used}
     for name in cohort.where:
@@ -117,6 +119,8 @@ def _declare(columns: AnalysisColumns, used: Sequence[Column], cohort: Cohort) -
             raise columns.error(f"--where: {name} does not hold numbers or dates; name its values, as {name}=VALUE")
 
         if name not in declared:
+            if not is_numeric and target.has_protocol_4:
+                continue  # a declared category would have to list all values, including the rare ones
             declared[name] = Column(name=name, kind=Kind.NUMBER) if is_numeric else columns.term(name)
         cohort.adapt_to(declared[name])
     return declared

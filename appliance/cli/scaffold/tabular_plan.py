@@ -69,6 +69,8 @@ class TabularPlan:
         rows: the size of a typical site, which the training settings suit.
         leaks: the features that were found to leak the label.
         expect: the content of ``task.options.expect``.
+        has_budget: whether a site needs ``privacy.epsilon``, with which it reports only the loss and the accuracy.
+        is_described: whether the columns come from descriptions, which may omit a column that a table has.
     """
 
     label: Label
@@ -79,11 +81,13 @@ class TabularPlan:
     has_trees: bool
     leaks: Sequence[Column] = ()
     expect: dict[str, Value] = dataclasses.field(default_factory=dict)
+    has_budget: bool = False
+    is_described: bool = False
 
     def render(self, name: str, target: Target) -> str:
         task = _render_task(self, target) + self.split.render() + render_table("task.options.expect", self.expect)
         training = None if self.has_trees else _choose_training(self.rows)
-        watch = _choose_metric(self.label, has_trees=self.has_trees)
+        watch = "loss" if self.has_budget else _choose_metric(self.label, has_trees=self.has_trees)
         return render(name, task, training, watch, target, is_binary=len(self.label.classes) == _BINARY)
 
     def report(self, target: Target) -> Iterator[tuple[str, str]]:
@@ -93,7 +97,10 @@ class TabularPlan:
         yield "model", _describe_model(target, has_trees=self.has_trees)
 
     def warnings(self, target: Target) -> Iterator[str]:
-        yield from _warnings(self.label, self.columns, self.leaks, target)
+        columns = self.columns
+        if self.is_described:  # no table is known to lack a column
+            columns = [dataclasses.replace(column, is_optional=False) for column in columns]
+        yield from _warnings(self.label, columns, self.leaks, target)
         yield from self.cohort.warnings
         yield from self.split.warnings
 

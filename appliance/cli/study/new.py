@@ -594,6 +594,8 @@ def _validate_column_options(options: _Options, *, has_images: bool) -> None:
 
 
 def _validate_row_options(options: _Options, *, has_images: bool) -> None:
+    if is_given("where") and is_given("source"):
+        raise click.UsageError("--from copies the cohort too; remove --where, and edit task.options.where in the copy")
     if _is_any_given(("where", "from_descriptions")) and (has_images or not options.is_built_in_for_tables):
         raise click.UsageError("--where and --from-descriptions need a table's --label, or --template statistics")
     if options.from_descriptions and options.names_files:

@@ -50,7 +50,7 @@ def site_table(index):
     table["died"] = (random.random(rows) < (table["age"] - 35) / 80).astype(int)
     if index == 1:
         table["stage"] = random.choice(["1", "2a", "2b"], rows)
-        table.loc[3, "blood"] = "Bombay"
+        table.loc[:19:2, "blood"] = ["Bombay", "AB"] * 5
     if index == 2:
         table["dose"] = random.choice(["low", "high"], rows)
         table = table.drop(columns="marker").rename(columns={"age": "Age"})
@@ -139,6 +139,7 @@ def analyst(monkeypatch):
         "--label days --time age",
         STATISTICS,
         f"{STATISTICS} --count",
+        f"{STATISTICS} --count --where blood=A",
         f"{STATISTICS} --count --where age>=65 --where ward=Medical --term sex",
         f"{STATISTICS} --label died --where sex=F",
         f"{STATISTICS} --label died --time days --until 730 --term sex --term age",
@@ -207,7 +208,11 @@ def test_dataset_of_other_sites_is_drafted_from_descriptions(cluster):
         ("--template pytorch", "--label"),
         (f"{STATISTICS} --label died --time days", "--until"),
         (f"{STATISTICS} --term marker", "node2"),
-        (f"{STATISTICS} --where sex=W", "F, M"),
+        (f"{STATISTICS} --term sex --where sex=W", "F, M"),
+        (f"{STATISTICS} --count --where age>=2024-01-01", "number"),
+        (f"{STATISTICS} --count --where patient_id=P000001", "identifier"),
+        ("--label died --where age=>65", ">="),
+        ("--label died --where died=1", "label"),
         (f"{STATISTICS} --count --term age", "--category"),
     ],
 )
@@ -284,7 +289,9 @@ def test_dataset_with_a_budget_needs_the_types_from_the_user(cluster):
     for options in (STATISTICS, "--label died", "--label died --class 0 --class 1"):
         assert cluster.new(options) == 1
 
-    cluster.draft("--label died --class 0 --class 1 --number age --category sex")
+    options = "--label died --class 0 --class 1 --number age --category sex"
+    assert cluster.new(f"{options} --where age>=65") == 1
+    assert cluster.draft(options).rounds.watch == "loss"
     assert "privacy.epsilon" in cluster.warnings
     cluster.check_everywhere()
 
@@ -347,3 +354,25 @@ def test_python_drafts_what_the_command_does(cluster):
     assert load_study(path) == cluster.draft("--label died --class 1 --class 0 --exclude days --all-sites", source="")
     with pytest.raises(OperatorError, match="--force"):
         node.draft("s", label="died")
+
+
+@pytest.mark.parametrize("source", ["--from-descriptions", ""])
+def test_cohort_by_a_code_lists_no_other_value(cluster, source):
+    options = cluster.draft(f"{STATISTICS} --count --where blood=Bombay", source=source).task.options
+    assert "categories" not in options
+    assert cluster.warnings.count("Bombay") == 1
+
+
+def test_year_is_no_bound_for_dates(cluster):
+    for site in MEMBERS:
+        cluster.describe(site, "admitted", type="date")
+    assert cluster.new(f"{STATISTICS} --count --where admitted>=2024") == 1
+    cluster.draft(f"{STATISTICS} --count --where admitted>=2024-01-01")
+
+
+def test_copy_explains_its_cohort_and_its_changed_roles(cluster):
+    cluster.draft("--label died --validation-only node3")
+    assert cluster.new("--where age>=65", source="--from s.toml") != 0
+    assert "task.options.where" in cluster.output
+    cluster.draft("--validation-only node2", source="--from s.toml")
+    assert "node3" in cluster.warnings
