@@ -91,7 +91,8 @@ def _print_comparison(descriptions: Mapping[NodeName, DataDescription]) -> None:
     by_name = defaultdict[str, dict[NodeName, DescribedColumn]](dict)
     for site, description in descriptions.items():
         for column in description.columns:
-            by_name[column.name.casefold()][site] = column  # studies ignore the case of names
+            # Studies ignore the case of names, and drafts use the first of two equal names.
+            by_name[column.name.casefold()].setdefault(site, column)
 
     comparison = table("column", "type", "frequent values", "sites")
     for columns in by_name.values():

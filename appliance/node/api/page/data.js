@@ -38,7 +38,8 @@ function datasetCard(name, sites) {
     if (!Object.hasOwn(site.datasets, name)) continue;
     const { rows, published, columns } = site.datasets[name];
     headings.push([h("b", {}, site.site), note(rowsText(rows)), note(published)]);
-    columnsBySite.push(new Map(columns.map((column) => [column.name.toLowerCase(), column])));
+    const lastFirst = [...columns].reverse(); // of two equal names, drafts use the first
+    columnsBySite.push(new Map(lastFirst.map((column) => [column.name.toLowerCase(), column])));
     for (const column of columns) names.set(column.name.toLowerCase(), column.name);
   }
 
