@@ -10,6 +10,7 @@ from aiohttp.typedefs import Handler
 
 from appliance.node.api.node_interface import BackendSlot
 from appliance.node.api.page_files import PAGE_DIR
+from appliance.node.api.public_status import public_status
 from appliance.sdk.views.status import Status
 
 _CONTENT_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
@@ -82,7 +83,7 @@ class EventFeed:
         self.sequence += 1
         self._last_change_key = change_key
         self._published_at = now
-        self._status = msgspec.json.encode(status)
+        self._status = msgspec.json.encode(public_status(status))
         self._status_sequence = self.sequence
 
         recent_events = self._backend.node.history()[-MAX_EVENTS:]

@@ -18,6 +18,7 @@ from appliance.node.api.curves import encode_curves, lineage_since
 from appliance.node.api.importance import encode_importance
 from appliance.node.api.metrics import render_metrics
 from appliance.node.api.node_interface import BackendSlot, NodeBackend
+from appliance.node.api.public_status import public_status
 from appliance.node.api.results import encode_result
 from appliance.node.api.study_review import encode_review
 from appliance.sdk.methods.builder import describe_methods
@@ -26,11 +27,8 @@ _COMPRESS_IN_THREAD_BYTES = 65_536
 _MAX_VERSION_DIGITS = 18
 
 
-def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
-    """Return the read-only routes."""
-
-    async def status(_: web.Request) -> web.Response:
-        return json_response(msgspec.json.encode(backend.node.status()))
+def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) -> list[web.RouteDef]:
+    """Return the read-only routes. ``is_public`` is false for a listener that only operators can reach."""
 
     async def lineage(request: web.Request) -> web.Response:
         with on_operator_error(web.HTTPNotFound):
@@ -106,7 +104,7 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
             return json_response(backend.node.cluster_file())
 
     return [
-        web.get("/v1/status", status),
+        web.get("/v1/status", functools.partial(_status_response, backend, is_public=is_public)),
         web.get("/v1/lineage", lineage),
         web.get("/v1/curves", curves),
         web.get("/v1/studies", studies),
@@ -124,6 +122,13 @@ def read_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         *console_routes(backend),
         *monitoring_routes(backend, state),
     ]
+
+
+async def _status_response(backend: BackendSlot, _: web.Request, *, is_public: bool) -> web.Response:
+    status = backend.node.status()
+    if is_public:
+        status = public_status(status)
+    return json_response(msgspec.json.encode(status))
 
 
 async def _datasets_response(backend: BackendSlot, _: web.Request) -> web.Response:

@@ -18,6 +18,7 @@ from appliance.node.api.operator_server import operator_api
 from appliance.protocol.operator_requests import RemoveMember, Request, RollBack
 from appliance.protocol.settings import Operator
 from appliance.protocol.study_validation import MAX_STUDY_BYTES
+from appliance.sdk.views.status import ReadinessView
 from tests.compatibility.vectors.make_messages import DIGEST as DECIDED
 from tests.compatibility.vectors.make_messages import REQUESTS
 from tests.ports import free_ports
@@ -389,3 +390,18 @@ async def test_study_parameter_selects_study_or_gives_404(api: aiohttp.ClientSes
             assert response.status == 200
         async with api.get(path, params={"study": "cats"}) as response:
             assert (response.status, await response.text()) == (404, "there is no study cats\n")
+
+
+async def test_only_the_socket_serves_the_texts_of_a_dry_run(api, reader, node) -> None:
+    view = ReadinessView(state="failed", reason="secret", warnings=("secret",))
+    node.state = msgspec.structs.replace(node.state, readiness={"loans": view})
+
+    async with api.get("/v1/status") as response:
+        assert "secret" in await response.text()
+    async with reader.get("/v1/status") as response:
+        assert "secret" not in await response.text()
+    async with reader.get("/v1/events") as response:
+        await response.content.readuntil(b"event: status\n")
+        event = await response.content.readline()
+    assert b"readiness" in event
+    assert b"secret" not in event
