@@ -19,7 +19,7 @@ class DryRunResult(Struct, frozen=True, forbid_unknown_fields=True):
     """What a trainer has found. Only ``problem`` may leave the site.
 
     Attributes:
-        state: ``partial`` if the order did not let the trainer load the data, and nothing else is missing.
+        state: ``partial`` if the order did not let the trainer load the data, and no failure is certain.
     """
 
     state: Literal["checking", "ready", "failed", "partial", "unknown"]

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.cli.check.dry_run import dry_run_training
 from appliance.cli.check.report import DryRun
 from appliance.common.data_problems import DataError, ReadinessProblem
@@ -34,7 +35,7 @@ from appliance.trainer.process.dataset_watch import ChangedDuringReadError, Data
 from appliance.trainer.programs.program import find_missing_packages
 
 _NOT_LOADED = "the trainer has not loaded [data.{name}] as it is in node.toml; run p2pfl-node reload"
-_BUSY = "nothing is missing so far, but the dry run waits until the trainer is idle, within its training hours"
+_BUSY = "the dry run waits until the trainer is idle, within its training hours"
 
 
 def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir: Path) -> DryRunResult:
@@ -70,10 +71,9 @@ def _check(order: DryRunOrder, config: Config, trainer_dir: Path) -> DryRunResul
         if study.task.bundle:
             with Site(config.state / SOCKET) as site:
                 bundle = fetch_bundle(site, study.task)
-        if failure := _find_unmet_requirement(study, bundle, config):
-            return failure
-        if not order.loads_data:
-            return DryRunResult(state="partial", reason=_BUSY)
+        result = _check_requirements(study, bundle, config)
+        if result.state == "failed" or not order.loads_data:
+            return result
         watch.wait_for_export(report=lambda _: None)
     except OperatorError as error:  # it passes, so the other sites need not know
         return _failure(error, problem=None)
@@ -85,8 +85,8 @@ def _check(order: DryRunOrder, config: Config, trainer_dir: Path) -> DryRunResul
         return _describe_error(error, study)
 
 
-def _find_unmet_requirement(study: Study, bundle: Bundle | None, config: Config) -> DryRunResult | None:
-    """Return the failure of a check that reads no row and runs no code of the study; None if all pass."""
+def _check_requirements(study: Study, bundle: Bundle | None, config: Config) -> DryRunResult:
+    """Run the checks that read no row and run no code of the study. The result is ``failed`` or ``partial``."""
     try:
         data = find_data(study, config.data)
         if task_type(study.task).source is not None:  # a user's code may have another use for a path
@@ -101,14 +101,19 @@ def _find_unmet_requirement(study: Study, bundle: Bundle | None, config: Config)
         return _failure(conflict, "privacy-budget")
 
     missing = find_mismatches(study.task, config.studies.code)
+    warnings: tuple[str, ...] = ()
     if bundle is not None:
         python = ""
         if task_type(study.task).runs_program and config.trainer.python:
             python = str(config.trainer.python)
-        missing += [f"it lacks {text}" for text in find_missing_packages(python, study.task, bundle).errors]
+        packages = find_missing_packages(python, study.task, bundle)
+        missing += [f"it lacks {text}" for text in packages.errors]
+        warnings = tuple(f"missing here: {text}" for text in packages.warnings)
     if missing:
         return _failure("; ".join(missing), "missing-software")
-    return None
+    if warnings:  # the study may never import that file, so only a full run can tell
+        return DryRunResult(state="partial", reason=_BUSY, problem="missing-software", warnings=warnings)
+    return DryRunResult(state="partial", reason=_BUSY)
 
 
 def _run(order: DryRunOrder, bundle: Bundle | None, config: Config, trainer_dir: Path) -> DryRunResult:
@@ -154,11 +159,33 @@ def _run_analysis(order: DryRunOrder, config: Config) -> DryRunResult:
         work = WorkOrder(kind=INITIAL_MODEL, round=0, base=None, study=study, task=order.task)
         session.execute(work, fetch=bytes)
 
-    if task_type(study.task).declares_totals and study.task.options.get("where"):
-        rows = load_rows(study.task, config.data[study.task.data])
-        if len(read_columns(rows, parse_options(study.task.options))) < MIN_ROWS:
-            # The site takes part, and the other sites must not learn its count.
-            return DryRunResult(state="ready", warnings=(f"the cohort has fewer than {MIN_ROWS} rows at this site",))
+    if task_type(study.task).declares_totals:
+        return _check_conditions(study, config)
+    return DryRunResult(state="ready")
+
+
+def _check_conditions(study: Study, config: Config) -> DryRunResult:
+    """Check the bounds and the cohort of a built-in analysis, which itself does so only after its first sum."""
+    options = parse_options(study.task.options)
+    bounds = [(column, bound) for column, bound in options.bounds() if column in options.declared_numbers]
+    if not bounds and not options.where:
+        return DryRunResult(state="ready")
+
+    rows = load_rows(study.task, config.data[study.task.data])
+    cohort = read_columns(rows, options)
+    for column, bound in bounds:
+        holds_dates = rows.holds_dates(column)
+        if isinstance(bound, str):
+            if not holds_dates:
+                reason = f"it compares {column} with the date {bound}, so it fails unless another site has dates in it"
+                return DryRunResult(state="unknown", reason=reason)
+        elif holds_dates and looks_like_date(bound):
+            reason = f'{column} holds dates; instead of {bound}, the study needs a date such as "2021-01-01"'
+            return _failure(reason, "other")
+
+    if options.where and len(cohort) < MIN_ROWS:
+        # The site takes part, and the other sites must not learn its count.
+        return DryRunResult(state="ready", warnings=(f"the cohort has fewer than {MIN_ROWS} rows at this site",))
     return DryRunResult(state="ready")
 
 
@@ -197,4 +224,9 @@ def _find_kind(error: ApplianceError) -> ReadinessProblem | None:
             return "unlisted-values"
         case PrivacyError():
             return "privacy-budget"
-    return "other"
+    return "missing-software" if _lacks_module(error) else "other"
+
+
+def _lacks_module(error: ApplianceError) -> bool:
+    # A program runs in another process, so only the text of its exception is known.
+    return isinstance(error.__context__, ModuleNotFoundError) or "ModuleNotFoundError" in str(error)
