@@ -37,7 +37,7 @@ def find_exclusion(study: Study, site: NodeName, samples: int, account: "Privacy
         return ""
     budget = account.exceeded_budget()
     if budget is not None and account.next_round_exceeds_limit():
-        return f"privacy.epsilon: no training round fits into {_describe_remainder(budget)}; {_REMEDY}"
+        return f"privacy.epsilon: no training round fits into {describe_remainder(budget)}; {_REMEDY}"
     return ""
 
 
@@ -49,11 +49,11 @@ def budget_warning(study: Study, site: NodeName, account: "PrivacyAccount | None
     if budget is None:
         return ""
     return (
-        f"privacy.epsilon: exceeds {_describe_remainder(budget)}. If the study has rounds left, the site may stop "
+        f"privacy.epsilon: exceeds {describe_remainder(budget)}. If the study has rounds left, the site may stop "
         f"contributing early; {_REMEDY}"
     )
 
 
-def _describe_remainder(budget: Budget) -> str:
+def describe_remainder(budget: Budget) -> str:
     limit = f"{budget.key} = {budget.epsilon:g} in node.toml, at delta = {LIMIT_DELTA:g}"
     return f"what is left of this site's privacy budget ({limit})"

@@ -8,9 +8,9 @@ from appliance.cli.shared import disclosure
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import config_option, is_given, with_config
 from appliance.cli.shared.progress import show_progress
-from appliance.cli.shared.rendering import console
 from appliance.cli.shared.wrapping import wrap
-from appliance.cli.study.show import analysis_rows, render_rows
+from appliance.cli.study.show import print_disclosure
+from appliance.cli.study.site_review import review_budget
 from appliance.cli.study.wait import run_on_trainer
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
@@ -62,7 +62,11 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
 
     config = load(file)
     api = NodeApi(config.state)
-    if api.study(name).view.proposal:
+    details = api.study(name)
+    if warning := review_budget(details, file, config):  # the last approval starts the study before any dry run
+        click.echo(format_warning(warning), err=True)
+
+    if details.view.proposal:
         run_on_trainer(api, submit, gives_up=True)
     else:
         submit()
@@ -71,8 +75,7 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
     # An operator who gives --digest has run study show, and so has already seen what an analysis reveals.
     is_analysis = not details.study.kind.has_model
     if is_analysis and not digest:
-        rows = analysis_rows(details, config.node, api.studies())
-        console().print(render_rows(rows))
+        print_disclosure(details, config.node, api.studies())
     click.echo(escape_invisible(f"this site approved {name}; it {details.view.text}"))
     if variants:
         click.echo(wrap(_describe_variants(details, config.node, variants)))
@@ -97,7 +100,9 @@ def _print_readiness(api: NodeApi, name: str) -> None:
 
     for text in readiness.warnings:
         click.echo(format_warning(with_config(text)), err=True)
-    if readiness.is_ready:
+    if readiness.is_ready and readiness.warnings:
+        click.echo(f"this site takes part in {name} despite the warnings")
+    elif readiness.is_ready:
         click.echo(f"this site can run {name}")
 
 

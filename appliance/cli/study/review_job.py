@@ -8,10 +8,12 @@ from msgspec import Struct
 from appliance.cli.jobs.job import Caller, Job
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
+from appliance.config.privacy_limit import find_budget
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.site.work_orders import is_charged_to_ledger
 from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.loading.import_errors import describe_import_error
@@ -25,6 +27,7 @@ class Readiness(Struct, frozen=True):
     mismatches: list[str] = []
     missing_packages: list[str] = []
     data_problems: list[str] = []
+    budget_shortage: str = ""
 
 
 class ReviewJob(Job[Readiness], frozen=True):
@@ -33,6 +36,7 @@ class ReviewJob(Job[Readiness], frozen=True):
     config: Config
     study: Study
     bundle: Bundle | None
+    checks_only_budget: bool = False
 
     @property
     def code(self) -> None:
@@ -43,6 +47,10 @@ class ReviewJob(Job[Readiness], frozen=True):
         return not self.study.task.is_built_in
 
     def run(self, _: Caller) -> Readiness:
+        budget_shortage = self._find_budget_shortage()
+        if self.checks_only_budget:
+            return Readiness(budget_shortage=budget_shortage)
+
         columns = self._report_columns()
         data_problems = self._find_data_errors()
         if any(isinstance(line, WarningLine) and line.mismatch for line in columns):
@@ -53,7 +61,19 @@ class ReviewJob(Job[Readiness], frozen=True):
             data_problems=data_problems,
             mismatches=find_mismatches(self.study.task, self.config.studies.code),
             missing_packages=self._find_missing_packages(),
+            budget_shortage=budget_shortage,
         )
+
+    def _find_budget_shortage(self) -> str:
+        if not is_charged_to_ledger(self.study) or find_budget(self.study.task.data, self.config.data) is None:
+            return ""
+
+        try:
+            from appliance.cli.check.remaining_budget import find_budget_shortage
+
+            return find_budget_shortage(self.study, self.config)
+        except ImportError as error:
+            return f"the remaining privacy budget is unknown: {describe_import_error(error)}"
 
     def _report_columns(self) -> list[str]:
         task = self.study.task

@@ -28,7 +28,7 @@ from appliance.protocol.metrics import MetricSpec
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
 from appliance.sdk.review.builder import LocalFindings, build_review
-from appliance.sdk.views.review import ReviewCommand, StudyReview, Topic
+from appliance.sdk.views.review import ReviewCommand, ReviewSection, StudyReview, Topic
 from appliance.sdk.views.studies import StudyDetails, StudyView
 
 _HEADING_WIDTH = 15
@@ -53,7 +53,7 @@ def show(file: Path, name: str) -> None:
     for line in describe_wait(view):
         click.echo(line)
     for section in review.sections:
-        console().print("", Text(section.title, style="bold"), render_rows(section.topics), sep="\n")
+        _print_section(section)
     click.echo()
     for command in review.commands:
         click.echo(_format_command(command))  # outside the tables, whose cells wrap, so that it can be copied
@@ -84,12 +84,16 @@ def review_here(details: StudyDetails, file: Path, config: Config, studies: list
     return build_review(details, studies, config.node, local)
 
 
-def analysis_rows(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> Iterator[Topic]:
-    """Yield what an analysis reveals, and its risks."""
+def print_disclosure(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> None:
+    """Print what an analysis reveals, and its risks."""
     for section in build_review(details, studies, site).sections:
         if section.key in ("shared", "risks"):
-            yield Topic("", [f"{section.title}:"])
-            yield from section.topics
+            _print_section(section)
+    click.echo()
+
+
+def _print_section(section: ReviewSection) -> None:
+    console().print("", Text(section.title, style="bold"), render_rows(section.topics), sep="\n")
 
 
 def render_rows(topics: Iterable[Topic]) -> Table:

@@ -47,6 +47,8 @@ def review_site(
         warnings.append(exemption)
     elif conflict := find_budget_conflict(study, config.data):
         missing.append(conflict)
+    elif found.budget_shortage and details.view.state != "finished":
+        missing.append(found.budget_shortage)
 
     dataset = study.task.data
     if dataset not in config.data:
@@ -59,6 +61,21 @@ def review_site(
     return SiteReview(columns=found.columns, warnings=warnings, missing=missing or ["nothing"])
 
 
+def review_budget(details: StudyDetails, file: Path, config: Config) -> str:
+    """Return a warning if too little privacy budget is left for a study. Unlike a dry run, it loads no data."""
+    study = details.study
+    if details.view.state == "finished" or not details.view.includes(config.node):
+        return ""
+    if study.privacy.epsilon is None or find_budget(study.task.data, config.data) is None:
+        return ""
+
+    job = ReviewJob(config=config, study=study, bundle=None, checks_only_budget=True)
+    try:
+        return run_job(job, LocalSite(file=file, config=config)).budget_shortage
+    except OperatorError as error:
+        return f"the remaining privacy budget is unknown: {error}"
+
+
 def _ask_node(details: StudyDetails, config: Config) -> list[str]:
     """Return what is missing or unknown, although the site's files suit the study."""
     try:
@@ -69,11 +86,20 @@ def _ask_node(details: StudyDetails, config: Config) -> list[str]:
     view = status.readiness.get(details.view.name)
     if view is None or view.state == "unapproved":
         return _find_gaps_without_dry_run(details.study, config, status)
+    if reload := _find_pending_reload(details.study, config, status):
+        return [reload]  # the trainer's findings are those of the earlier settings
     if view.state == "ready":
         return list(view.warnings)
     if view.state == "failed":
         return [view.reason]
     return [f"unknown: {view.reason}"]
+
+
+def _find_pending_reload(study: Study, config: Config, status: Status) -> str:
+    name = study.task.data
+    if status.loaded_data is None or status.loaded_data.get(name) == data_digest(config.data[name]):
+        return ""
+    return f"[data.{name}] as it is in node.toml: run p2pfl-node reload"
 
 
 def _find_gaps_without_dry_run(study: Study, config: Config, status: Status) -> list[str]:
@@ -87,13 +113,13 @@ def _find_gaps_without_dry_run(study: Study, config: Config, status: Status) -> 
     if node is not None and node.lacks:
         gaps.append("a running trainer; see p2pfl-node status")
 
-    data = config.data[name]
-    if status.loaded_data is not None and status.loaded_data.get(name) != data_digest(data):
-        gaps.append(f"[data.{name}] as it is in node.toml: run p2pfl-node reload")
+    if reload := _find_pending_reload(study, config, status):
+        gaps.append(reload)
 
+    data = config.data[name]
     uses_bundled_data = study.task.is_built_in and kind.source is None and data.source == "digits"
     if kind.source != "table" and not uses_bundled_data:
         gaps.append("unknown: whether the task runs on this data. A dry run follows the approval")
     elif find_budget(name, config.data) is not None:
-        gaps.append("unknown: whether enough of the privacy budget is left. A dry run follows the approval")
+        gaps.append("unknown: its exact cost to the privacy budget. A dry run follows the approval")
     return gaps
