@@ -14,6 +14,11 @@ from appliance.sdk.review.cohort import find_cohort
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
 
+_SEEN_BY_SITE_NAME = (
+    "Members see whether this site takes part, and the kind of any problem with its data, such as a value that the "
+    "study does not list. One row can cause that. They see neither the column nor the value."
+)
+
 
 def shared_totals(details: StudyDetails) -> list[Topic]:
     """Return which totals the sites add up, and who sees them."""
@@ -22,6 +27,7 @@ def shared_totals(details: StudyDetails) -> list[Topic]:
         Topic("summed over", [_describe_sites(details)]),
         Topic("totals", _describe_totals(details)),
         Topic("seen by", list(_describe_audience(details))),
+        Topic("by site name", [_SEEN_BY_SITE_NAME]),
     ]
 
 
@@ -97,6 +103,7 @@ def _table_risks(details: StudyDetails) -> list[str]:
 
 def _describe_audience(details: StudyDetails) -> Iterator[str]:
     yield "Every member's node sees every total, not only the result."
+    yield "Secure aggregation hides each site's part of a total, unless the other sites combine what they know."
     if details.study.privacy.sites:
         yield "That includes members that take no part (outside privacy.sites)."
     yield (

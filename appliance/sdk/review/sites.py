@@ -20,7 +20,7 @@ _ANALYSIS_STATE_TEXTS = {**_TRAINING_STATE_TEXTS, "training": "computing", "fini
 
 
 def site_topics(details: StudyDetails, studies: list[StudyDetails]) -> Iterator[Topic]:
-    """Yield each current and each former site of a study, the terms of their decisions, and the study's notes."""
+    """Yield each current and each former site of a study, their problems and decisions, and the study's notes."""
     view = details.view
     sites = [f"{site}: {_describe_site(details, site)}" for site in view.sites]
     for site, participation in view.participation.items():
@@ -28,6 +28,7 @@ def site_topics(details: StudyDetails, studies: list[StudyDetails]) -> Iterator[
             sites.append(f"{site}: has left; {participation.text}")
 
     yield Topic("sites", sites)
+    yield Topic("problems", [problem.what for problem in view.problems if problem.node is not None])
     yield Topic("decisions", list(describe_notes(details)))
     yield Topic("variants", list(describe_variants(details, studies)))
     yield Topic("notes", view.notes)
