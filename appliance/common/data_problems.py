@@ -20,6 +20,17 @@ ReadinessProblem = Literal[
 ]
 """What the dry run of an approved study has found. Part of the wire format."""
 
+INDEPENDENT_OF_ROWS: tuple[ReadinessProblem, ...] = ("missing-dataset", "missing-software", "privacy-budget")
+TABLE_FAILURES: tuple[ReadinessProblem, ...] = (
+    "missing-dataset",
+    "missing-column",
+    "unknown-class",
+    "unreadable-values",
+    "unlisted-values",
+    "small-cohort",
+)
+"""The problems of a table that a round would have too. Others may be particular to the dry run."""
+
 Overlap = Literal["none", "removed", "unknown"]
 """Whether a site's validation set had samples that trained a study's initial model. Part of the wire format."""
 

@@ -56,7 +56,7 @@ class ReadinessObserver:
             unready = {study.order.study.name for study in readiness.studies.values() if study.would_fail}
         core.participant.unready_studies = unready
 
-        is_training = any(self._is_under_way(state) for state in self._states.values())
+        is_training = any(self._occupies_trainer(state) for state in self._states.values())
         readiness.is_idle = self._services.trainer.idle_policy.may_train and not is_training
 
     def _is_approved(self, state: StudyState) -> bool:
@@ -67,6 +67,12 @@ class ReadinessObserver:
 
     def _is_under_way(self, state: StudyState) -> bool:
         return state.state == "open" and not self._core.scheduler.missing_approvals(state)
+
+    def _occupies_trainer(self, state: StudyState) -> bool:
+        # An analysis may wait for a site for days. Its sums interrupt a dry run, as all work does.
+        if not state.study.kind.has_model or state.study.name in self._core.participant.unready_studies:
+            return False
+        return self._is_under_way(state)
 
     def _new_study(self, key: str, state: StudyState) -> SiteStudy:
         node = self._core.node

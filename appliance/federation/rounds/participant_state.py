@@ -25,7 +25,7 @@ class ParticipantPhase(Enum):
     AWAITING_SUM = "waiting for all masked updates to be summed"
     REJECTED = "update rejected, waiting for the next round"
     FAILED = "can't train now, waiting to retry"
-    NOT_READY = "can't run this study, waiting for this site's data to be corrected"
+    NOT_READY = "can't run this study, waiting for this site's data or setup to be corrected"
     OUTSIDE_HOURS = "waiting for the training hours"
     EXCLUDED = "not taking part"
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from appliance.common.data_problems import ReadinessProblem
+from appliance.common.data_problems import INDEPENDENT_OF_ROWS, TABLE_FAILURES, ReadinessProblem
 from appliance.common.ids import StudyName
 from appliance.config.task_types.registry import task_type
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
@@ -18,16 +18,6 @@ from appliance.site.work_orders import WorkOrder, start_id
 
 POLL_TIMEOUT_S = 10.0
 """The time without a request for orders after which no dry run is expected."""
-
-_INDEPENDENT_OF_ROWS: tuple[ReadinessProblem, ...] = ("missing-dataset", "missing-software", "privacy-budget")
-_CERTAIN_FAILURES: tuple[ReadinessProblem, ...] = (
-    "missing-dataset",
-    "missing-column",
-    "unknown-class",
-    "unreadable-values",
-    "small-cohort",
-)
-"""The problems of a table that a round would have too. Others may be particular to the dry run."""
 
 _CHECKING = DryRunResult(state="checking", reason="the trainer's dry run has not finished")
 _OWN_PROGRAM = DryRunResult(state="unknown", reason="this site starts its own program for it, which has no dry run")
@@ -71,7 +61,7 @@ class SiteStudy:
             return None
 
         problem = self.dry_run.problem
-        if self.order.study.privacy.epsilon is None or problem in _INDEPENDENT_OF_ROWS:
+        if self.order.study.privacy.epsilon is None or problem in INDEPENDENT_OF_ROWS:
             return problem
         # Whether a dry run fails may depend on one row, which private training would tolerate.
         return "other" if problem == "missing-column" else None
@@ -79,9 +69,12 @@ class SiteStudy:
     @property
     def would_fail(self) -> bool:
         """Whether the built-in trainer is known to fail in a round, so that no round needs to wait for it."""
-        if not task_type(self.order.study.task).has_feature_columns:
+        if self.dry_run is None or self.dry_run.state == "partial":
             return False
-        return self.shared_problem in _CERTAIN_FAILURES
+        if task_type(self.order.study.task).source == "table" and self.shared_problem in TABLE_FAILURES:
+            return True
+        # Failed work already keeps the rounds from waiting, and its retries notice a remedy sooner.
+        return self.shared_problem in INDEPENDENT_OF_ROWS and not self.has_failed_work
 
 
 class Readiness:
@@ -127,9 +120,15 @@ class Readiness:
             return
 
         earlier = study.dry_run
-        if result.state == "checking" and earlier is not None:
+        if earlier is None or earlier.problem is None:
+            study.dry_run = result
+            return
+
+        if result.state in ("checking", "failed") and result.problem is None:
             result = replace(result, problem=earlier.problem)  # it is not resolved yet
-        elif result.state == "ready" and study.has_failed_work and earlier is not None and earlier.problem:
+        elif result.state == "partial" and earlier.state == "failed" and result.problem == earlier.problem:
+            result = earlier  # a full run has confirmed what this one suspects
+        elif result.state == "ready" and study.has_failed_work:
             study.work = None  # the cause of that failure is gone
         study.dry_run = result
 
@@ -178,6 +177,6 @@ def _build_order(study: SiteStudy, *, is_idle: bool) -> DryRunOrder:
     state = "checking" if study.dry_run is None else study.dry_run.state
     needs_result = state == "checking" or (state == "partial" and loads_data)
     # A run without the data can't tell whether an error of the task is gone.
-    can_repeat = loads_data or study.shared_problem in _INDEPENDENT_OF_ROWS
+    can_repeat = loads_data or study.shared_problem in INDEPENDENT_OF_ROWS
     has_failed = state == "failed" and can_repeat
     return replace(study.order, loads_data=loads_data, needs_result=needs_result, has_failed=has_failed)

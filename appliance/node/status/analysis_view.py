@@ -6,6 +6,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import Absence, format_names
+from appliance.common.data_problems import TABLE_FAILURES
 from appliance.common.ids import NodeName
 from appliance.common.problems import studies as table
 from appliance.federation.studies.state import StudyState
@@ -20,6 +21,7 @@ from appliance.node.status.study_progress import (
 )
 from appliance.protocol.stored_texts import parse_cause
 from appliance.sdk.views.problems import ProblemView
+from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.studies import SiteView, StudyPhase, StudyView
 
 
@@ -38,7 +40,7 @@ class _Wait(NamedTuple):
     step: str = ""
 
 
-def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
+def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeName, NodeView]) -> StudyView:
     """Build the view of an analysis."""
     core = context.core
     progress = state.progress.analysis
@@ -64,6 +66,7 @@ def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
     else:
         if state is context.current:
             phase = "training"
+        sites |= _unready_sites(state, sites, nodes)
         absences = core.analysis_absences.get(state.digest, {})
         wait = _describe_wait(state, sites, context.current, absences)
 
@@ -80,6 +83,18 @@ def analysis_view(context: StudyContext, state: StudyState) -> StudyView:
         has_result=progress.has_result,
         has_failed=progress.has_failed,
     )
+
+
+def _unready_sites(
+    state: StudyState, sites: Mapping[NodeName, SiteView], nodes: Mapping[NodeName, NodeView]
+) -> dict[NodeName, SiteView]:
+    """Return the sites whose data does not suit the analysis. They are also missing between its attempts."""
+    unready = {}
+    for site, view in sites.items():
+        problem = nodes.get(site, NodeView()).readiness_problems.get(state.study.name)
+        if view.absence is None and problem in TABLE_FAILURES:
+            unready[site] = SiteView.missing("task")
+    return unready
 
 
 def _describe_wait(

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import TypeVar
 
 from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
-from appliance.common.data_problems import is_failure
+from appliance.common.data_problems import TABLE_FAILURES, is_failure
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
@@ -116,7 +116,8 @@ def _round_absences(
 
     for node, view in nodes.items():
         problem = view.data_problems.get(current.study.name)
-        if is_failure(problem):  # the leader counts a site that retries as training
+        is_unready = view.readiness_problems.get(current.study.name) in TABLE_FAILURES
+        if is_failure(problem) or is_unready:  # the leader counts a site that retries as training
             absent.setdefault(node, "task")
     return absent
 

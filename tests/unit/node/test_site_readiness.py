@@ -95,3 +95,22 @@ def test_wait_ends_with_a_printable_warning(monkeypatch, state):
     [warning] = report.warnings
     assert warning.isprintable()
     assert not report.is_ready
+
+
+@pytest.mark.parametrize("task", ["tabular", "images", "script"])
+@pytest.mark.parametrize("kind", ["missing-dataset", "missing-software", "privacy-budget"])
+def test_any_task_is_skipped_once_its_failure_is_certain(task, kind):
+    readiness, study = track(Study("any", task=TaskSettings(task)))
+    for state, is_skipped in (("partial", False), ("failed", True), ("partial", True)):
+        readiness.on_dry_run(study.order.id, DryRunResult(state=state, problem=kind))
+        assert study.would_fail is is_skipped
+
+    readiness.on_dry_run(study.order.id, DryRunResult(state="partial"))
+    assert not study.would_fail
+
+
+def test_interrupted_dry_run_resolves_nothing():
+    readiness, study = track(TABLE)
+    readiness.on_dry_run(study.order.id, NO_COLUMN)
+    readiness.on_dry_run(study.order.id, DryRunResult(state="failed", reason="the file has changed"))
+    assert study.shared_problem == "missing-column"
