@@ -75,9 +75,10 @@ def test_data_error_has_its_kind(tmp_path, options, kind):
     assert raised.value.problem == kind
 
 
-def test_categories_are_merged_only_without_buckets(tmp_path):
+def test_categories_with_buckets_are_a_problem_only_if_no_row_matches(tmp_path):
     assert read(tmp_path, "bc").notes[0].problem == "merged-categories"
-    assert read(tmp_path, "bc", unlisted_buckets=8).notes[0].problem is None
+    assert read(tmp_path, "bc", unlisted_buckets=8).notes[0].problem == "merged-categories"
+    assert read(tmp_path, "abc", unlisted_buckets=8).notes[0].problem is None
 
 
 @pytest.mark.parametrize(("privacy", "shared"), [(Privacy(), "unknown-class"), (Privacy(epsilon=1.0), "other")])
