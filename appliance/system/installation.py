@@ -8,6 +8,8 @@ PACKAGED_ENVIRONMENT = Path("/usr/lib64/p2pfl-node")
 """The Python environment of the RPMs. It has no pip, and ``PACKAGED_COMMAND`` ignores all other environments."""
 BUNDLED_EXTRAS = frozenset({"matplotlib", "onnx", "onnxruntime", "onnxscript"})
 """The optional libraries that the package p2pfl-trainer includes."""
+TRAINER_ONLY_MODULES = frozenset({"torch", "pyarrow", "dp_accounting", "scipy", "torchvision", "PIL"})
+"""The trainer's required modules that the package p2pfl-node-core lacks. Most commands don't need them."""
 
 
 def is_packaged_code() -> bool:

@@ -1,14 +1,11 @@
 """The message for a library that only the trainer's package includes."""
 
-from appliance.system.installation import is_packaged_python
-
-_TRAINER_ONLY_MODULES = {"torch", "pyarrow", "dp_accounting", "scipy", "torchvision", "PIL"}
-"""Modules that the p2pfl-node-core package does not include. Most commands don't need them."""
+from appliance.system.installation import TRAINER_ONLY_MODULES, is_packaged_python
 
 
 def describe_missing_module(error: ModuleNotFoundError) -> str:
     """Return the cause and the remedy, or an empty string for any other module."""
-    if error.name not in _TRAINER_ONLY_MODULES:
+    if error.name not in TRAINER_ONLY_MODULES:
         return ""
 
     cause = f"this command needs {error.name}, which is not installed"
