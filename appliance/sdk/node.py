@@ -336,6 +336,7 @@ class Node:
         If ``digest`` (from ``studies``) is given, the study is approved only if it still has this digest.
         A prefix of fewer than 40 digits is unsafe, and causes a ``UserWarning``.
         Without ``digest``, the approval fails if the study has changed since this site last viewed it.
+        A proposal always needs ``digest``.
         """
         if variants == 0:
             approval.withdraw_variants(self._file, study, note)

@@ -44,7 +44,7 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
     """Allow a study to use this site's data. Review it first: p2pfl-node study show NAME.
 
     Without --digest, it fails if the study has changed since this site last viewed it with study show or study code.
-    Approving a proposal starts it. A warning says if this site can't run the study.
+    A proposal always needs --digest, and its approval starts it. A warning says if this site can't run the study.
     """
     if variants == 0:
         approval.withdraw_variants(file, name, note)

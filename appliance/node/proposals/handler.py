@@ -90,8 +90,7 @@ class ProposalHandler(Handler):
         details = []
         for name, proposal in self.listed().items():
             view = self._view(name, proposal)
-            is_replacement = self._store.is_replacement(proposal.study.name)
-            details.append(proposal_details(view, proposal, self._core.node, is_replacement=is_replacement))
+            details.append(proposal_details(view, proposal, self._core.node))
         return details
 
     def find_bundle(self, digest: Digest) -> Bundle | None:
@@ -224,7 +223,7 @@ class ProposalHandler(Handler):
         started = [name for name, proposal in self._store.by_name.items() if self._has_started(proposal)]
         for name in started:
             try:
-                self._store.remove(name, has_started=True)
+                self._store.remove(name)
             except StateError as error:
                 self._executor.report_fault("state", error)
             self._attempts.pop(name, None)

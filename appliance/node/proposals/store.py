@@ -14,7 +14,7 @@ from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import prepare_directory, remove_durably
 
 _MAGIC = b"p2pfl-node proposal 1\n"
-_HISTORY_MAGIC = b"p2pfl-node proposal history 1\n"
+_WEIGHTS_MAGIC = b"p2pfl-node proposed weights 1\n"
 _SUFFIX = ".proposal"
 
 
@@ -43,11 +43,11 @@ class Proposal(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return [digest for digest in (self.initial, self.bundle) if digest is not None]
 
 
-_History = dict[StudyName, dict[Digest, Digest | None]]
-"""By name, the digest of each study that was proposed since one last started, with that of its uploaded model."""
+_Weights = dict[Digest, Digest]
+"""The digest of the uploaded model, by the digest of each study that has ever been proposed with one."""
 
 _decoder = msgspec.msgpack.Decoder(Proposal)
-_history_decoder = msgspec.msgpack.Decoder(_History)
+_weights_decoder = msgspec.msgpack.Decoder(_Weights)
 
 
 class ProposalStore:
@@ -59,9 +59,9 @@ class ProposalStore:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._history_path = directory / "history"
-        self._history: _History = read_or_default(
-            default={}, path=self._history_path, magic=_HISTORY_MAGIC, decode=_history_decoder.decode
+        self._weights_path = directory / "weights"
+        self._weights: _Weights = read_or_default(
+            default={}, path=self._weights_path, magic=_WEIGHTS_MAGIC, decode=_weights_decoder.decode
         )
 
         proposals = []
@@ -77,14 +77,9 @@ class ProposalStore:
         prepare_directory(self._directory)
         return ModelStore(self._directory / "uploads")
 
-    def is_replacement(self, name: StudyName) -> bool:
-        """Return whether a reviewer may have seen another proposal with this name, even one that was deleted."""
-        return len(self._history.get(name, ())) != 1
-
     def require_same_weights(self, proposal: Proposal) -> None:
         """Raise OperatorError if a proposal's digest, which a reviewer may have noted, has stood for other weights."""
-        earlier = self._history.get(proposal.study.name, {})
-        if earlier.get(proposal.study.digest, proposal.initial) != proposal.initial:
+        if self._weights.get(proposal.study.digest, proposal.initial) != proposal.initial:
             raise OperatorError(
                 "initial: these settings were proposed with other weights; rename the file, so that the study gets "
                 "another digest"
@@ -95,8 +90,9 @@ class ProposalStore:
         name = proposal.study.name
         self.require_same_weights(proposal)
         prepare_directory(self._directory)
-        self._history.setdefault(name, {})[proposal.study.digest] = proposal.initial
-        self._save_history()
+        if proposal.initial is not None:
+            self._weights[proposal.study.digest] = proposal.initial
+            write_checksummed(self._weights_path, _WEIGHTS_MAGIC, msgspec.msgpack.encode(self._weights))
         write_checksummed(self._path(name), _MAGIC, msgspec.msgpack.encode(proposal))
 
         replaced = self.by_name.pop(name, None)
@@ -104,15 +100,9 @@ class ProposalStore:
         if replaced is not None:
             self._release_uploads(replaced)
 
-    def remove(self, name: StudyName, *, has_started: bool = False) -> None:
+    def remove(self, name: StudyName) -> None:
         remove_durably(self._path(name))
         self._release_uploads(self.by_name.pop(name))
-        if has_started:
-            self._history.pop(name, None)
-            self._save_history()
-
-    def _save_history(self) -> None:
-        write_checksummed(self._history_path, _HISTORY_MAGIC, msgspec.msgpack.encode(self._history))
 
     def _release_uploads(self, proposal: Proposal) -> None:
         unused = set(proposal.uploads)

@@ -29,7 +29,7 @@ def proposal_view(name: str, proposal: Proposal, site: NodeName, phase: Proposal
     site_view = SiteView.missing("refused" if phase == "refused" else "approval")
     command = f"p2pfl-node study delete {name}"
     if phase == "pending":
-        command = f"p2pfl-node study approve {name}"
+        command = f"p2pfl-node study approve {name} --digest DIGEST"
     elif phase in ("queued", "starting"):
         site_view = SiteView("waiting")
         command = ""
@@ -60,7 +60,7 @@ def proposal_view(name: str, proposal: Proposal, site: NodeName, phase: Proposal
     )
 
 
-def proposal_details(view: StudyView, proposal: Proposal, site: NodeName, *, is_replacement: bool) -> StudyDetails:
+def proposal_details(view: StudyView, proposal: Proposal, site: NodeName) -> StudyDetails:
     study = proposal.study
     return StudyDetails(
         view=view,
@@ -69,7 +69,6 @@ def proposal_details(view: StudyView, proposal: Proposal, site: NodeName, *, is_
         by=site,
         at=proposal.at,
         proposed_by=proposal.user,
-        is_replacement=is_replacement,
         columns=_count_summed_columns(study),
         file=render_study(study),
         classes=class_names(study),

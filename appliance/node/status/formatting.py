@@ -88,7 +88,7 @@ def describe_command(study: StudyView) -> str:
     if study.proposal:
         if not study.awaits_approval:
             return f"to remove it: {study.command}"
-        return f"to review it: p2pfl-node study show {study.name}\nto start it, as root at this site: {study.command}"
+        return f"to review it: p2pfl-node study show {study.name}\nto start it, as root: {study.command}"
     if study.state == "paused":
         return f"to resume {study.name}: {study.command}"
     if has_approvals(study):

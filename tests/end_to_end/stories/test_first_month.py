@@ -74,7 +74,8 @@ def approve(approvals, study, sites, options=""):
     for site in sites:
         node = Node(config(site))
         wait_until(lambda node=node: study in [row["study"] for row in node.studies()], "the study")
-        run(site, f"study approve {study} {options}")
+        [digest] = [row["digest"] for row in node.studies() if row["study"] == study]
+        run(site, f"study approve {study} --digest {digest} {options}")
         approvals[site] += 1
 
 
@@ -112,8 +113,6 @@ def compare_variants(analyst):
     analyst.propose({**settings, "name": "sixth"})
     listed = NodeApi(load(config("north")).state).study("sixth")
     assert listed.view.proposal == "pending"
-
-    analyst.propose({**settings, "name": "sixth", "description": "changed after the review"})
     analyst.settings("sixth")
     with pytest.raises(OperatorError, match="--digest"):
         analyst.approve("sixth")

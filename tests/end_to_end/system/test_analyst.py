@@ -66,6 +66,12 @@ def _table(seed, rows=600):
     return "\n".join(lines)
 
 
+def _reviewed_digest(site, name):
+    review = site.run(f"p2pfl-node study show {name}")
+    (digest,) = re.findall(r"--digest (\S+)", review)
+    return digest
+
+
 class Project:
     """The three sites. The analyst works at the first."""
 
@@ -87,7 +93,7 @@ p2pfl-node study propose {name}.toml
     def approve(self, name, options=""):
         for site in self.sites:
             until(lambda site=site: site.attempt(f"p2pfl-node study show {name}").status == 0, "the study", 60)
-            site.run(f"p2pfl-node study approve {name} {options}")
+            site.run(f"p2pfl-node study approve {name} --digest {_reviewed_digest(site, name)} {options}")
 
     def wait(self, name):
         self.run(f"timeout 400 p2pfl-node study wait {name}")
@@ -149,7 +155,8 @@ def test_analyst_lists_the_published_data_but_reads_no_row_and_no_key(project):
 
 def test_proposal_trains_after_roots_approvals(project):
     project.propose("risk", COLUMNS)
-    assert "sudo" in project.home.fail("p2pfl-node study approve risk", "analyst")
+    digest = _reviewed_digest(project.home, "risk")
+    assert "sudo" in project.home.fail(f"p2pfl-node study approve risk --digest {digest}", "analyst")
     project.sites[1].fail("p2pfl-node study show risk")
 
     project.approve("risk", "--variants 2")

@@ -12,22 +12,17 @@ def proposal(store, weights, name="a", description=""):
     return Proposal(study=study, initial=store.uploads.put(weights), bundle=None, user="u", at=0.0, sequence_number=1)
 
 
-def test_history_outlasts_a_deletion_and_a_restart_but_not_a_start(tmp_path):
+def test_digest_stays_bound_to_its_weights_after_a_deletion_and_a_restart(tmp_path):
     store = ProposalStore(tmp_path)
     store.put(proposal(store, b"reviewed"))
     store.put(proposal(store, b"reviewed"))
-    assert not store.is_replacement("a")
     store.remove("a")
 
     store = ProposalStore(tmp_path)
     with pytest.raises(OperatorError, match="initial"):
         store.put(proposal(store, b"other"))
     store.put(proposal(store, b"other", description="changed"))
-    assert store.is_replacement("a")
-
-    store.remove("a", has_started=True)
-    store.put(proposal(store, b"other"))
-    assert not store.is_replacement("a")
+    assert store.by_name["a"].study.description == "changed"
 
 
 def test_upload_is_removed_with_its_last_proposal(tmp_path):

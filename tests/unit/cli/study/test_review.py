@@ -81,6 +81,16 @@ def site(tmp_path, monkeypatch):
     return Site(tmp_path)
 
 
+async def test_proposal_needs_its_digest_even_after_a_review(site):
+    proposed = details(BUILT_IN)
+    site.node.details = [replace(proposed, view=replace(proposed.view, proposal="pending"))]
+    await site.study("show", "loans")
+
+    with pytest.raises(OperatorError, match="--digest"):
+        await site.call(approval.approve, site.file, "loans")
+    assert not site.approvals.is_approved_by_operator(BUILT_IN)
+
+
 @pytest.mark.parametrize("view", [["show"], ["code"], ["code", "--out", "copy"]])
 async def test_approval_by_name_fails_until_the_replaced_study_is_viewed(site, view):
     site.propose(SCRIPT)
