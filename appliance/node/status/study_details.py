@@ -27,6 +27,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         fingerprint=state.initial.task,
         initial_model=state.initial.digest,
         source_model=state.initial.source or None,
+        approved_by=sorted(state.approvers(state.approvals)),
         refused_by=sorted(site for site, approves in state.approvals.items() if not approves),
         terms=state.progress.terms,
     )

@@ -81,6 +81,17 @@ def site(tmp_path, monkeypatch):
     return Site(tmp_path)
 
 
+async def test_variants_of_a_study_that_finished_without_this_site_leave_no_approval(site):
+    study = Study("loans", privacy=Privacy(sites=("node0", "node1", "node2")))
+    finished = details(study)
+    site.node.details = [replace(finished, view=replace(finished.view, state="finished"), refused_by=["node0"])]
+    site.node.state = replace(site.node.state, protocol=APPROVAL_TERMS_VERSION)
+
+    assert "finished" in (await site.study("approve", "loans", "--variants", "2", status=1)).stderr
+    assert not site.approvals.is_approved_by_operator(study)
+    assert site.approvals.read_variants(study.digest) is None
+
+
 async def test_proposal_needs_its_digest_even_after_a_review(site):
     proposed = details(BUILT_IN)
     site.node.details = [replace(proposed, view=replace(proposed.view, proposal="pending"))]
