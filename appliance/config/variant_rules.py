@@ -196,9 +196,19 @@ def _compare_tabular(original: Study, study: Study) -> Comparison:
         comparison.errors.append("it drops a feature that decides how task.options.where or derived reads a column")
 
     if dropped := original_features - features:
+        if original.privacy.epsilon is not None and _changes_copies(before, dropped):
+            comparison.errors.append("it drops a feature outside task.options.split.columns, which changes the split")
         names = escape_unprintable(", ".join(sorted(dropped)))
         comparison.changes.append(f"it does not use {names}")
     return comparison
+
+
+def _changes_copies(options: Options, dropped: set[str]) -> bool:
+    """Return whether a private study would number a row's copies differently. It tells them apart by their features."""
+    split = options.split
+    if not split or split.copies != "separate":
+        return False
+    return not dropped.issubset(split.columns or ())
 
 
 def _restrict(options: Options, features: set[str]) -> Options:

@@ -197,6 +197,16 @@ def test_dropped_feature_takes_its_entries_along_and_a_kept_feature_keeps_them()
         assert not passes(original, {key: REMOVED})
 
 
+@pytest.mark.parametrize(("copies", "may_drop_any"), [("together", True), ("separate", False)])
+def test_dropped_feature_must_not_change_a_private_split(copies, may_drop_any):
+    original = tabular(classes=["0", "1"], split={"columns": ["age", "y"], "copies": copies})
+    private = changed(original, {"privacy.epsilon": 1.0})
+
+    assert passes(original, {"task.options.numbers": ["age"]})
+    assert passes(private, {"task.options.numbers": ["dose"]})
+    assert passes(private, {"task.options.numbers": ["age"]}) == may_drop_any
+
+
 def test_dropped_feature_must_not_change_the_cohort():
     ranged = tabular(where={"age": {"from": 65}}, expect={"age": {"to": 99}})
     assert passes(ranged, {"task.options.numbers": ["dose"]})
