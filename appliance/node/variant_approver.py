@@ -123,7 +123,8 @@ class VariantApprover(Handler):
 
         candidates = []
         for state in self._core.studies.by_name.values():
-            if state.study.task.data == study.task.data and state.terms_of(self._core.node).variants:
+            terms = state.terms_of(self._core.node)
+            if state.study.task.data == study.task.data and (terms.variants or terms.variants_used):
                 candidates.append(state)
         candidates.sort(key=lambda state: self._distance(state, study))
 

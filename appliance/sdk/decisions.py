@@ -25,7 +25,7 @@ def describe_notes(details: StudyDetails) -> Iterator[str]:
     for site, terms in sorted(details.terms.items()):
         if terms.note:
             verb = "refused" if site in details.refused_by else "approved"
-            yield f'{site} {verb} it, with the note "{escape_unprintable(terms.note)}"'
+            yield f'{site} {verb} it; its latest note is "{escape_unprintable(terms.note)}"'
 
 
 def describe_variants(details: StudyDetails, studies: Sequence[StudyDetails]) -> Iterator[str]:

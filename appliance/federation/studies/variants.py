@@ -25,6 +25,8 @@ def find_coverage_error(original: StudyState, site: NodeName, proposer: NodeName
     terms = original.terms_of(site)
     if proposer != original.started_by:
         return f"only {original.started_by}, which started {name}, can start its variants"
+    if not terms.variants:
+        return f"{site} has no approval of its variants, or has withdrawn it"
     if terms.variants_used >= terms.variants:
         return f"{site} has used {terms.variants_used} of its {terms.variants} approvals of variants"
     if initial is not None and not _has_same_start(original, initial):
@@ -32,7 +34,9 @@ def find_coverage_error(original: StudyState, site: NodeName, proposer: NodeName
 
     training_sites = original.study.training_sites(original.initial_sites)
     missing = training_sites - original.approvers(training_sites)
-    if missing and original.state == "finished":
+    if original.state != "finished":
+        missing = missing.intersection(original.approvals)  # the undecided sites may still approve
+    if missing:
         return f"a variant needs all training sites, and {name} lacks the approval of {format_names(missing)}"
 
     has_missed_round = any(site in model.absent for model in original.lineage.models if model.updates)

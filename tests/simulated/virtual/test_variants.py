@@ -208,6 +208,11 @@ async def test_variant_waits_until_its_original_has_finished(tmp_path):
         assert view(cluster, "node0", "proposed").proposal == "queued"
         assert view(cluster, "node0", "started").undecided == list(SITES[1:])
 
+        await set_approval(cluster, "node3", "base", approves=False)
+        await cluster.until(lambda: view(cluster, "node0", "proposed").proposal == "pending")
+        assert "node3" in view(cluster, "node0", "proposed").cause
+        await approve_variants(cluster, count=2, sites=["node3"])
+
         await submit_request(cluster, "node0", SetStudyState(study="base", to="resume"))
         await until_finished(cluster, "proposed")
         await until_finished(cluster, "started")
