@@ -1,5 +1,6 @@
 """``p2pfl-node study approve`` and ``study refuse``: a site's decision on a study."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -12,6 +13,7 @@ from appliance.cli.shared.wrapping import wrap
 from appliance.cli.study.show import print_disclosure
 from appliance.cli.study.site_review import review_budget
 from appliance.cli.study.wait import run_on_trainer
+from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
 from appliance.config.config import load
@@ -67,7 +69,7 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
         click.echo(format_warning(warning), err=True)
 
     if details.view.proposal:
-        run_on_trainer(api, submit, gives_up=True)
+        _start_proposal(api, name, submit, has_terms=bool(variants or note))
     else:
         submit()
 
@@ -86,6 +88,26 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
     elif not variants:
         text = "an approval of a finished study is stored at this site, but gives it no control of the study."
         click.echo(format_warning(text), err=True)
+
+
+def _start_proposal(api: NodeApi, name: str, submit: Callable[[], None], *, has_terms: bool) -> None:
+    """Run ``submit``. The node continues a start that this command abandons, but the terms are sent only after it."""
+    try:
+        run_on_trainer(api, submit, gives_up=True)
+    except (KeyboardInterrupt, OperatorError):
+        if has_terms and _may_start(api, name):
+            text = (
+                f"{name} may still start, but without --variants and --note. Repeat this command once it has started."
+            )
+            click.echo(format_warning(text), err=True)
+        raise
+
+
+def _may_start(api: NodeApi, name: str) -> bool:
+    try:
+        return api.study(name).view.proposal in ("", "starting")
+    except OperatorError:
+        return False
 
 
 def _describe_variants(details: StudyDetails, site: NodeName, count: int) -> str:

@@ -23,6 +23,8 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Privacy, StudiesSettings, TaskSettings
 from appliance.protocol.study import Study
+from appliance.protocol.versioning import APPROVAL_TERMS_VERSION
+from appliance.sdk import approval
 from appliance.sdk.views.review import StudyReview
 from appliance.sdk.views.status import ReadinessView
 from p2pfl_node import Node
@@ -90,6 +92,19 @@ async def test_variants_of_a_study_that_finished_without_this_site_leave_no_appr
     assert "finished" in (await site.study("approve", "loans", "--variants", "2", status=1)).stderr
     assert not site.approvals.is_approved_by_operator(study)
     assert site.approvals.read_variants(study.digest) is None
+
+
+async def test_interrupted_start_of_a_proposal_warns_that_its_terms_are_missing(site, monkeypatch):
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("appliance.cli.study.approve.run_on_trainer", interrupt)
+    proposed = details(BUILT_IN)
+    site.node.details = [replace(proposed, view=replace(proposed.view, proposal="starting"))]
+
+    words = "approve", "loans", "--digest", BUILT_IN.digest
+    assert "--note" in (await site.study(*words, "--note", "vote 7", status=1)).stderr
+    assert "--note" not in (await site.study(*words, status=1)).stderr
 
 
 async def test_proposal_needs_its_digest_even_after_a_review(site):
