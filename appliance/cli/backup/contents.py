@@ -20,7 +20,7 @@ ROUND_STATE = ("update", "locks", "tokens.seed", "collected", "arriving")
 TRAINER_ROUND_STATE = ("checkpoint",)
 """Resuming from a restored checkpoint could release the same differential privacy noise twice."""
 TRAINER_STATE = ("privacy", "local-layers", "own", "analyses", "trained-samples", "variants", "programs")
-"""The ledgers, local layers and models, digests of rows and variants, and what bundles wrote, which may include data."""
+"""The ledgers, local layers and models, digests of rows and variants, and bundles' files, which may include data."""
 REPLICATED_STATE = ("consensus", "models", "evidence")
 ASIDE_PREFIX = "before-restore-"
 """Begins the name of a directory with the files that a restore has replaced."""
