@@ -9,26 +9,25 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from appliance.cli.data_header import require_header
+from appliance.cli.data_persons import Persons, find_persons
 from appliance.cli.scaffold.columns import (
     MIN_VALUE_ROWS,
     Column,
     Kind,
     has_identifier_name,
     infer_column,
-    is_person_key,
     kind_elsewhere,
     listed_values,
     name_words,
     value_counts,
 )
-from appliance.cli.scaffold.group_column import find_group, is_named_as_id, repeats
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.publications import ColumnChoices, DescriptionDraft
 from appliance.protocol.data_descriptions import (
     MAX_DESCRIBED_COLUMNS,
     MAX_NAME_CHARS,
-    MAX_VALUE_CHARS,
     MIN_DESCRIBED_ROWS,
     ColumnType,
     DataDescription,
@@ -49,14 +48,8 @@ _TYPES: dict[Kind, ColumnType] = {
     Kind.TEXT: "text",
 }
 _MAX_NUMERIC_VALUES = 10
-_MIN_GROUP_COVERAGE = 0.95
-_BINARY = 2
-_DIGIT = re.compile(r"\d")
-_VALUE_AS_NAME = re.compile(r"\W*\d[\d\W]*|\S+@\S+\.\w+")
-"""A number, a date or an e-mail address."""
 _IDENTIFYING_VALUE = re.compile(r"\d{4}|@|\d+[-/. ]\w+[-/.]\d+")
 """Part of a serial number, a year, an e-mail address or a date."""
-_OWN_NAME = re.compile(r"((first|last|full|sur|patient|customer|client) ?)?name")
 _PERSONAL_NAME = re.compile(
     r".*name|(.* )?(doctor|physician|clinician|nurse|surgeon|provider|initials|notes?|comments?|remarks?)"
     r"|(.* )?(resident|attending|consultant|therapist|midwife|caregiver|guardian|author)"
@@ -84,7 +77,7 @@ def describe_table(
     assert data.path is not None  # noqa: S101 - a table source always has a path
     table = Table(data.path, mapping=ColumnMapping(data))
     if not has_header:
-        _require_header(table)
+        require_header(table)
 
     excluded = _find_columns(table, choices.excluded, "--exclude")
     groups = _find_columns(table, choices.groups, "--group")
@@ -97,52 +90,30 @@ def describe_table(
 
     rows = None if has_budget else round_rows(table.num_rows // data.shards)
     columns = [_describe_name(table, name) for name in names]
-    persons = []
-    keys = {}
+    persons = Persons()
     omissions = _Omissions()
     if rows:
         # Excluded columns count too: leaving out the patient's key must not make one patient's value frequent.
         inferred = {name: infer_column(table, name, table.mapping.name_in_study(name)) for name in table.names}
-        group = inferred[groups[0]] if groups else find_group(table, list(inferred.values()))
-        for name, column in inferred.items():
-            if name in groups or column is group or _may_identify_persons(column):
-                persons.append(column.name)
-
-        if group is not None and group.present < _MIN_GROUP_COVERAGE * table.num_rows:
-            group = None  # a study that splits by this column would lose the rows without a value
-
-        for name, column in inferred.items():
-            is_guess = group is not None and column is not group and name not in groups
-            is_overridden = is_guess and bool(groups) and column.distinct < MIN_VALUE_ROWS
-            if column.name in persons and not is_overridden:
-                keys[column.name] = _person_of_each_row(table, column.name, is_secondary=is_guess)
-
+        persons = find_persons(table, inferred, groups)
         for index, name in enumerate(names):
-            if inferred[name].name in persons:
-                columns[index] = replace(columns[index], type="identifier", is_group=inferred[name] is group)
+            column = inferred[name]
+            if column.name in persons.keys or column.name in persons.doubtful:
+                columns[index] = replace(columns[index], type="identifier", is_group=column is persons.group)
             else:
-                columns[index] = _describe_content(table, columns[index], inferred[name], keys, omissions)
+                columns[index] = _describe_content(table, columns[index], column, persons.keys, omissions)
 
     description = DataDescription(published=today, rows=rows, has_budget=has_budget, columns=tuple(columns))
     unusable = [name for name in wanted if name not in names]
     return DescriptionDraft(
         description=description,
-        persons=[*keys],
+        persons=[*persons.keys],
+        doubtful=persons.doubtful,
         unusable=[*unusable, *table.unreadable],
         few_persons=omissions.by_key,
         like_identifiers=omissions.by_shape,
         like_names=[column.name for column in columns if _lists_names(column)],
     )
-
-
-def _person_of_each_row(table: Table, key: str, *, is_secondary: bool) -> NDArray[np.int64]:
-    """Number the persons by a key. All rows without it are one person, unless it is secondary and mostly empty."""
-    values, persons = table.identifier_column(key)
-    is_empty = np.array([not value for value in values])[persons]
-    if is_secondary and 2 * is_empty.sum() > len(persons):
-        unused_numbers = len(values) + np.arange(len(persons))
-        return np.where(is_empty, unused_numbers, persons)
-    return persons
 
 
 def _lists_names(column: DescribedColumn) -> bool:
@@ -156,25 +127,6 @@ def round_rows(rows: int) -> int:
         return 0
     step: int = 10 ** max(1, len(str(rows)) - 2)
     return rows - rows % step
-
-
-def _require_header(table: Table) -> None:
-    """Raise OperatorError if a column's name looks like one of its values: the names may then be somebody's row."""
-    for name in table.names:
-        if not table.has_header(name):
-            continue
-
-        pattern = _digit_pattern(name)
-        cells = table.raw_value_counts(name)
-        if _VALUE_AS_NAME.fullmatch(name) or any(_digit_pattern(cell) == pattern for cell in cells):
-            raise OperatorError(
-                f'the column name "{escape_unprintable(name[:MAX_VALUE_CHARS])}" looks like a value, so the first line '
-                f"of {table.file.path} may be a row of data; add a header, or pass --has-header if that line is one"
-            )
-
-
-def _digit_pattern(text: str) -> str:
-    return _DIGIT.sub("0", text.strip())
 
 
 def _find_columns(table: Table, names: Sequence[str], option: str) -> list[str]:
@@ -196,21 +148,6 @@ def _find_columns(table: Table, names: Sequence[str], option: str) -> list[str]:
 def _has_usable_name(table: Table, file_name: str) -> bool:
     name = table.mapping.name_in_study(file_name)
     return table.is_unique_name(file_name) and name.isprintable() and len(name) <= MAX_NAME_CHARS
-
-
-def _may_identify_persons(column: Column) -> bool:
-    """Return whether several rows may share a value because they are one person's, however few persons there are."""
-    if column.kind == Kind.IDENTIFIER:
-        return repeats(column)
-    if column.kind in {Kind.EMPTY, Kind.BAD_NAME, Kind.ROW_NUMBER}:
-        return False
-    if _OWN_NAME.fullmatch(name_words(column.name)):
-        return True
-    if not is_person_key(column.name):
-        return False
-
-    is_flag = column.distinct == _BINARY and not is_named_as_id(column)  # such as "member", with yes and no
-    return not is_flag
 
 
 def _describe_name(table: Table, file_name: str) -> DescribedColumn:

@@ -28,7 +28,7 @@ from appliance.protocol.settings import Data
 @click.argument("name")
 @click.option("--exclude", multiple=True, metavar="COLUMN", help="Leave out this column. Repeatable.")
 @click.option("--group", multiple=True, metavar="COLUMN", help="A column that identifies a person. Repeatable.")
-@click.option("--has-header", is_flag=True, help="Accept column names that look like values.")
+@click.option("--has-header", is_flag=True, help="Confirm that the first line holds the column names.")
 @click.option("--yes", is_flag=True, help="Publish without asking.")
 def publish(
     file: Path, name: str, *, exclude: tuple[str, ...], group: tuple[str, ...], has_header: bool, yes: bool
@@ -123,8 +123,10 @@ def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
 
     for key, columns in draft.few_persons.items():
         yield f"Counted by {key}, too few persons have some values of {', '.join(columns)}."
-    if draft.few_persons and len(draft.persons) > 1 and not choices.groups:
-        yield "If that column identifies nobody, name the one that does with --group COLUMN."
+        if key in draft.doubtful and not choices.groups:
+            yield f"If {key} identifies nobody, name the column that does with --group COLUMN."
+    if ignored := [key for key in draft.doubtful if key not in draft.persons]:
+        yield f"Because of --group, persons are not counted by {', '.join(ignored)}. To count by it, add it to --group."
     if draft.like_identifiers:
         yield f"Values with four digits in a row, a date or an @ are left out of {', '.join(draft.like_identifiers)}."
     if draft.like_names:

@@ -41,6 +41,7 @@ class DescriptionDraft(Struct, frozen=True, kw_only=True):
 
     Attributes:
         persons: the columns by which the persons behind a value were counted.
+        doubtful: the columns with few values that count persons only if ``--group`` names no other column.
         unusable: the columns that are left out for their name or their format.
         few_persons: for each of ``persons``, the columns in which it has kept a value with enough rows unlisted.
         like_identifiers: the columns with a frequent value that is left out because it looks like an identifier.
@@ -49,6 +50,7 @@ class DescriptionDraft(Struct, frozen=True, kw_only=True):
 
     description: DataDescription
     persons: list[str]
+    doubtful: list[str]
     unusable: list[str]
     few_persons: dict[str, list[str]]
     like_identifiers: list[str]

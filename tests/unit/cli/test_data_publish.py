@@ -95,7 +95,7 @@ def test_value_of_one_person_with_many_visits_is_rare(site, key, options, person
     keys = [f"P{person}" for person in range(persons)]
     diseases = ["Kuru"] + ["Flu"] * (persons - 1)
     site.write(**{key: keys * 50}, disease=diseases * 50)
-    columns = site.publish(*options)
+    columns = site.publish("--has-header", *options)
 
     assert columns.pop("disease").values == expected
     assert not any(column.values for column in columns.values())
@@ -133,6 +133,74 @@ def test_table_without_header_is_rejected(site, cells):
     site.data.path.write_text(f"Ab,{cells[0]}\n" + f"Cd,{cells[1]}\n" * 30)
     site.assert_rejected("visits", "--yes", naming="--has-header")
     assert "Ab" in site.publish("--has-header")
+
+
+def _visits(key):
+    """Return the lines of one patient with 30 visits and a rare disease, and of 100 patients with 4 visits."""
+    lines = [f"{key.format(1000)},m,Kuru,44"] * 30
+    lines += [f"{key.format(1001 + row // 4)},f,flu,{20 + row // 7}" for row in range(400)]
+    return "\n".join(lines) + "\n"
+
+
+def _listed(columns):
+    return {value for column in columns.values() for value in column.values}
+
+
+@pytest.mark.parametrize("title", ["Patient,Visit,Findings,", "Export,Oncology,Jane Doe,secret"])
+@pytest.mark.parametrize(("name", "key"), [("patient_id", "P0{}"), ("PatientID", "{}"), ("k", "P0{}")])
+def test_line_above_the_header_is_rejected_and_never_hides_the_persons(site, title, name, key):
+    site.data.path.write_text(f"{title}\n{name},sex,disease,age\n{_visits(key)}")
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+    assert _listed(site.publish("--has-header")) <= {"f", "flu"}
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "Export for Jane Doe,,\npatient_id,disease,town",
+        "Jane Doe,Oncology,secret\npatient_id,disease,town",
+        "Jane Doe,Oncology,secret\nwho,disease,town",
+        "Jane Doe,HIV,Berlin",
+    ],
+)
+def test_table_of_text_needs_evidence_of_a_header(site, start):
+    site.data.path.write_text(f"{start}\n" + "Ab Cd,flu,Bonn\nEf Gh,copd,Ulm\n" * 20)
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+
+
+@pytest.mark.parametrize("first_row", ["Jane Doe,HIV,", "Jane Doe,HIV,NA", "Jane Doe,FLU,unknown"])
+def test_first_row_without_its_number_is_no_header(site, first_row):
+    site.data.path.write_text(f"{first_row}\n" + "Ab Cd,flu,50\n" * 30)
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+
+
+@pytest.mark.parametrize("start", [",sex", "row,sex", "Export of May\nrow,sex"])
+def test_ordinary_header_needs_no_confirmation(site, start):
+    rows = "".join(f"{row},{'fm'[row % 2]},{row % 7}\n" for row in range(40))
+    site.data.path.write_text(f"{start},age\n0,f,unknown\n{rows}")
+    assert site.publish()["sex"].values == ("f", "m")
+
+
+@pytest.mark.parametrize("name", ["record", "", "age"])
+@pytest.mark.parametrize("key", ["AB-1{:02}", "P{:06}", "abcdef0123456789{:02}"])
+def test_key_is_recognized_by_its_values(site, name, key):
+    rows = [f"{key.format(row % 15)},{'flu' if row % 15 else 'Kuru'},50,1\n" for row in range(450)]
+    site.data.path.write_text(f"{name},disease,age,died\n" + "".join(rows))
+    assert _listed(site.publish()) - {"50", "1"} == {"flu"}
+
+
+@pytest.mark.parametrize(("name", "patients"), [("patient_id", 8), ("patient", 4), ("mrn", 3), ("last_name", 8)])
+def test_group_never_replaces_a_column_that_is_named_after_a_person(site, name, patients):
+    keys = [f"P{row % patients}" for row in range(240)]
+    diseases = ["Kuru" if key == "P0" else "flu" for key in keys]
+    site.write(visit_id=[f"V{row}" for row in range(240)], **{name: keys}, disease=diseases, age=range(240))
+    assert not site.publish("--group", "visit_id")["disease"].values
+
+
+def test_group_does_not_weaken_a_key_that_only_first_visits_have(site):
+    keys = ["P0"] + [""] * 29 + [key for person in range(1, 31) for key in (f"P{person}", "", "")]
+    site.write(visit_id=[f"V{row}" for row in range(120)], patient_id=keys, disease=["Kuru"] * 30 + ["flu"] * 90)
+    assert site.publish("--group", "visit_id")["disease"].values == ("flu",)
 
 
 def test_description_uses_names_values_and_units_of_studies(site):
@@ -261,16 +329,17 @@ def test_side_column_does_not_erase_the_values(site):
 
     site.write(**columns, account=["basic", "gold", "pro"] * 40)
     assert "--group" in site.run("publish", "visits").output
+    assert "not counted by account" in site.run("publish", "visits", "--group", "patient_id").output
     assert site.publish("--group", "patient_id")["sex"].values
 
 
 def test_preview_explains_omissions_and_warns_of_names(site):
     names = ["Aa Bb", "Cc Dd"] * 20
     site.write(dose=["500 mg", "1000 mg"] * 20, resident=names, seen_by=names)
-    output = site.run("publish", "visits").output
+    output = site.run("publish", "visits", "--has-header").output
     assert "four digits" in output
     assert "values of seen_by" in output
-    assert not site.publish()["resident"].values
+    assert not site.publish("--has-header")["resident"].values
 
 
 def test_withdrawal_prints_the_forgotten_options(site):
