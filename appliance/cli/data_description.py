@@ -48,8 +48,21 @@ _TYPES: dict[Kind, ColumnType] = {
     Kind.TEXT: "text",
 }
 _MAX_NUMERIC_VALUES = 10
-_IDENTIFYING_VALUE = re.compile(r"\d{4}|@|\d+[-/. ]\w+[-/.]\d+")
-"""Part of a serial number, a year, an e-mail address or a date."""
+_IDENTIFYING_VALUE = re.compile(r"\d{4}|@")
+"""Part of a serial number, a year or an e-mail address."""
+_MONTH = (
+    r"jan(uary?)?|feb(ruary?)?|mar(ch)?|mär(z)?|mrz|apr(il)?|ma[iy]|jun[ei]?|jul[iy]?|aug(ust)?|sep(t|tember)?"
+    r"|o[ck]t(ober)?|nov(ember)?|de[cz](ember)?"
+)
+_DATE_FORMS = (
+    r"\d+[-/. ]\w+[-/.]\d+",  # 3/3/61
+    r"\b\d\d? \d\d? \d\d\b",  # 3 3 61
+    r"\b\d\d?\. ?\d\d?\.",  # 5.3.
+    r"\b(0[1-9]|1[0-2])/\d\d\b|\b\d\d/(0[1-9]|1[0-2])\b",  # 03/61, 25/03
+    rf"\d(st|nd|rd|th)?( of)?[\W_]*({_MONTH})(?![^\W\d_])",  # 3 Mar, 3rd of March
+    rf"(?<![^\W\d_])({_MONTH})[\W_]*\d",  # Mar-61
+)
+_DATE = re.compile("|".join(_DATE_FORMS), re.IGNORECASE)
 _PERSONAL_NAME = re.compile(
     r".*name|(.* )?(doctor|physician|clinician|nurse|surgeon|provider|initials|notes?|comments?|remarks?)"
     r"|(.* )?(resident|attending|consultant|therapist|midwife|caregiver|guardian|author)"
@@ -205,7 +218,7 @@ def _are_few_whole_numbers(numbers: NDArray[np.floating]) -> bool:
 
 
 def _is_harmless(value: str) -> bool:
-    return value.isprintable() and not _IDENTIFYING_VALUE.search(value)
+    return value.isprintable() and not _IDENTIFYING_VALUE.search(value) and not _DATE.search(value)
 
 
 def _with_values(

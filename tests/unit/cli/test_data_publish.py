@@ -342,6 +342,13 @@ def test_preview_explains_omissions_and_warns_of_names(site):
     assert not site.publish("--has-header")["resident"].values
 
 
+def test_short_dates_are_not_listed_but_similar_values_are(site):
+    dates = ["3 Mar 61", "Mar-61", "03MAR61", "3rd of March", "Sept. 5", "3. März", "5.3.", "03/61", "3 3 61"]
+    others = ["10-19", "120/80", "2 decades", "2.5 mg", "marker 1", "May", "Omar 2"]
+    site.write(event=(dates + others) * 10, died=[0, 1] * 80)
+    assert set(site.publish()["event"].values) == set(others)
+
+
 def test_withdrawal_prints_the_forgotten_options(site):
     site.publish("--exclude", "sex")
     assert "--exclude sex" in site.run("withdraw", "visits").output
