@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from appliance.analysis.statistics.conditions import Range, bounds_of, describe_conditions, parse_conditions, to_number
-from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.cli.scaffold.columns import Column, Kind, has_identifier_name
 from appliance.cli.scaffold.questions import find_value
 from appliance.common.errors import OperatorError
@@ -65,9 +64,18 @@ class Cohort:
     def has_one_value(self, name: str) -> bool:
         return len(self._values(name)) == 1
 
-    def require_varying(self, label: str) -> None:
-        if self.has_one_value(label):
-            raise OperatorError(f"--where leaves only one value of the label {label}; remove that condition")
+    def require_varying(self, label: str, classes: Sequence[str]) -> None:
+        """Reject a condition that leaves at most one value of the label. ``classes`` is empty for a number."""
+        condition = parse_conditions(self.where).get(label)
+        is_constant = self.has_one_value(label)
+        if isinstance(condition, Range):
+            low, high = condition.limits
+            is_constant = low == high
+            if classes:
+                selected = [value for value in classes if low <= to_number(_parse_bound(value)) <= high]
+                is_constant = len(selected) <= 1
+        if is_constant:
+            raise OperatorError(f"--where leaves at most one value of the label {label}; remove that condition")
 
     def require_suitable(self, name: str, kind: Kind) -> None:
         """Reject a condition that a column of this kind can't meet, or that selects individuals."""
@@ -81,8 +89,11 @@ class Cohort:
             if isinstance(bound, str):
                 if kind == Kind.NUMBER:
                     raise OperatorError(f"--where: {name} holds numbers; instead of {bound}, write a number")
-            elif kind == Kind.DATE and looks_like_date(to_number(bound)):
-                raise OperatorError(f"--where: {name} holds dates; instead of {bound}, write a date such as 2024-01-31")
+            elif kind == Kind.DATE:
+                raise OperatorError(
+                    f"--where: {name} holds dates; instead of {bound}, write a date such as 2024-01-31. For durations, "
+                    "add the days to task.options.where in the study's file"
+                )
 
     def _values(self, name: str) -> list[str]:
         condition = self.where.get(name)

@@ -52,7 +52,7 @@ class DescribedTableJob(DraftJob, frozen=True):
         label = described_label(pooled.require(choices.label), choices.classes, is_regression=choices.is_regression)
         split = described_split(pooled, choices.split)
         cohort = Cohort.parse(choices.where, source.study_name)
-        cohort.require_varying(label.name)
+        cohort.require_varying(label.name, label.classes)
         pooled.review_cohort(cohort)
 
         columns = [self._infer(column) for column in pooled]

@@ -69,7 +69,7 @@ def draft_from_table(
     columns = infer_columns(tables, is_complete=is_complete, has_protocol_3=target.has_protocol_3)
     source = TableFeatures(tables)
     cohort = _draft_cohort(source, choices, target)
-    cohort.require_varying(label_name)
+    cohort.require_varying(label_name, label.classes)
     for column in columns:
         if column.name in cohort.where:
             cohort.require_suitable(column.name, column.kind)

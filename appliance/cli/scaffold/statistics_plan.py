@@ -35,7 +35,7 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
     cohort = Cohort.parse(choices.where, columns.study_name)
     outcome = columns.outcome(choices.label, choices) if choices.label else None
     if outcome:
-        cohort.require_varying(outcome.name)
+        cohort.require_varying(outcome.name, outcome.values)
     time = None
     grid: dict[str, Value] = {}
     if choices.time:

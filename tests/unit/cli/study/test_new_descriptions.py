@@ -213,6 +213,8 @@ def test_dataset_of_other_sites_is_drafted_from_descriptions(cluster):
         (f"{STATISTICS} --count --where patient_id=P000001", "identifier"),
         ("--label died --where age=>65", ">="),
         ("--label died --where died=1", "label"),
+        ("--label died --where died>=1", "label"),
+        (f"{STATISTICS} --label died --where died<=0", "label"),
         (f"{STATISTICS} --count --term age", "--category"),
     ],
 )
@@ -367,6 +369,7 @@ def test_year_is_no_bound_for_dates(cluster):
     for site in MEMBERS:
         cluster.describe(site, "admitted", type="date")
     assert cluster.new(f"{STATISTICS} --count --where admitted>=2024") == 1
+    assert cluster.new(f"{STATISTICS} --count --where admitted>=65") == 1
     cluster.draft(f"{STATISTICS} --count --where admitted>=2024-01-01")
 
 
