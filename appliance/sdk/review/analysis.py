@@ -16,7 +16,8 @@ from appliance.sdk.views.studies import StudyDetails
 
 _SEEN_BY_SITE_NAME = (
     "Members see whether this site takes part, and the kind of any problem with its data, such as a value that the "
-    "study does not list. One row can cause that. They see neither the column nor the value."
+    f"study does not list, or fewer than {MIN_ROWS} rows of a selected value. One row can cause that. They see neither "
+    "the column nor the value."
 )
 
 
@@ -103,9 +104,10 @@ def _table_risks(details: StudyDetails) -> list[str]:
 
 def _describe_audience(details: StudyDetails) -> Iterator[str]:
     yield "Every member's node sees every total, not only the result."
-    yield "Secure aggregation hides each site's part of a total, unless the other sites combine what they know."
     if details.study.privacy.sites:
         yield "That includes members that take no part (outside privacy.sites)."
+    if not details.study.privacy.trusted_sites:
+        yield "Secure aggregation hides each site's part of a total, unless the other sites combine what they know."
     yield (
         f"Members see all counts exactly, even a count of 1. The result shows a small count as <{MIN_ROWS}, which "
         "protects a publication, but hides nothing from members."
@@ -115,5 +117,8 @@ def _describe_audience(details: StudyDetails) -> Iterator[str]:
 def _privacy_risks(details: StudyDetails) -> Iterator[str]:
     if details.study.privacy.trusted_sites:
         yield "The study may run with one or two sites (trusted_sites). The totals then reveal a site's own sums."
+    cohort = find_cohort(details.study.task)
+    if cohort and cohort.where:
+        yield "If the conditions select only one person, the totals show that person's values to the members."
     yield "If only one site has rows in a group, the group's totals are that site's."
     yield "If two studies differ in only a few rows or sites, subtracting their totals reveals these rows or sites."

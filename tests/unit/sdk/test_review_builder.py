@@ -80,3 +80,12 @@ def test_proposed_analysis_names_the_sites_of_its_settings():
     study = replace(SUMMED, task=TaskSettings("statistics", kind="analysis"), rounds=Rounds())
     proposal = with_view(study, proposal="pending", sites={"node0": SiteView.missing("approval")})
     assert "node2" in text_of(build_review(proposal, [], "node0"), "shared")
+
+
+@pytest.mark.parametrize("trusted", [False, True])
+def test_analysis_promises_to_hide_a_site_only_without_trusted_sites(trusted):
+    task = TaskSettings("statistics", kind="analysis")
+    study = replace(SUMMED, task=task, rounds=Rounds(), privacy=replace(SUMMED.privacy, trusted_sites=trusted))
+    text = text_of(build_review(details(study), [], "node0"), "shared")
+    assert "not only the result. That includes" in text
+    assert ("hides each site's part" in text) is not trusted
