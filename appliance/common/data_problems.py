@@ -15,6 +15,7 @@ ReadinessProblem = Literal[
     "missing-software",
     "unlisted-values",
     "small-cohort",
+    "identifier-cohort",
     "privacy-budget",
     "no-trainer",
 ]
@@ -28,6 +29,7 @@ TABLE_FAILURES: tuple[ReadinessProblem, ...] = (
     "unreadable-values",
     "unlisted-values",
     "small-cohort",
+    "identifier-cohort",
 )
 """The problems of a table that a round would have too. Others may be particular to the dry run."""
 

@@ -61,6 +61,10 @@ def _describe_cohorts(options: Options) -> str:
         "Rows: how many are in each table and group, and how many any two of these have in common. For each column, "
         "how many sites have any values in it, how many have dates, and how many have values other than 0, 1 or 2."
     )
+    if options.where_only:
+        text += (
+            f" For {', '.join(options.where_only)}: how many sites have fewer than {MIN_ROWS} rows of a selected value."
+        )
 
     used = set()
     for analysis in options.analyses:

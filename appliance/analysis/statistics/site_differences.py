@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.column_comparison import MAX_Z_SCORE, ColumnComparison, compare_column, is_outlying
-from appliance.analysis.interface import AnalysisError, SiteRows, Sums
+from appliance.analysis.interface import MISSING, AnalysisError, SiteRows, Sums
 from appliance.analysis.statistics.columns import MAX_MAGNITUDE, Columns
 from appliance.analysis.statistics.differencing import SITE_COMPARISON, RowSet, column_families
 from appliance.analysis.statistics.methods import Count, Cox, Glm, Summary, Survival
@@ -38,16 +38,24 @@ class Coverage:
         sites: the number of all sites.
         with_values: for each column, the number of sites that have a value in the column.
         with_dates: for each column, the number of sites at which the column holds dates.
+        with_rare_selection: for each column in ``where_only``, the number of sites with few rows of a selected value.
     """
 
     sites: int
     with_values: dict[str, int]
     with_dates: dict[str, int]
+    with_rare_selection: dict[str, int]
 
     def warnings(self, column: str) -> Iterator[str]:
         count = self.with_values[column]
         if count < self.sites:
             yield f"{column} has values at only {count} of {self.sites} sites."
+
+        if rare := self.with_rare_selection.get(column):
+            yield (
+                f"A selected value of {column} has fewer than {MIN_ROWS} rows at {rare} of {self.sites} sites. If a "
+                "site has another code for it, those rows are left out."
+            )
 
         dates = self.with_dates[column]
         if 0 < dates < count:
@@ -62,7 +70,14 @@ def count_sites(rows: SiteRows, columns: Columns, options: Options) -> Sums[Cove
     names = [*options.declared_numbers, *options.declared_categories]
     has_dates = [name in options.numbers and rows.holds_dates(name) for name in names]
     has_values = [columns.has_values([name]).any() for name in names]
-    sites, value_totals, date_totals = yield [1, has_values, has_dates]
+    flags = [has_values, has_dates]
+    if options.where_only:  # other studies keep the sums of earlier releases
+        flags.append([_has_rare_selection(rows, name, options) for name in options.where_only])
+
+    sites, value_totals, date_totals, *rare_totals = yield [1, *flags]
+    with_rare_selection = {}
+    if options.where_only:
+        with_rare_selection = dict(zip(options.where_only, rare_totals[0].tolist(), strict=True))
     with_values = dict(zip(names, value_totals.tolist(), strict=True))
     with_dates = dict(zip(names, date_totals.tolist(), strict=True))
 
@@ -74,7 +89,16 @@ def count_sites(rows: SiteRows, columns: Columns, options: Options) -> Sums[Cove
         elif holds_dates and looks_like_date(bound):
             raise AnalysisError(f'{column} holds dates; instead of {bound}, write a date such as "2021-01-01"')
 
-    return Coverage(sites=int(sites), with_values=with_values, with_dates=with_dates)
+    return Coverage(
+        sites=int(sites), with_values=with_values, with_dates=with_dates, with_rare_selection=with_rare_selection
+    )
+
+
+def _has_rare_selection(rows: SiteRows, column: str, options: Options) -> bool:
+    values = options.categories[column]
+    codes = rows.categories(column, values)
+    counts = np.bincount(codes[codes != MISSING], minlength=len(values))
+    return bool(counts.min() < MIN_ROWS)
 
 
 def looks_like_date(bound: float) -> bool:

@@ -6,9 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.statistics.option_parsing import parse_options
-from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.cli.check.dry_run import dry_run_training
 from appliance.cli.check.report import DryRun
@@ -33,6 +31,7 @@ from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.process.analysis_session import AnalysisSession
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
 from appliance.trainer.programs.program import find_missing_packages
+from appliance.trainer.tabular.cohort_values import IdentifierError, RareSelection
 
 _NOT_LOADED = "the trainer has not loaded [data.{name}] as it is in node.toml; run p2pfl-node reload"
 _BUSY = "the dry run waits until the trainer is idle, within its training hours"
@@ -172,7 +171,6 @@ def _check_conditions(study: Study, config: Config) -> DryRunResult:
         return DryRunResult(state="ready")
 
     rows = load_rows(study.task, config.data[study.task.data])
-    cohort = read_columns(rows, options)
     for column, bound in bounds:
         holds_dates = rows.holds_dates(column)
         if isinstance(bound, str):
@@ -183,10 +181,10 @@ def _check_conditions(study: Study, config: Config) -> DryRunResult:
             reason = f'{column} holds dates; instead of {bound}, the study needs a date such as "2021-01-01"'
             return _failure(reason, "other")
 
-    if options.where and len(cohort) < MIN_ROWS:
-        # The site takes part, and the other sites must not learn its count.
-        return DryRunResult(state="ready", warnings=(f"the cohort has fewer than {MIN_ROWS} rows at this site",))
-    return DryRunResult(state="ready")
+    # The site takes part. The other sites learn of a rare value, but nothing about the size of its cohort.
+    has_rare_value = any(isinstance(text, RareSelection) for text in rows.cohort_warnings)
+    problem: ReadinessProblem | None = "merged-categories" if has_rare_value else None
+    return DryRunResult(state="ready", problem=problem, warnings=tuple(map(str, rows.cohort_warnings)))
 
 
 def _describe_run(run: DryRun, study: Study) -> DryRunResult:
@@ -220,6 +218,8 @@ def _find_kind(error: ApplianceError) -> ReadinessProblem | None:
             return error.problem
         case SmallCohortError():
             return "small-cohort"
+        case IdentifierError():
+            return "identifier-cohort"
         case UnlistedValueError():
             return "unlisted-values"
         case PrivacyError():

@@ -26,6 +26,8 @@ class Readiness(Struct, frozen=True):
     columns: list[str] = []
     mismatches: list[str] = []
     missing_packages: list[str] = []
+    doubtful_packages: list[str] = []
+    """Missing packages that only files import which the study may never run."""
     data_problems: list[str] = []
     budget_shortage: str = ""
 
@@ -52,15 +54,18 @@ class ReviewJob(Job[Readiness], frozen=True):
             return Readiness(budget_shortage=budget_shortage)
 
         columns = self._report_columns()
-        data_problems = self._find_data_errors()
-        if any(isinstance(line, WarningLine) and line.mismatch for line in columns):
+        data_problems = self._find_data_problems()
+        mismatches = [line.mismatch for line in columns if isinstance(line, WarningLine) and line.mismatch]
+        if any(text not in data_problems for text in mismatches):
             data_problems.append("usable values in a column; see the warnings under columns")
+        missing_packages, doubtful_packages = self._find_missing_packages()
 
         return Readiness(
             columns=[line for line in columns if line not in data_problems],
             data_problems=data_problems,
             mismatches=find_mismatches(self.study.task, self.config.studies.code),
-            missing_packages=self._find_missing_packages(),
+            missing_packages=missing_packages,
+            doubtful_packages=doubtful_packages,
             budget_shortage=budget_shortage,
         )
 
@@ -87,28 +92,28 @@ class ReviewJob(Job[Readiness], frozen=True):
 
         return match_report(task, self.config.data.get(task.data), read_mode(self.study, strict=True))
 
-    def _find_data_errors(self) -> list[str]:
-        """Return the error with which the trainer would reject this site's table, if any."""
+    def _find_data_problems(self) -> list[str]:
+        """Return the error with which the trainer would reject this site's table, or else its cohort's warnings."""
         data = self.config.data.get(self.study.task.data)
         if data is None or task_type(self.study.task).source != "table":
             return []
 
         try:
-            self._read_table(data)
+            return self._read_table(data)
         except OperatorError as error:
             return [str(error)]
         except ImportError as error:
             return [f"unknown: {describe_import_error(error)}"]
-        return []
 
-    def _read_table(self, data: Data) -> None:
+    def _read_table(self, data: Data) -> list[str]:
         task = self.study.task
         if task_type(task).declares_totals:
             from appliance.analysis.statistics import columns, option_parsing
             from appliance.trainer.process.analysis_loader import load_rows
 
-            columns.read_columns(load_rows(task, data), option_parsing.parse_options(task.options))
-            return
+            rows = load_rows(task, data)
+            columns.read_columns(rows, option_parsing.parse_options(task.options))
+            return [str(text) for text in rows.cohort_warnings]
 
         from appliance.config.tabular_options import parse_options
         from appliance.tables.column_mapping import ColumnMapping
@@ -118,14 +123,15 @@ class ReviewJob(Job[Readiness], frozen=True):
             raise OperatorError(f"a table: [data.{task.data}] in node.toml has no path")
         for path in filter(None, (data.path, data.held_out)):
             read_dataset(path, parse_options(task.options), ColumnMapping(data), read_mode(self.study, strict=True))
+        return []
 
-    def _find_missing_packages(self) -> list[str]:
+    def _find_missing_packages(self) -> tuple[list[str], list[str]]:
         if self.bundle is None:
-            return []
+            return [], []
         from appliance.trainer.programs.program import find_missing_packages
 
         python = ""
         if task_type(self.study.task).runs_program and self.config.trainer.python:
             python = str(self.config.trainer.python)
         missing = find_missing_packages(python, self.study.task, self.bundle)
-        return [*missing.errors, *missing.warnings]
+        return list(missing.errors), list(missing.warnings)

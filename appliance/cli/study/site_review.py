@@ -42,6 +42,11 @@ def review_site(
         missing.append(code_error)
 
     warnings = []
+    if found.doubtful_packages and _has_run(details, config):
+        warnings += [f"the study runs here without {text}" for text in found.doubtful_packages]
+    else:
+        missing += found.doubtful_packages
+
     exemption = describe_exemption(study, config.data)
     if exemption and Approvals.of_node(file, config.studies).predates_shared_budgets(study):
         warnings.append(exemption)
@@ -74,6 +79,15 @@ def review_budget(details: StudyDetails, file: Path, config: Config) -> str:
         return run_job(job, LocalSite(file=file, config=config)).budget_shortage
     except OperatorError as error:
         return f"the remaining privacy budget is unknown: {error}"
+
+
+def _has_run(details: StudyDetails, config: Config) -> bool:
+    """Return whether the study's latest dry run or work has succeeded at this site."""
+    try:
+        view = NodeApi(config.state).status().readiness.get(details.view.name)
+    except OperatorError:
+        return False
+    return view is not None and view.state == "ready"
 
 
 def _ask_node(details: StudyDetails, config: Config) -> list[str]:

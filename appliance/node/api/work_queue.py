@@ -384,7 +384,10 @@ class WorkQueue:
         warnings: tuple[str, ...] = ()
         if assignment.data_problem == "merged-categories":
             name = assignment.order.study.name
-            warnings = (f"the study does not list most values of a column; see p2pfl-node study show {name}",)
+            warnings = (f"a column may have other codes than the study; see p2pfl-node study show {name}",)
+        elif assignment.data_report is not None and not assignment.order.study.kind.has_model:
+            # The last approval starts an analysis before any dry run.
+            warnings = tuple(assignment.data_report.warnings)
         self.readiness.on_work(assignment.order, DryRunResult(state="ready", warnings=warnings))
 
     def _record_outcome(self, assignment: Assignment, *, has_failed: bool) -> None:

@@ -6,6 +6,8 @@ import logging
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from appliance.analysis.interface import Analysis
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.versions import VERSION
@@ -78,4 +80,6 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
         rows.numbers(column)
     for column, values in options.declared_categories.items():
         rows.categories(column, values)
+    if options.where:
+        rows.check_cohort(replace(options, version=version))
     return rows

@@ -137,7 +137,8 @@ class AnalysisSession:
         """The findings so far, for this site's status."""
         if self._state is None:
             return DataReport()
-        return DataReport(findings=list(self._state.rows.findings))
+        rows = self._state.rows
+        return DataReport(findings=list(rows.findings), warnings=[str(text) for text in rows.cohort_warnings])
 
     def _take_state(self, transcript: Transcript) -> _RunState:
         """Return the rows and the run that continue a transcript, and clear ``_state``."""

@@ -2,6 +2,7 @@
 
 import copy
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
@@ -11,7 +12,9 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from appliance.analysis.interface import MISSING, Category
+from appliance.analysis.statistics.columns import read_all_rows
 from appliance.analysis.statistics.conditions import format_value
+from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
@@ -23,12 +26,19 @@ from appliance.tables.errors import UnlistedValueError
 from appliance.tables.file_formats import read_errors
 from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
-from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_file import TableFile
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.datasets.file_snapshot import take_snapshot
 from appliance.trainer.datasets.shards import partition
+from appliance.trainer.tabular.cohort_values import (
+    IdentifierError,
+    count_values,
+    describe_frequent,
+    find_rare_selection,
+    identifies_persons,
+    report_warning,
+)
 
 DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
 """Markers of missing values that may also be categories, such as no symptoms or a negative test."""
@@ -40,6 +50,7 @@ class TableRows:
     Attributes:
         column_digests: the SHA-256 of each array that was returned, by the column's name and its listed values.
         site, findings: the site's name, and the warnings of the analysis about these rows (``SiteRows``).
+        cohort_warnings: what ``check_cohort`` has found.
     """
 
     def __init__(
@@ -92,6 +103,8 @@ class TableRows:
         """Use these rows of the whole table, and forget what was recorded about other rows."""
         self._indices = indices
         self.findings: list[str] = []
+        self.cohort_warnings: list[str] = []
+        self._left_out: dict[str, Counter[str]] = {}
         self.column_digests: dict[str, str] = {}
         self._missing: dict[str, int] = {}
         self._value_counts: dict[str, dict[str, int]] = {}
@@ -104,6 +117,33 @@ class TableRows:
             part._select(indices)
             parts.append(part)
         return parts
+
+    def check_cohort(self, options: Options) -> None:
+        """Warn of few selected rows. Raises IdentifierError if an undeclared column of ``where`` identifies persons."""
+        for column in options.where_only:
+            self._check_selection(column, options.categories[column])
+
+        is_selected = read_all_rows(self, options).matches(options.where)
+        if is_selected.sum() < MIN_ROWS:
+            self.cohort_warnings.append(f"the cohort has fewer than {MIN_ROWS} rows at this site")
+
+    def _check_selection(self, column: str, values: Sequence[Category]) -> None:
+        listed = [str(value) for value in values]
+        counts = Counter[str]()
+        for table in self._tables:
+            counts += count_values(*table.categorical_column(column, listed))
+        if identifies_persons(counts):
+            raise IdentifierError(
+                f"the study selects rows by {escape_unprintable(column)}, in which most values have only a few rows. "
+                "The totals could reveal one person's values, so this site takes no part"
+            )
+
+        for key in listed_keys(listed):
+            del counts[key]
+        self._left_out[column] = counts
+        self.categories(column, values)
+        if warning := find_rare_selection(column, self._value_counts[column], counts):
+            self.cohort_warnings.append(warning)
 
     @property
     def count(self) -> int:
@@ -122,17 +162,19 @@ class TableRows:
         warnings = list(main.warnings)
         for table in others:
             warnings += [f"{text} (in {table.file.path})" for text in table.warnings]
-        return warnings
+        return warnings + self.cohort_warnings
 
     @property
     def report(self) -> list[str]:
         """The warnings, then a line for each column that was read so far."""
-        lines: list[str] = [warning_line(text) for text in self.warnings]
+        lines: list[str] = [report_warning(text) for text in self.warnings]
         for column, missing in self._missing.items():
             present = self.count - missing
             line = f"{escape_unprintable(column)}: {present} values"
             if column in self._where_only:
                 line = f"{escape_unprintable(column)}: {present} of {self.count} rows match"
+                if examples := describe_frequent(self._left_out.get(column, Counter())):
+                    line += f"; it leaves out {examples}"
             elif missing:
                 line += f", {missing} missing"
             lines.append(line)
@@ -300,11 +342,7 @@ class _ExactColumns(Table):
         row_codes: NDArray[np.int64] = value_codes[indices]
 
         if allows_unlisted:
-            self._column_warnings[index] = [
-                f"has no value {value[:40]!r}, which the study selects. If it has another code here, map it"
-                for value in sorted(codes.keys() - set(values))
-            ]
-            self._column_warnings[index] += self.merged_spellings(name, listed)
+            self._column_warnings[index] = self.merged_spellings(name, listed)
             return row_codes
 
         doubtful = DOUBTFUL_MARKERS.intersection(values) - codes.keys()

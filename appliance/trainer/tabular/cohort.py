@@ -24,6 +24,7 @@ from appliance.tables.errors import InvalidValueError
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.tabular.analysis_rows import ExactView
+from appliance.trainer.tabular.cohort_values import RareSelection, count_values, find_rare_selection
 from appliance.trainer.tabular.private_table import PrivateTable
 
 _MAX_MISSING_SHARE = 0.25
@@ -100,10 +101,28 @@ def apply_cohort(table: Table, options: Options, *, needs_label: bool) -> None:
 
     known_warnings = table.warnings
     table.file.warnings += [text for text in source.warnings if text not in known_warnings]
+    rare_selections = _find_rare_selections(source, columns, cohort) if needs_label else {}
+    table.file.warnings += rare_selections.values()
     for column in cohort.declared_categories:
-        table.file.warnings += _value_warnings(source, column, cohort, table.in_cohort)
+        is_reported = column in rare_selections
+        table.file.warnings += _value_warnings(source, column, cohort, table.in_cohort, reports_unseen=not is_reported)
     for name in cohort.derived:
         _add_column(table, name, columns, has_condition=name in cohort.where)
+
+
+def _find_rare_selections(source: Table, columns: Columns, cohort: CohortOptions) -> dict[str, RareSelection]:
+    """Return a warning for each of the table's columns in which ``where`` lists a value that few rows have."""
+    warnings = {}
+    for name, condition in cohort.where.items():
+        if isinstance(condition, Range) or name in cohort.derived:
+            continue
+
+        selected = {format_value(value): int(columns.matches({name: [value]}).sum()) for value in condition}
+        values, indices = source.categorical_column(name, list(selected))
+        left_out = count_values(values, indices[~columns.matches({name: condition})])
+        if warning := find_rare_selection(name, selected, left_out):
+            warnings[name] = warning
+    return warnings
 
 
 def _lacks_value(source: Table, columns: Columns, column: str) -> NDArray[np.bool_]:
@@ -159,7 +178,9 @@ def _bound_problems(source: ExactView | PrivateTable, columns: Columns, cohort: 
             )
 
 
-def _value_warnings(source: Table, column: str, cohort: CohortOptions, in_cohort: NDArray[np.bool_]) -> list[str]:
+def _value_warnings(
+    source: Table, column: str, cohort: CohortOptions, in_cohort: NDArray[np.bool_], *, reports_unseen: bool
+) -> list[str]:
     """Return warnings if this site seems to have other values in a category than ``where`` and ``merge`` list."""
     name = escape_unprintable(column)
     listed = [format_value(value) for value in cohort.categories[column]]
@@ -173,7 +194,7 @@ def _value_warnings(source: Table, column: str, cohort: CohortOptions, in_cohort
     if is_unmerged.any():
         example = values[indices[is_unmerged.argmax()]]
         finding = f"{is_unmerged.sum()} values that no group lists, and that count as missing"
-    elif unseen and is_unlisted.any():
+    elif reports_unseen and unseen and is_unlisted.any():
         example = values[indices[is_unlisted.argmax()]]
         finding = f"no value {truncate_value(min(unseen))}, which the study lists"
     else:

@@ -17,6 +17,7 @@ from appliance.tables.errors import SmallCohortError
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import listed_keys
+from appliance.trainer.tabular.cohort_values import RareSelection
 
 Mask = NDArray[np.bool_]
 
@@ -53,12 +54,17 @@ def require_minimum_counts(
             has_class = np.array([value == key for value in values])[indices]
             subsets[f"of the class {escape_unprintable(name)}"] = has_class & selected
 
+    causes = [text for text in table.file.warnings if isinstance(text, RareSelection)]
+    remedy = "Refuse the study, or start one with a wider cohort or fewer classes"
+    if causes:
+        remedy += f". But first check the codes: {causes[0]}"
+
     noun = "rows" if groups is None else "groups (split.group)"
     for description, rows in subsets.items():
         if count_people(rows, groups) < MIN_ROWS:
             raise SmallCohortError(
                 f"{table.file.path}: the cohort has fewer than {MIN_ROWS} {noun} {description}, so this site can't "
-                "take part. Refuse the study, or start one with a wider cohort or fewer classes"
+                f"take part. {remedy}"
             )
 
 

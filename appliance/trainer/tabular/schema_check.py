@@ -27,6 +27,7 @@ from appliance.trainer.tabular.cohort_limits import (
     merge_small_groups,
     require_minimum_counts,
 )
+from appliance.trainer.tabular.cohort_values import report_warning
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.narrow_ranges import clear_rare_features
 from appliance.trainer.tabular.split_columns import uses_fallback
@@ -182,7 +183,7 @@ def format_report(table: Table, options: Options) -> list[str]:
     if omitted > 1:
         lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
     lines += table.mapping.describe_units()
-    return [*map(warning_line, table.warnings), *cohort_lines, *lines]
+    return [*map(report_warning, table.warnings), *cohort_lines, *lines]
 
 
 def prediction_warnings(table: Table, options: Options) -> list[str]:

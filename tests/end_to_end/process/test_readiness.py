@@ -117,6 +117,24 @@ def test_problem_of_an_analysis_follows_the_table_without_a_restart(cluster):
 
 
 @pytest.mark.release
+def test_other_code_for_a_selected_value_is_reported_also_at_the_last_approval(cluster):
+    options = {"where": {"size": ["small", "large"]}, "analyses": [{"method": "count"}]}
+    for site in ("node2", "node3"):
+        write_table(cluster, site, sizes=("T1", "large"))
+    start(cluster, "coded", task={"name": "statistics", "kind": "analysis", "options": options})
+
+    assert "missing here nothing" not in cluster.run("study", "show", "coded", node="node3")
+    assert "t1" in approve(cluster, "coded")
+    await_kinds(cluster, "coded", "merged-categories")
+    assert "Warning" not in approve(cluster, "coded", "node1")
+    assert "t1" in approve(cluster, "coded", "node2")
+
+    cluster.wait_state("coded", "finished", within_s=60)
+    assert "at 2 of 4 sites" in " ".join(cluster.run("study", "result", "coded").split())
+    write_table(cluster, "node2")
+
+
+@pytest.mark.release
 def test_dataset_needs_a_reload_and_then_its_cohort_and_codes_are_checked(cluster):
     write_table(cluster, "node3", oldest=60)
     for site in ("node0", "node3"):

@@ -2,6 +2,8 @@
 
 import pytest
 
+from appliance.analysis.run import run_locally
+from appliance.analysis.statistics.analysis import statistics
 from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import OperatorError
@@ -43,3 +45,17 @@ def test_no_table_describes_an_undeclared_column(analysis):
 def test_hint_for_an_unlisted_value_never_merges_two_values_of_a_site():
     assert "500 mg" not in value_mapping_hint("dose", "1000 mg", ["500 mg"], ["500 mg", "1000 mg"])
     assert "500 mg" in value_mapping_hint("dose", "500mg", ["500 mg"], ["500mg"])
+
+
+@pytest.mark.parametrize(("rows_with_code", "is_warned"), [(0, True), (9, True), (10, False)])
+def test_result_counts_the_sites_with_few_rows_of_a_selected_value(tmp_path, rows_with_code, is_warned):
+    content = COUNT | {"where": {"code": ["a", "b"]}}
+    sites = {}
+    for name, count in {"one": 30, "two": rows_with_code}.items():
+        path = tmp_path / f"{name}.csv"
+        path.write_text("code,x\n" + "a,1\n" * count + "b,2\nc,3\n" * 20)
+        sites[name] = TableRows(Data("table", path), where_only=["code"])
+
+    transcript, error = run_locally(statistics, content, sites)
+    assert not error
+    assert (b"at 1 of 2 sites" in transcript.result) is is_warned

@@ -1,0 +1,88 @@
+"""Checks the values by which a study's ``where`` selects rows. The texts quote data, so they stay at the site."""
+
+from collections import Counter
+from collections.abc import Mapping
+
+import numpy as np
+from numpy.typing import NDArray
+
+from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.tables.column_mapping import truncate_value, value_mapping_hint
+from appliance.tables.report_lines import WarningLine, warning_line
+from appliance.tables.value_matching import is_missing, listed_keys
+
+_MAX_EXAMPLES = 5
+_MAX_CATEGORY_VALUES = 20
+_NEARLY_ALL = 0.9
+
+
+class IdentifierError(OperatorError):
+    """An analysis selects rows by a column that identifies persons."""
+
+
+class RareSelection(str):
+    """A warning that a site has few rows or none with a selected value, perhaps because it has another code for it."""
+
+    __slots__ = ()
+
+
+def count_values(values: list[str], indices: NDArray[np.int64]) -> Counter[str]:
+    """Count the values of a dictionary-encoded column, except the missing ones."""
+    counts = Counter[str]()
+    for value, count in zip(values, np.bincount(indices, minlength=len(values)).tolist(), strict=True):
+        if count and not is_missing(value):
+            counts[value] += count
+    return counts
+
+
+def identifies_persons(counts: Counter[str]) -> bool:
+    """Return whether a column's values are mostly distinct, or nearly all rare, as with a few rows for each person.
+
+    The selected values play no part. Otherwise, the answer would tell which site has a person.
+    """
+    rows = counts.total()
+    if len(counts) >= MIN_ROWS and 2 * len(counts) > rows:
+        return True
+
+    rare_rows = sum(count for count in counts.values() if count < MIN_ROWS)
+    return len(counts) > _MAX_CATEGORY_VALUES and rare_rows >= _NEARLY_ALL * rows
+
+
+def find_rare_selection(column: str, selected: Mapping[str, int], left_out: Counter[str]) -> RareSelection | None:
+    """Compare the rows of each selected value with the minimum. Other members must not tell few rows from none."""
+    rare = [value for value, count in selected.items() if count < MIN_ROWS]
+    if not rare:
+        return None
+
+    shown = " or ".join(truncate_value(value) for value in rare[:_MAX_EXAMPLES])
+    text = f"{escape_unprintable(column)} has fewer than {MIN_ROWS} rows with {shown}, which the study selects"
+    if not left_out:
+        return RareSelection(text)
+
+    ((most_frequent, _),) = left_out.most_common(1)
+    found = listed_keys([value for value in selected if value not in rare])
+    hint = value_mapping_hint(column, most_frequent, list(selected), found)
+    if examples := describe_frequent(left_out):
+        text += f"; it leaves out {examples}"
+        return RareSelection(f"{text}. {hint}")
+    return RareSelection(f"{text}. If this site has another code for it, map that in node.toml")
+
+
+def describe_frequent(counts: Counter[str]) -> str:
+    """List the most frequent values with their counts; empty if all values are rare."""
+    frequent = [f"{truncate_value(value)} ({count})" for value, count in counts.most_common() if count >= MIN_ROWS]
+    if len(frequent) > _MAX_EXAMPLES:
+        frequent[_MAX_EXAMPLES:] = ["..."]
+    return ", ".join(frequent)
+
+
+def report_warning(text: str) -> WarningLine:
+    """Return a report's line for a table's warning. A ``RareSelection`` counts as a mismatch with the study."""
+    if not isinstance(text, RareSelection):
+        return warning_line(text)
+
+    line = warning_line(text, "merged-categories")
+    line.mismatch = str(text)
+    return line
