@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import date, timedelta
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from appliance.aggregation.column_comparison import MAX_Z_SCORE, ColumnComparison, compare_column, is_outlying
 from appliance.analysis.interface import MISSING, AnalysisError, SiteRows, Sums
@@ -70,7 +70,7 @@ def count_sites(rows: SiteRows, columns: Columns, options: Options) -> Sums[Cove
     names = [*options.declared_numbers, *options.declared_categories]
     has_dates = [name in options.numbers and rows.holds_dates(name) for name in names]
     has_values = [columns.has_values([name]).any() for name in names]
-    flags = [has_values, has_dates]
+    flags: list[ArrayLike] = [has_values, has_dates]
     if options.where_only:  # other studies keep the sums of earlier releases
         flags.append([_has_rare_selection(rows, name, options) for name in options.where_only])
 
