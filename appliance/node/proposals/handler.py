@@ -16,6 +16,7 @@ from appliance.config.approvals import is_automatic
 from appliance.config.config import Config
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.storage.models import ModelStore
+from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.proposals.store import Proposal, ProposalStore
 from appliance.node.proposals.views import proposal_details, proposal_view
 from appliance.node.study_start import StudyStarter
@@ -71,6 +72,10 @@ class ProposalHandler(Handler):
         self._attempts: dict[StudyName, _Attempt] = {}
         self._next_poll_at = 0.0
 
+        if (config.state / RESTORED_MARKER).exists():
+            for proposal in list(self._store.by_name.values()):
+                self._store.put(replace(proposal, is_restored=True))
+
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def listed(self) -> dict[str, Proposal]:
@@ -117,6 +122,8 @@ class ProposalHandler(Handler):
             return "failed", attempt.error
         if proposal.is_refused:
             return "refused", proposal.note
+        if proposal.is_restored:
+            return "pending", "it comes from a backup; if it is still wanted, you can also propose it again"
 
         if not self._is_accepted(study):
             coverage = self._variants.find_coverage(study, self._core.node, attempt.uncovered_model)

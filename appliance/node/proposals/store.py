@@ -27,6 +27,7 @@ class Proposal(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         sequence_number: the number of this site's next request at that moment. It tells a later start of the study
             from an earlier one, which a restarted node sees again when it replays its log.
         note: the operator's comment on a refusal.
+        is_restored: whether it comes from a backup, and so may have run, or been refused or deleted, since.
     """
 
     study: Study
@@ -37,6 +38,7 @@ class Proposal(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     sequence_number: int
     is_refused: bool = False
     note: str = ""
+    is_restored: bool = False
 
     @property
     def uploads(self) -> list[Digest]:

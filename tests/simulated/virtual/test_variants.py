@@ -22,6 +22,7 @@ from tests.simulated.virtual.operators import (
     start,
     submit_request,
 )
+from tests.simulated.virtual.restores import restore
 from tests.simulated.virtual.test_evidence import verify
 from tests.simulated.virtual.test_study_sites import idle_cluster, trained, until_finished, view
 
@@ -216,6 +217,26 @@ async def test_variant_waits_until_its_original_has_finished(tmp_path):
         await submit_request(cluster, "node0", SetStudyState(study="base", to="resume"))
         await until_finished(cluster, "proposed")
         await until_finished(cluster, "started")
+
+
+@on_virtual_time
+async def test_restore_does_not_start_a_deleted_proposal(tmp_path):
+    async with consortium(tmp_path) as cluster:
+        await start(cluster, "node0", BASE)
+        await submit_request(cluster, "node0", SetStudyState(study="base", to="pause"))
+        await approve_variants(cluster, count=1)
+        await propose(cluster, "node0", variant(cluster, "one"))
+        backup = cluster.copy("node0")
+        cluster["node0"].remove_proposal("one")
+        await submit_request(cluster, "node0", SetStudyState(study="base", to="resume"))
+        await until_finished(cluster, "base")
+
+        await restore(cluster, "node0", backup)
+        await cluster.run(20)
+        assert view(cluster, "node0", "one").proposal == "pending"
+
+        await propose(cluster, "node0", variant(cluster, "one"))
+        await until_finished(cluster, "one")
 
 
 @on_virtual_time
