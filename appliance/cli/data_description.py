@@ -19,7 +19,6 @@ from appliance.cli.scaffold.columns import (
     infer_column,
     kind_elsewhere,
     listed_values,
-    name_words,
     value_counts,
 )
 from appliance.common.errors import OperatorError
@@ -35,6 +34,7 @@ from appliance.protocol.data_descriptions import (
 )
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.name_patterns import name_words
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
 

@@ -6,11 +6,12 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from appliance.cli.scaffold.columns import MIN_VALUE_ROWS, is_person_key, name_words
+from appliance.cli.scaffold.columns import MIN_VALUE_ROWS
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.data_descriptions import MAX_VALUE_CHARS
 from appliance.tables.column_types import as_text
+from appliance.tables.name_patterns import is_person_key, name_words
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, normalize_value
 

@@ -9,9 +9,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.cli.data_header import is_key_name, leading_cells
-from appliance.cli.scaffold.columns import MIN_VALUE_ROWS, Column, Kind, is_person_key, name_words
+from appliance.cli.scaffold.columns import MIN_VALUE_ROWS, Column, Kind
 from appliance.cli.scaffold.group_column import find_group, is_named_as_id, repeats
 from appliance.tables.column_types import as_text
+from appliance.tables.name_patterns import is_person_key, name_words
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, normalize_value
 

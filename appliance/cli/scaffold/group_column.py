@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, is_person_key, name_words, sort_values
+from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, sort_values
+from appliance.tables.name_patterns import is_person_key, name_words
 from appliance.tables.table import Table
 
 _NEARLY_ALL = 0.95

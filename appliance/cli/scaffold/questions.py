@@ -5,9 +5,9 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from appliance.cli.jobs.job import Ask
-from appliance.cli.scaffold.columns import name_words
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.tables.name_patterns import name_words
 from appliance.tables.value_matching import CodeList, canonical_spelling, listed_keys, normalize_value, normalizer
 
 _FLAGS = r"0|-1|false|n|no|none|neg|negative|absent|nein|non", r"1|true|y|yes|pos|positive|present|ja|j|oui|si|sí"

@@ -6,13 +6,14 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind, name_words
+from appliance.cli.scaffold.columns import FEATURE_KINDS, Column, Kind
 from appliance.cli.scaffold.feature_choice import TableFeatures, find_column
 from appliance.cli.scaffold.group_column import MANY_KEYS, find_group, is_named_as_id, repeats
 from appliance.cli.scaffold.study_text import Target, comment, pair
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.tables.copies import copy_warnings, count_copies
+from appliance.tables.name_patterns import name_words
 from appliance.tables.row_identity import identifying_columns
 from appliance.tables.table import Table
 from appliance.tables.value_matching import normalize_value
