@@ -72,7 +72,7 @@ class Cohort:
             low, high = condition.limits
             is_constant = low == high
             if classes:
-                selected = [value for value in classes if low <= to_number(_parse_bound(value)) <= high]
+                selected = [value for value in classes if _may_be_within(value, low, high)]
                 is_constant = len(selected) <= 1
         if is_constant:
             raise OperatorError(f"--where leaves at most one value of the label {label}; remove that condition")
@@ -146,6 +146,13 @@ class Cohort:
 def parse_integers(values: Sequence[str]) -> list[Value]:
     """Return plain whole numbers as numbers, which is how a study's other keys will name them."""
     return [int(value) if _PLAIN_INTEGER.fullmatch(value) else value for value in values]
+
+
+def _may_be_within(text: str, low: float, high: float) -> bool:
+    try:
+        return low <= to_number(_parse_bound(text)) <= high
+    except OperatorError:
+        return True  # the check of the column's type rejects a range of text
 
 
 def _parse_bound(text: str) -> Value:

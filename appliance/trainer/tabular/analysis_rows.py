@@ -132,9 +132,9 @@ class TableRows:
         counts = Counter[str]()
         for table in self._tables:
             counts += count_values(*table.categorical_column(column, listed))
-        if identifies_persons(counts):
+        if identifies_persons(column, counts):
             raise IdentifierError(
-                f"the study selects rows by {escape_unprintable(column)}, in which most values have only a few rows. "
+                f"the study selects rows by {escape_unprintable(column)}, whose values may identify persons. "
                 "The totals could reveal one person's values, so this site takes no part"
             )
 

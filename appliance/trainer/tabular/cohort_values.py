@@ -9,9 +9,10 @@ from numpy.typing import NDArray
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.tables.column_mapping import truncate_value, value_mapping_hint
+from appliance.tables.column_mapping import truncate_value
+from appliance.tables.name_patterns import CLINICAL_CODE_NAME, is_person_key, name_words
 from appliance.tables.report_lines import WarningLine, warning_line
-from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.tables.value_matching import is_missing
 
 _MAX_EXAMPLES = 5
 _MAX_CATEGORY_VALUES = 20
@@ -37,11 +38,16 @@ def count_values(values: list[str], indices: NDArray[np.int64]) -> Counter[str]:
     return counts
 
 
-def identifies_persons(counts: Counter[str]) -> bool:
-    """Return whether a column's values are mostly distinct, or nearly all rare, as with a few rows for each person.
+def identifies_persons(column: str, counts: Counter[str]) -> bool:
+    """Return whether a column is named after a person, or else has mostly distinct or nearly only rare values.
 
     The selected values play no part. Otherwise, the answer would tell which site has a person.
     """
+    if is_person_key(column) and len(counts) >= MIN_ROWS:
+        return True
+    if CLINICAL_CODE_NAME.fullmatch(name_words(column)):
+        return False  # most diagnoses are rare at a small site
+
     rows = counts.total()
     if len(counts) >= MIN_ROWS and 2 * len(counts) > rows:
         return True
@@ -58,16 +64,14 @@ def find_rare_selection(column: str, selected: Mapping[str, int], left_out: Coun
 
     shown = " or ".join(truncate_value(value) for value in rare[:_MAX_EXAMPLES])
     text = f"{escape_unprintable(column)} has fewer than {MIN_ROWS} rows with {shown}, which the study selects"
-    if not left_out:
-        return RareSelection(text)
-
-    ((most_frequent, _),) = left_out.most_common(1)
-    found = listed_keys([value for value in selected if value not in rare])
-    hint = value_mapping_hint(column, most_frequent, list(selected), found)
     if examples := describe_frequent(left_out):
         text += f"; it leaves out {examples}"
-        return RareSelection(f"{text}. {hint}")
-    return RareSelection(f"{text}. If this site has another code for it, map that in node.toml")
+
+    absent = [value for value in rare if not selected[value]]
+    if absent and left_out:
+        example = f'values."{escape_unprintable(column)}" = {{ "CODE" = "{truncate_value(absent[0])}" }}'
+        text += f". If this site has another code for it, map that in node.toml, under this data: {example}"
+    return RareSelection(text)
 
 
 def describe_frequent(counts: Counter[str]) -> str:

@@ -1,5 +1,7 @@
 """An analysis selects rows by a category without listing its other values."""
 
+from collections import Counter
+
 import pytest
 
 from appliance.analysis.run import run_locally
@@ -11,6 +13,7 @@ from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import value_mapping_hint
 from appliance.trainer.tabular.analysis_rows import TableRows
+from appliance.trainer.tabular.cohort_values import find_rare_selection, identifies_persons
 
 COUNT = {"where": {"code": [428]}, "analyses": [{"method": "count"}]}
 DECLARED = COUNT | {"categories": {"code": [428]}}
@@ -59,3 +62,19 @@ def test_result_counts_the_sites_with_few_rows_of_a_selected_value(tmp_path, row
     transcript, error = run_locally(statistics, content, sites)
     assert not error
     assert (b"at 1 of 2 sites" in transcript.result) is is_warned
+
+
+@pytest.mark.parametrize(
+    ("column", "rows_per_value", "is_identifier"),
+    [("patient_id", 12, True), ("token", 1, True), ("token", 12, False), ("diag_1", 1, False)],
+)
+def test_identifier_is_told_from_a_code_by_its_name_and_its_values(column, rows_per_value, is_identifier):
+    counts = Counter({f"v{number}": rows_per_value for number in range(50)})
+    assert identifies_persons(column, counts) is is_identifier
+
+
+def test_mapping_is_suggested_only_for_a_value_that_the_site_lacks():
+    left_out = Counter({"i": 200})
+    assert "node.toml" not in find_rare_selection("stage", {"III": 194, "IV": 6}, left_out)
+    assert '"i" =' not in find_rare_selection("stage", {"III": 194, "IV": 0}, left_out)
+    assert '= "IV"' in find_rare_selection("stage", {"III": 194, "IV": 0}, left_out)
