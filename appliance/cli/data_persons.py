@@ -21,6 +21,8 @@ _MIN_KEY_SHARE = 0.8
 _BINARY = 2
 _OWN_NAME = re.compile(r"((first|last|full|sur|patient|customer|client) ?)?name")
 _AMBIGUOUS_NAMES = ("account", "id")
+_CATEGORY_NAMES = ("subject", "client", "member")
+"""With few values, these may be a school subject, a browser or a tier."""
 _SERIAL_NUMBER = re.compile(r"(?P<prefix>[^\W\d_]+[-_/ ]?)(?P<digits>\d{3}[\d-]*)")
 _LONG_SERIAL_DIGITS = 5
 _HASH = re.compile(r"(?=.*[a-f])[\da-f-]{16,}")
@@ -33,7 +35,7 @@ class Persons:
     Attributes:
         group: the column by which a study can split the rows.
         keys: for each column that counts, the person of each row.
-        doubtful: the columns that don't count if ``--group`` names another one.
+        doubtful: the columns that don't count if ``--group`` or its own name shows that another one is the key.
     """
 
     group: Column | None = None
@@ -59,7 +61,7 @@ def find_persons(table: Table, columns: Mapping[str, Column], groups: Sequence[s
 
         if not is_chosen and not is_named and column.distinct < MIN_VALUE_ROWS:
             persons.doubtful.append(column.name)
-            if groups and persons.group is not None:
+            if has_named_group or (groups and persons.group is not None):
                 continue
 
         # The group may be a visit's key. It must then not weaken the patient's.
@@ -71,7 +73,10 @@ def find_persons(table: Table, columns: Mapping[str, Column], groups: Sequence[s
 
 
 def _is_named_after_person(column: Column) -> bool:
-    return _has_key_name(column) and name_words(column.name) not in _AMBIGUOUS_NAMES
+    words = name_words(column.name)
+    if words in _CATEGORY_NAMES and column.distinct < MIN_VALUE_ROWS:
+        return False
+    return _has_key_name(column) and words not in _AMBIGUOUS_NAMES
 
 
 def _has_key_name(column: Column) -> bool:

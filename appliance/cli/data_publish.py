@@ -126,7 +126,7 @@ def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
         if key in draft.doubtful and not choices.groups:
             yield f"If {key} identifies nobody, name the column that does with --group COLUMN."
     if ignored := [key for key in draft.doubtful if key not in draft.persons]:
-        yield f"Because of --group, persons are not counted by {', '.join(ignored)}. To count by it, add it to --group."
+        yield f"Persons are not counted by {', '.join(ignored)}. To count by it too, add it to --group."
     if draft.like_identifiers:
         yield f"Values with four digits in a row, a date or an @ are left out of {', '.join(draft.like_identifiers)}."
     if draft.like_names:

@@ -352,3 +352,14 @@ def test_short_dates_are_not_listed_but_similar_values_are(site):
 def test_withdrawal_prints_the_forgotten_options(site):
     site.publish("--exclude", "sex")
     assert "--exclude sex" in site.run("withdraw", "visits").output
+
+
+@pytest.mark.parametrize(
+    ("column", "options"),
+    [({"hospital": ["H00123"] * 60}, ()), ({"subject": ["math", "physics", "art"] * 20}, ("--group", "patient_id"))],
+)
+def test_column_of_few_codes_beside_a_key_hides_no_values(site, column, options):
+    site.write(patient_id=[f"P{row // 2:05}" for row in range(60)], sex=["f", "f", "m", "m"] * 15, **column)
+    site.publish(*options)
+    columns = {each.name: each for each in site.published.datasets["visits"].columns}
+    assert columns["sex"].values == ("f", "m")
