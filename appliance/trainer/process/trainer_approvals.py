@@ -1,6 +1,6 @@
 """The trainer's own check of a study's approval. For a variant, it verifies the settings and the count.
 
-variants/<start ID of the original>/<digest of a variant>    an empty file for each variant that has used the data
+Each variant that has used the data has an empty file: ``VARIANTS_DIR/<start ID of the original>/<its digest>``.
 """
 
 from collections.abc import Callable, Mapping
@@ -18,7 +18,8 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder, start_id
 from appliance.system.files import prepare_directory, state_errors, write_atomically
 
-VARIANTS_DIR = "variants"
+VARIANTS_DIR = "analyses/variants"
+"""Release 0.4 restores no backup with an unknown top-level directory, and never lists ``analyses``."""
 
 
 class TrainerApprovals:

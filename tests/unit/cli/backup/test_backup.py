@@ -24,6 +24,7 @@ from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.system.files import lock_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR
 from appliance.trainer.process.sent_results import SENT_RESULTS_DIR
+from appliance.trainer.process.trainer_approvals import VARIANTS_DIR
 from tests.unit.cli.backup.sites import KEPT, LEFT_OUT, create_sites, run, tree
 
 
@@ -219,4 +220,4 @@ def test_node_and_trainer_each_own_their_restored_files(site, tmp_path):
 def test_records_of_datasets_are_in_directories_that_release_0_4_restores() -> None:
     restored = {"privacy", "local-layers", "own", "analyses", "trained-samples", "programs"}
     assert set(TRAINER_STATE) == restored
-    assert {REVISIONS_DIR.split("/")[0], SENT_RESULTS_DIR.split("/")[0]} <= restored
+    assert {path.split("/")[0] for path in (REVISIONS_DIR, SENT_RESULTS_DIR, VARIANTS_DIR)} <= restored
