@@ -12,7 +12,7 @@ from appliance.cli.main import main
 ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", ROOT / "ansible" / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES = [page for page in PAGES if page.stem not in {"commands", "problems"}]  # generated, with placeholders
-COMMAND_PATTERN = re.compile(r"(?<![\w.-])(?<!-aG )(?<!lib/)p2pfl-node ((?:--)?[a-z][^`\n|;&>]*)")
+COMMAND_PATTERN = re.compile(r"(?<![\w.-])(?<!-aG )(?<!lib/)p2pfl-node ((?:--)?[a-z](?:'[^'`\n]*'|[^`\n|;&>])*)")
 
 
 def _first_unknown_word(words: list[str]) -> str:

@@ -57,4 +57,5 @@ def test_prefix_below_160_bits_approves_with_a_warning(requests, label, digits):
     assert ("unsafe" in run("study", "approve", "a", "--digest", digest, *CONFIG).stderr) == (digits < 40)
     with warnings.catch_warnings(record=True, action="always", category=UserWarning) as caught:
         Node(CONFIG[1]).approve("a", digest)
-    assert (bool(caught), len(requests)) == (digits < 40, 2)
+    is_warned = any("unsafe" in str(warning.message) for warning in caught)
+    assert (is_warned, len(requests)) == (digits < 40, 2)

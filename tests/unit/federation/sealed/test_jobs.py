@@ -45,6 +45,7 @@ from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.study_session import Session
+from appliance.trainer.process.trainer_approvals import TrainerApprovals
 from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer
 from tests.simulated.virtual.trainer import VirtualTrainer
@@ -97,7 +98,7 @@ class Pair:
         )
         return ParticipantJobs(
             VirtualTrainer(
-                Approvals(self.directory, "all"),
+                TrainerApprovals(Approvals(self.directory, "all"), self.directory, dict),
                 lambda _: (self.session, DatasetWatch("digits", dict)),
                 self.models,
                 self.updates,

@@ -18,6 +18,7 @@ from appliance.federation.studies.rollback_reasons import OPERATOR_ROLLBACK_REAS
 from appliance.federation.studies.state_machine import Studies
 from appliance.federation.validation.context import Observations, UnmaskResult
 from appliance.federation.validation.validator import validate
+from appliance.protocol.approval_terms import Original
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.members import Anchor, MemberRecord
 from appliance.protocol.model_metadata import (
@@ -320,7 +321,17 @@ def starting(members):
     return signed("a", StartStudy(SECAGG_STUDY, InitialModel(DIGESTS[0]), members))
 
 
+UNKNOWN_ORIGINAL = Original(study="original", digest=DIGESTS[0])
+FALSE_VARIANT = StartStudy(SECAGG_STUDY, InitialModel(DIGESTS[0]), ALL, variant_of=UNKNOWN_ORIGINAL)
+VARIANTS_APPROVAL = SetApproval("s", NAMED.digest, True, variants=2)
+
 CASES = {
+    # Variants
+    "start as a variant of no study": case(INVALID, signed("a", FALSE_VARIANT), protocol=4),
+    "approval of variants": case(VALID, signed("d", VARIANTS_APPROVAL), before=NAMED_BEGUN, protocol=4),
+    "refusal with variants": case(
+        INVALID, signed("d", replace(VARIANTS_APPROVAL, approves=False)), before=NAMED_BEGUN, protocol=4
+    ),
     # A study's own sites
     "named sites before protocol 3": case(INVALID, NAMED_START),
     "start with the members": named_case(VALID, starting(ALL), before=()),
