@@ -28,6 +28,7 @@ from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
+from appliance.node.proposals.store import mark_as_restored
 from appliance.site.client import INSTALLED_STATE_DIR
 from appliance.system.file_identity import resolve
 from appliance.system.files import fsync_directory, lock_directory, require_space, unused_path, write_atomically
@@ -198,6 +199,7 @@ class Restoration:
             for record in merge_review_records(new_state, state):
                 _chown_like(record, state)
 
+            mark_as_restored(new_state)
             write_atomically(state / RESTORED_MARKER, b"")
             self._install(new_trainer, trainer, _trainer_install_order(new_trainer), aside)
             state_names = [*contents.ROUND_STATE, *os.listdir(new_state), *contents.REPLICATED_STATE]

@@ -16,8 +16,7 @@ from appliance.config.approvals import is_automatic
 from appliance.config.config import Config
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.storage.models import ModelStore
-from appliance.node.membership.handler import RESTORED_MARKER
-from appliance.node.proposals.store import Proposal, ProposalStore
+from appliance.node.proposals.store import PROPOSALS_DIR, Proposal, ProposalStore
 from appliance.node.proposals.views import proposal_details, proposal_view
 from appliance.node.study_start import StudyStarter
 from appliance.node.variant_approver import VariantApprover
@@ -68,13 +67,9 @@ class ProposalHandler(Handler):
         self._has_approval_file = has_approval_file
         self._wall_clock = wall_clock
 
-        self._store = ProposalStore(config.state / "proposals")
+        self._store = ProposalStore(config.state / PROPOSALS_DIR)
         self._attempts: dict[StudyName, _Attempt] = {}
         self._next_poll_at = 0.0
-
-        if (config.state / RESTORED_MARKER).exists():
-            for proposal in list(self._store.by_name.values()):
-                self._store.put(replace(proposal, is_restored=True))
 
     # --- queries ------------------------------------------------------------------------------------------------------
 

@@ -5,17 +5,20 @@ from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName
 from appliance.federation.storage.models import ModelStore
 from appliance.protocol.study import Study
 from appliance.system.checksummed import read_or_default, write_checksummed
-from appliance.system.files import prepare_directory, remove_durably
+from appliance.system.files import prepare_directory, remove_durably, write_atomically
 
 _MAGIC = b"p2pfl-node proposal 1\n"
 _WEIGHTS_MAGIC = b"p2pfl-node proposed weights 1\n"
 _SUFFIX = ".proposal"
+_RESTORED_MARKER = "restored"
+PROPOSALS_DIR = "proposals"
 
 
 class Proposal(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -52,6 +55,13 @@ _decoder = msgspec.msgpack.Decoder(Proposal)
 _weights_decoder = msgspec.msgpack.Decoder(_Weights)
 
 
+def mark_as_restored(state: Path) -> None:
+    """Record that the proposals in a state directory come from a backup. Raises StateError."""
+    directory = state / PROPOSALS_DIR
+    if directory.is_dir():
+        write_atomically(directory / _RESTORED_MARKER, b"")
+
+
 class ProposalStore:
     """A directory with a file for each proposal, which is created on first use. Raises StateError.
 
@@ -73,6 +83,12 @@ class ProposalStore:
                 proposals.append(proposal)
         proposals.sort(key=lambda proposal: proposal.at)
         self.by_name: dict[StudyName, Proposal] = {proposal.study.name: proposal for proposal in proposals}
+
+        marker = directory / _RESTORED_MARKER
+        if marker.exists():
+            for proposal in proposals:
+                self.put(replace(proposal, is_restored=True))
+            remove_durably(marker)
 
     @functools.cached_property
     def uploads(self) -> ModelStore:

@@ -7,6 +7,7 @@ from pathlib import Path
 from appliance.cli.backup.contents import ASIDE_PREFIX, is_backed_up
 from appliance.common.ids import NodeName
 from appliance.node.membership.handler import RESTORED_MARKER
+from appliance.node.proposals.store import mark_as_restored
 from appliance.protocol.operator_requests import Promote
 from appliance.trainer.process.analysis_session import RECORDS_DIR
 from tests.simulated.virtual.cluster import Cluster
@@ -42,6 +43,7 @@ async def restore(cluster: Cluster, site: NodeName, backup: Path, learner_s: flo
             (shutil.rmtree if path.is_dir() else Path.unlink)(path)
     _restore_analysis_records(backup / "trainer", replaced / "trainer", state / "trainer")
     (state / RESTORED_MARKER).touch()
+    mark_as_restored(state)
     cluster.full_disks.discard(site)
     cluster.start(site)
     await cluster.until(lambda: site in cluster.up)

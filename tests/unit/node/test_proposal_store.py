@@ -3,7 +3,7 @@
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.node.proposals.store import Proposal, ProposalStore
+from appliance.node.proposals.store import PROPOSALS_DIR, Proposal, ProposalStore, mark_as_restored
 from appliance.protocol.study import Study
 
 
@@ -34,3 +34,16 @@ def test_upload_is_removed_with_its_last_proposal(tmp_path):
     assert store.uploads.get(store.by_name["b"].initial) == b"shared"
     store.remove("b")
     assert not store.uploads.digests()
+
+
+def test_restore_marks_only_the_proposals_of_the_backup(tmp_path):
+    directory = tmp_path / PROPOSALS_DIR
+    store = ProposalStore(directory)
+    store.put(proposal(store, b"weights", "old"))
+    mark_as_restored(tmp_path)
+
+    store = ProposalStore(directory)
+    store.put(proposal(store, b"weights", "new"))
+    proposals = ProposalStore(directory).by_name
+    assert proposals["old"].is_restored
+    assert not proposals["new"].is_restored
