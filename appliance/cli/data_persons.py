@@ -35,7 +35,7 @@ class Persons:
     Attributes:
         group: the column by which a study can split the rows.
         keys: for each column that counts, the person of each row.
-        doubtful: the columns that don't count if ``--group`` or its own name shows that another one is the key.
+        doubtful: the columns that don't count if ``--group`` names another one.
     """
 
     group: Column | None = None
@@ -56,12 +56,13 @@ def find_persons(table: Table, columns: Mapping[str, Column], groups: Sequence[s
     for name, column in columns.items():
         is_chosen = name in groups or column is found
         is_named = _is_named_after_person(column) or any(map(is_key_name, first_cells[name]))
+        is_named = is_named and not _may_be_category(table, name, column)
         if not (is_chosen or is_named or _may_be_key(table, name, column)):
             continue
 
         if not is_chosen and not is_named and column.distinct < MIN_VALUE_ROWS:
             persons.doubtful.append(column.name)
-            if has_named_group or (groups and persons.group is not None):
+            if groups and persons.group is not None:
                 continue
 
         # The group may be a visit's key. It must then not weaken the patient's.
@@ -73,10 +74,14 @@ def find_persons(table: Table, columns: Mapping[str, Column], groups: Sequence[s
 
 
 def _is_named_after_person(column: Column) -> bool:
-    words = name_words(column.name)
-    if words in _CATEGORY_NAMES and column.distinct < MIN_VALUE_ROWS:
+    return _has_key_name(column) and name_words(column.name) not in _AMBIGUOUS_NAMES
+
+
+def _may_be_category(table: Table, file_name: str, column: Column) -> bool:
+    """Return whether a column with a person's name, such as ``subject``, has only a few words as its values."""
+    if name_words(column.name) not in _CATEGORY_NAMES or column.distinct >= MIN_VALUE_ROWS:
         return False
-    return _has_key_name(column) and words not in _AMBIGUOUS_NAMES
+    return not any(character.isdigit() for cell in table.raw_value_counts(file_name) for character in cell)
 
 
 def _has_key_name(column: Column) -> bool:

@@ -354,12 +354,14 @@ def test_withdrawal_prints_the_forgotten_options(site):
     assert "--exclude sex" in site.run("withdraw", "visits").output
 
 
-@pytest.mark.parametrize(
-    ("column", "options"),
-    [({"hospital": ["H00123"] * 60}, ()), ({"subject": ["math", "physics", "art"] * 20}, ("--group", "patient_id"))],
-)
-def test_column_of_few_codes_beside_a_key_hides_no_values(site, column, options):
+@pytest.mark.parametrize("column", [{"hospital": ["H00123"] * 60}, {"subject": ["math", "physics", "art"] * 20}])
+def test_group_replaces_a_column_of_few_codes(site, column):
     site.write(patient_id=[f"P{row // 2:05}" for row in range(60)], sex=["f", "f", "m", "m"] * 15, **column)
-    site.publish(*options)
-    columns = {each.name: each for each in site.published.datasets["visits"].columns}
-    assert columns["sex"].values == ("f", "m")
+    assert site.publish("--group", "patient_id")["sex"].values == ("f", "m")
+
+
+@pytest.mark.parametrize("options", [(), ("--group", "uuid")])
+def test_key_of_each_row_does_not_replace_a_few_subjects(site, options):
+    subjects = [f"P1000{row % 3}" for row in range(60)]
+    site.write(uuid=[f"u{row:05}" for row in range(60)], subject=subjects, disease=["ALS", "flu", "gout"] * 20)
+    assert not site.publish("--has-header", *options)["disease"].values
