@@ -10,7 +10,7 @@ from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import truncate_value
-from appliance.tables.name_patterns import CLINICAL_CODE_NAME, is_person_key, name_words
+from appliance.tables.name_patterns import CLINICAL_CODE_NAME, PERSON_NAME, name_words
 from appliance.tables.report_lines import WarningLine, warning_line
 from appliance.tables.value_matching import is_missing
 
@@ -43,9 +43,11 @@ def identifies_persons(column: str, counts: Counter[str]) -> bool:
 
     The selected values play no part. Otherwise, the answer would tell which site has a person.
     """
-    if is_person_key(column) and len(counts) >= MIN_ROWS:
+    words = name_words(column)
+    may_be_category = " " not in words and len(counts) < MIN_ROWS  # such as "patient", with "in" and "out"
+    if PERSON_NAME.fullmatch(words) and not may_be_category:
         return True
-    if CLINICAL_CODE_NAME.fullmatch(name_words(column)):
+    if CLINICAL_CODE_NAME.fullmatch(words):
         return False  # most diagnoses are rare at a small site
 
     rows = counts.total()
@@ -67,9 +69,8 @@ def find_rare_selection(column: str, selected: Mapping[str, int], left_out: Coun
     if examples := describe_frequent(left_out):
         text += f"; it leaves out {examples}"
 
-    absent = [value for value in rare if not selected[value]]
-    if absent and left_out:
-        example = f'values."{escape_unprintable(column)}" = {{ "CODE" = "{truncate_value(absent[0])}" }}'
+    if left_out and 0 in selected.values():
+        example = f'values."{escape_unprintable(column)}" = {{ "CODE" = "VALUE" }}'
         text += f". If this site has another code for it, map that in node.toml, under this data: {example}"
     return RareSelection(text)
 

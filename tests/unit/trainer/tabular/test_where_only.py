@@ -66,7 +66,7 @@ def test_result_counts_the_sites_with_few_rows_of_a_selected_value(tmp_path, row
 
 @pytest.mark.parametrize(
     ("column", "rows_per_value", "is_identifier"),
-    [("patient_id", 12, True), ("token", 1, True), ("token", 12, False), ("diag_1", 1, False)],
+    [("patient_id", 12, True), ("last_name", 12, True), ("token", 1, True), ("token", 12, False), ("diag_1", 1, False)],
 )
 def test_identifier_is_told_from_a_code_by_its_name_and_its_values(column, rows_per_value, is_identifier):
     counts = Counter({f"v{number}": rows_per_value for number in range(50)})
@@ -77,4 +77,4 @@ def test_mapping_is_suggested_only_for_a_value_that_the_site_lacks():
     left_out = Counter({"i": 200})
     assert "node.toml" not in find_rare_selection("stage", {"III": 194, "IV": 6}, left_out)
     assert '"i" =' not in find_rare_selection("stage", {"III": 194, "IV": 0}, left_out)
-    assert '= "IV"' in find_rare_selection("stage", {"III": 194, "IV": 0}, left_out)
+    assert "node.toml" in find_rare_selection("stage", {"III": 194, "IV": 0}, left_out)
