@@ -1,5 +1,7 @@
 """Connects this site's dry runs to the replicated studies, the participant and the status."""
 
+from collections.abc import Collection
+
 from appliance.common.data_problems import ReadinessProblem
 from appliance.common.ids import StudyName
 from appliance.config.approvals import is_automatic
@@ -29,12 +31,34 @@ class ReadinessObserver:
         self._settings = settings
         self._readiness = services.trainer.readiness
         self._states: dict[str, StudyState] = {}
+        """The approved studies, including those that have finished since this node started."""
+        self._unfinished: dict[str, StudyState] = {}
+        self._followed_inputs: object = None
 
     def update(self) -> None:
         """Follow the approved studies, and keep the participant out of the rounds in which it would fail."""
         core = self._core
         readiness = self._readiness
         now = self._services.clock()
+
+        approved = [state.study.name for state in core.studies.unfinished() if self._is_approved(state)]
+        inputs = core.studies.index, approved
+        if inputs != self._followed_inputs:
+            self._follow_studies()
+            self._followed_inputs = inputs
+
+        # Before that protocol, only failed work tells the other sites the kind of problem.
+        unready = set()
+        if readiness.has_trainer(now) and core.studies.protocol >= READINESS_VERSION:
+            unready = {state.study.name for key, state in self._unfinished.items() if readiness.studies[key].would_fail}
+        core.participant.unready_studies = unready
+
+        is_training = any(self._occupies_trainer(state) for state in self._unfinished.values())
+        readiness.is_idle = self._services.trainer.idle_policy.may_train and not is_training
+
+    def _follow_studies(self) -> None:
+        core = self._core
+        readiness = self._readiness
 
         known_names = {state.study.name for state in self._states.values()}
         self._states = {}
@@ -49,15 +73,7 @@ class ReadinessObserver:
                 readiness.studies[key] = self._new_study(key, state)
             readiness.studies[key].is_finished = state.state == "finished"
             readiness.studies[key].is_variant = bool(state.terms_of(core.node).variant_of)
-
-        # Before that protocol, only failed work tells the other sites the kind of problem.
-        unready = set()
-        if readiness.has_trainer(now) and core.studies.protocol >= READINESS_VERSION:
-            unready = {study.order.study.name for study in readiness.studies.values() if study.would_fail}
-        core.participant.unready_studies = unready
-
-        is_training = any(self._occupies_trainer(state) for state in self._states.values())
-        readiness.is_idle = self._services.trainer.idle_policy.may_train and not is_training
+        self._unfinished = {key: state for key, state in self._states.items() if state.state != "finished"}
 
     def _is_approved(self, state: StudyState) -> bool:
         node = self._core.node
@@ -99,8 +115,8 @@ class ReadinessObserver:
         """Return what all members may know. If there are too many problems, those of the latest studies."""
         lacks_trainer = bool(self._trainer_fault())
         problems = []
-        for key, state in self._states.items():
-            study = self._readiness.studies[key]
+        for study in self._readiness.relevant_studies():
+            state = self._states[study.order.id]
             kind: ReadinessProblem | None = study.shared_problem
             # Once a study is under way, its rounds name a site without a trainer.
             awaits_approvals = state.state == "open" and not self._is_under_way(state)
@@ -110,15 +126,15 @@ class ReadinessObserver:
                 problems.append(SiteReadiness(study=state.study.name, started_at=state.started_at, kind=kind))
         return tuple(problems[-MAX_SITE_READINESS:])
 
-    def views(self) -> dict[StudyName, ReadinessView]:
-        """Return ``Status.readiness``."""
+    def views(self, only: Collection[StudyName] | None = None) -> dict[StudyName, ReadinessView]:
+        """Return ``Status.readiness``. ``only`` names all unfinished studies and some others; None stands for all."""
         views = {}
-        for name, state in self._core.studies.by_name.items():
-            if state.state != "finished" and state.study.includes(self._core.node):
-                views[name] = _UNAPPROVED
+        for state in self._core.studies.unfinished():
+            if state.study.includes(self._core.node):
+                views[state.study.name] = _UNAPPROVED
 
         trainer_fault = self._trainer_fault()
-        for study in self._readiness.studies.values():
+        for study in self._select(only):
             result = self._readiness.result(study, self._services.clock())
             if study.is_finished and study.work is None and result.state not in ("ready", "failed"):
                 continue
@@ -126,6 +142,15 @@ class ReadinessObserver:
                 result = DryRunResult(state="failed", reason=trainer_fault)
             views[study.order.study.name] = _build_view(result)
         return views
+
+    def _select(self, names: Collection[StudyName] | None) -> list[SiteStudy]:
+        followed = self._readiness.studies
+        if names is None:
+            return list(followed.values())
+
+        states = self._core.studies.select(names).values()
+        keys = [start_id(state.digest, state.started_at) for state in states]
+        return [followed[key] for key in keys if key in followed]
 
     def _trainer_fault(self) -> str:
         status = self._services.trainer.status()

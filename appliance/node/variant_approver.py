@@ -84,10 +84,8 @@ class VariantApprover(Handler):
 
     def _due_decisions(self) -> Iterator[SetApproval]:
         node = self._core.node
-        for name, state in self._core.studies.by_name.items():
-            if state.state == "finished":
-                continue
-
+        for state in self._core.studies.unfinished():
+            name = state.study.name
             original = state.terms_of(node).variant_of
             if original is not None and state.approvals.get(node):
                 if self._has_withdrawn(original):

@@ -126,7 +126,7 @@ def _copy_study(node: RunningNode, count: int) -> None:
     for number in range(1, count):
         definition = {**first["study"], "name": f"copy{number}"}
         state["studies"].append({**first, "study": definition})
-    studies.by_name = type(studies).decode(msgspec.msgpack.encode(state)).by_name
+    node._core.studies = type(studies).decode(msgspec.msgpack.encode(state))
 
 
 WORKLOADS: dict[str, Callable[..., Any]] = {

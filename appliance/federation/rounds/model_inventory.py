@@ -17,6 +17,18 @@ class ModelInventory:
     def __init__(self, stored: Collection[Digest], term: Term) -> None:
         self.stored = set(stored)
         self.undecided: dict[Digest, Term] = dict.fromkeys(stored, term)
+        self._frozen: frozenset[Digest] | None = None
+
+    @property
+    def frozen(self) -> frozenset[Digest]:
+        """An immutable copy of ``stored``, which is made once after each change."""
+        if self._frozen is None:
+            self._frozen = frozenset(self.stored)
+        return self._frozen
+
+    def add(self, digest: Digest) -> None:
+        self.stored.add(digest)
+        self._frozen = None
 
     def mark_decided(self, term: Term, committed: Collection[Digest]) -> None:
         """Stop tracking models that are committed, or were stored before ``term`` and so never will be.
@@ -32,11 +44,12 @@ class ModelInventory:
 
     def obsolete(self, needed: Collection[Digest]) -> frozenset[Digest]:
         """Return the models that are neither needed nor undecided."""
-        return frozenset(self.stored).difference(needed, self.undecided)
+        return self.frozen.difference(needed, self.undecided)
 
     def remove(self, digests: frozenset[Digest]) -> None:
         """Forget models that were removed from disk."""
         self.stored -= digests
+        self._frozen = None
         self.undecided = {digest: term for digest, term in self.undecided.items() if digest not in digests}
 
 

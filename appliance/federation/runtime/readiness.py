@@ -48,6 +48,10 @@ class SiteStudy:
         return self.work is not None and self.work.state == "failed"
 
     @property
+    def is_relevant(self) -> bool:
+        return not self.is_finished or self.has_failed_work or self.shared_problem is not None
+
+    @property
     def needs_dry_run(self) -> bool:
         """Whether a dry run is possible, and no successful work has made it needless."""
         if self.has_own_program or self.is_variant:
@@ -89,10 +93,18 @@ class Readiness:
         self.studies: dict[str, SiteStudy] = {}
         self.is_idle = True
         self._polled_at = -math.inf
+        self._relevant: list[SiteStudy] | None = None
 
     def retain(self, ids: Collection[str]) -> None:
-        """Forget all other studies."""
+        """Forget all other studies. Call it whenever a study is added, finishes or is removed."""
+        self._relevant = None
         self.studies = {key: study for key, study in self.studies.items() if key in ids}
+
+    def relevant_studies(self) -> list[SiteStudy]:
+        """Return the studies that may need a dry run or have a problem. Most finished studies are not among them."""
+        if self._relevant is None:
+            self._relevant = [study for study in self.studies.values() if study.is_relevant]
+        return self._relevant
 
     def has_trainer(self, now: float) -> bool:
         """Return whether a trainer takes the orders."""
@@ -102,7 +114,7 @@ class Readiness:
         """Return the orders for the trainer, whose current work is ``work``. It ends a dry run that is not listed."""
         self._polled_at = now
         orders = []
-        for study in self.studies.values():
+        for study in self.relevant_studies():
             is_working = work is not None and work.study == study.order.study
             is_due = study.has_failed_work or (now >= study.due_at and not study.is_finished)
             if is_working or not is_due or not study.needs_dry_run:
@@ -118,6 +130,9 @@ class Readiness:
         study = self.studies.get(key)
         if study is None or not study.needs_dry_run:
             return
+
+        if study.is_finished:
+            self._relevant = None
 
         earlier = study.dry_run
         if earlier is None or earlier.problem is None:
@@ -144,6 +159,9 @@ class Readiness:
         study = self.studies.get(start_id(order.study.digest, order.started_at))
         if study is None:
             return
+
+        if study.is_finished:
+            self._relevant = None
 
         study.work = result
         if result.state == "ready":

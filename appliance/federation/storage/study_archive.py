@@ -147,6 +147,10 @@ class StudyArchive:
             if not isinstance(content, Absent):
                 target.put_chunks(read_chunks(content), len(content))
 
+    def keys(self) -> tuple[str, ...]:
+        """Return the keys of the archived studies."""
+        return tuple(self._items)
+
     def by_name(self, studies: Studies) -> dict[str, ArchiveItem]:
         """Return the archived studies by the names that operators use, oldest first.
 

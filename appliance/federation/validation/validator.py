@@ -100,7 +100,7 @@ def _advance(context: Context, entry: Entry) -> Context:
     if entry.kind not in ("data", "members"):
         return context
 
-    studies = context.studies.copy()
+    studies = context.studies.copy_for_validation()
     if entry.kind == "members":
         membership = decode_membership(entry)
         studies.on_members_changed(membership.entries, membership.learners)

@@ -10,6 +10,7 @@ from appliance.common.ids import Digest, NodeName
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import StudyArchive
+from appliance.federation.studies.index import Memo
 from appliance.node.handlers.block_download import ModelDownload
 from appliance.protocol.bundle import MAX_ARCHIVE_BYTES, Bundle
 from appliance.system.checksummed import Absent
@@ -28,6 +29,7 @@ class BundleHandler(Handler):
         super().__init__(context)
         self._archive = archive
         self._downloads: dict[Digest, asyncio.Task[None]] = {}
+        self._missing = Memo[frozenset[Digest]]()
         self.pending_archives: dict[Digest, Digest] = {}
         self.read_cached: Callable[[Digest], Bundle] = functools.lru_cache(maxsize=8)(self.read)
 
@@ -35,7 +37,9 @@ class BundleHandler(Handler):
         """Download the missing bundles, and cancel the downloads of deleted studies."""
         missing: frozenset[Digest] = frozenset()
         if self._core.is_member:
-            missing = self._core.studies.bundles() - self._core.stored
+            bundles = self._core.studies.bundles()
+            stored = self._core.stored
+            missing = self._missing.get(lambda: bundles - stored, inputs=(bundles, stored))
 
         for digest in self._downloads.keys() - missing:
             download = self._downloads.pop(digest)

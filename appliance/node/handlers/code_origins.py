@@ -18,6 +18,7 @@ from appliance.config.code_origins import (
     write_origins,
 )
 from appliance.federation.runtime.handler import Context, Handler
+from appliance.federation.studies.index import Memo
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.bundle import Bundle
 from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
@@ -38,23 +39,32 @@ class CodeOriginHandler(Handler):
         self._recorded_facts: set[tuple[Digest, NodeName, bool, bool]] | None = None
         """The facts about each study from which the record was last written. ``tick`` compares them."""
         self._retry_at = 0.0
+        self._stored_bundles = Memo[frozenset[Digest]]()
+        self._recorded_inputs: object = None
+        """The index and the stored bundles for which the record is known to be up to date."""
 
     def tick(self) -> None:
+        index = self._core.studies.index
+        stored = self._core.stored
+        stored_bundles = self._stored_bundles.get(lambda: index.bundles & stored, inputs=(index, stored))
+        inputs = index, stored_bundles
+        if inputs == self._recorded_inputs or self._clock() < self._retry_at:
+            return
+
         studies = self._core.studies.by_name.values()
         with_code = [state for state in studies if state.study.task.code_digest]
         current = {
             (state.digest, state.started_by, self._is_refused(state), self._has_bundle(state)) for state in with_code
         }
-        if current == self._recorded_facts or self._clock() < self._retry_at:
-            return
-
         try:
-            self._record(with_code)
+            if current != self._recorded_facts:
+                self._record(with_code)
         except StateError as error:
             self._executor.report_fault("state", error)
             self._retry_at = self._clock() + RETRY_INTERVAL_S
         else:
             self._recorded_facts = current
+            self._recorded_inputs = inputs
 
     def _is_refused(self, state: StudyState) -> bool:
         return state.approvals.get(self._core.node) is False

@@ -32,7 +32,8 @@ def find_recorded_studies(
     """Return the studies that a site's trainer accounts for, each with the least that the site has contributed."""
     masked_sum = studies.masked_sum
     records = []
-    for state in (*studies.by_name.values(), *archived):
+    with_budget = studies.select(studies.index.with_budget)
+    for state in (*with_budget.values(), *archived):
         if not is_charged_to_ledger(state.study) or not state.study.includes(site):
             continue
 
@@ -51,10 +52,13 @@ def find_recorded_studies(
 def find_last_rounds(studies: Studies, order: WorkOrder, site: NodeName, history: VoterHistory) -> dict[str, Round]:
     """Return an order's ``last_rounds``."""
     starts = {start_id(order.study.digest, order.started_at), *order.origins}
+    names = studies.index.names_by_start
+    states = studies.select(names[start] for start in starts if start in names)
+
     last_rounds = {}
-    for state in studies.by_name.values():
+    for state in states.values():
         start = start_id(state.digest, state.started_at)
-        if start not in starts or site not in state.approvals or not state.study.trains_at(site):
+        if site not in state.approvals or not state.study.trains_at(site):
             continue
         if last_round := _find_last_round(state, site, PastMembers(history)):
             last_rounds[start] = last_round

@@ -63,7 +63,7 @@ class ServerAppHandler(Handler):
 
     def list_server_apps(self) -> list[FollowedStudy]:
         """Return the studies whose ServerApp has not ended."""
-        return [self._describe(state) for state in self._core.studies.by_name.values() if self._needs_server_app(state)]
+        return [self._describe(state) for state in self._core.studies_retained_in_full()]
 
     def _describe(self, state: StudyState) -> FollowedStudy:
         """Return a study with the model and the metrics of each training round. Round 0 is the base of round 1."""

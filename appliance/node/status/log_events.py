@@ -47,6 +47,11 @@ class ProblemLogger:
     def __init__(self) -> None:
         self._logged: dict[_Key, tuple[str, StudyName | None]] = {}
 
+    @property
+    def studies(self) -> set[StudyName]:
+        """The studies of the logged problems. ``lines`` takes one that the status lacks to be deleted."""
+        return {study for _, study in self._logged.values() if study is not None}
+
     def lines(self, status: Status) -> Iterator[LogLine]:
         """Yield the messages that are due."""
         active: set[_Key] = set()

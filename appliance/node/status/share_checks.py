@@ -109,6 +109,11 @@ class ShareChecks:
                 warnings.append(share_warning(state.study, check.findings))
         return warnings
 
+    @property
+    def revision(self) -> object:
+        """A value that changes whenever a check does."""
+        return self._checks
+
     def forget_deleted(self, studies: Mapping[StudyName, StudyState]) -> None:
         self._checks = {name: check for name, check in self._checks.items() if name in studies}
 

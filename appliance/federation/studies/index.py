@@ -1,0 +1,87 @@
+"""Summarizes the studies, so that neither periodic work nor a round visits the finished ones."""
+
+import functools
+from collections.abc import Callable, Iterable, Mapping
+from typing import Generic, TypeVar
+
+from appliance.common.ids import Digest, StudyName
+from appliance.federation.studies.state import StudyState
+from appliance.protocol.settings import Models
+from appliance.site.work_orders import start_id
+
+_T = TypeVar("_T")
+
+
+class StudyIndex:
+    """The facts that an ordinary round leaves unchanged. They are not part of a snapshot.
+
+    ``Studies`` replaces its index after every request, upgrade, change of the members or thinning, and after a round
+    that pauses or ends a study, or belongs to a finished one. So an index's identity stands for all these changes.
+
+    Attributes:
+        positions: each study's position in the order of the starts.
+        unfinished: the open and paused studies, in that order.
+        finished: the other studies, in that order.
+        with_budget: the studies with a privacy budget, in that order.
+        bundles: the digests of the archives with the studies' code.
+        finished_bases: the latest model of each finished study, or else its initial model.
+        unused_initials: the initial models of the studies that finished before they committed a model.
+        finished_model_bytes: the size of the largest initial model of a finished study that has committed a model.
+        latest_finished_training: the finished study with a model that committed a round most recently, if any.
+    """
+
+    def __init__(self, studies: Mapping[StudyName, StudyState]) -> None:
+        self._studies = studies
+        self.positions = {name: position for position, name in enumerate(studies)}
+        self.unfinished = tuple(name for name, state in studies.items() if state.state != "finished")
+        self.finished = tuple(state for state in studies.values() if state.state == "finished")
+        self.with_budget = tuple(name for name, state in studies.items() if state.study.privacy.epsilon is not None)
+        self.bundles = frozenset(state.initial.bundle for state in studies.values() if state.initial.bundle)
+
+        self._begun = [state for state in self.finished if state.lineage.head is not None]
+        self.finished_bases = frozenset((state.lineage.head or state.initial).digest for state in self.finished)
+        self.unused_initials = frozenset(state.initial.digest for state in self.finished if state.lineage.head is None)
+        self.finished_model_bytes = max((state.initial.model_bytes for state in self._begun), default=0)
+        self.latest_finished_training = find_latest_training(self.finished)
+
+        self._finished_models = Memo[frozenset[Digest]]()
+
+    @functools.cached_property
+    def names_by_start(self) -> dict[str, StudyName]:
+        """The name of each study, by its ``start_id``."""
+        return {start_id(state.digest, state.started_at): name for name, state in self._studies.items()}
+
+    def finished_models(self, policy: Models) -> frozenset[Digest]:
+        """Return the digests of the finished studies' committed models that a node retains."""
+
+        def collect() -> frozenset[Digest]:
+            digests: set[Digest] = set()
+            for state in self._begun:
+                digests |= state.lineage.retained_models(policy)
+            return frozenset(digests)
+
+        return self._finished_models.get(collect, inputs=(policy,))
+
+
+def find_latest_training(states: Iterable[StudyState]) -> StudyState | None:
+    """Return the study with a model that committed a round most recently; None if there is none."""
+    latest = None
+    latest_round = -1
+    for state in states:
+        entry = state.lineage.last_entry
+        if state.study.kind.has_model and entry is not None and entry.round > latest_round:
+            latest = state
+            latest_round = entry.round
+    return latest
+
+
+class Memo(Generic[_T]):
+    """A value that is computed again only if one of its inputs, such as a ``StudyIndex``, has changed."""
+
+    def __init__(self) -> None:
+        self._latest: tuple[tuple[object, ...], _T] | None = None
+
+    def get(self, compute: Callable[[], _T], *, inputs: tuple[object, ...]) -> _T:
+        if self._latest is None or self._latest[0] != inputs:
+            self._latest = inputs, compute()
+        return self._latest[1]
