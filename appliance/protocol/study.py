@@ -17,6 +17,9 @@ STUDY_REF_PREFIX = "study:"
 """Prefix of ``Study.initial`` when it refers to another study instead of a file."""
 T = TypeVar("T")
 
+TRIAL_GRACE_S = 5.0
+"""The ``rounds.grace_s`` that a new cluster's trial study is written with, so that it soon recovers from a crash."""
+
 
 class Study(Section, frozen=True):
     """The content of a study file: all settings that must be the same at every site.

@@ -19,6 +19,7 @@ from appliance.config.task_types.registry import task_type
 from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
 from appliance.protocol.settings import SCRIPT_TASK, TaskSettings, Training
+from appliance.protocol.study import TRIAL_GRACE_S
 from appliance.trainer.loading.task_code import code_digest
 
 TEMPLATES = ("pytorch", "script", "lora")
@@ -26,6 +27,7 @@ _TRAINING = Training(learning_rate=0.003, epochs=2, batch_size=32)
 _LORA_TRAINING = Training(learning_rate=0.002, epochs=1, batch_size=16)
 _TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
 _TRIAL_KEY_WITH_COMMENTS = re.compile(r"(?m)(^#.*\n)*^trial *=.*\n")
+_GRACE_KEY_WITH_COMMENTS = re.compile(r"(?m)(^#.*\n)*^grace_s *=.*\n?")
 
 
 def draft_from_template(name: str, template: str, code_dir: Path, target: Target, classes: Sequence[str] = ()) -> Draft:
@@ -134,6 +136,11 @@ def draft_from_study(name: str, file: Path, code_dir: Path | None) -> Draft:
     if old.is_trial:
         text = _TRIAL_KEY_WITH_COMMENTS.sub("", text, count=1)
         expected = msgspec.structs.replace(expected, trial=msgspec.UNSET)
+    has_trial_grace = old.is_trial and old.rounds.grace_s == TRIAL_GRACE_S
+    if has_trial_grace:
+        text = _GRACE_KEY_WITH_COMMENTS.sub("", text, count=1)
+        expected_rounds = msgspec.structs.replace(old.rounds, grace_s=msgspec.UNSET)
+        expected = msgspec.structs.replace(expected, rounds=expected_rounds)
     text = text.replace(f"--from {old.name}.toml", f"--from {name}.toml")
 
     if parse_study(text, file) != expected:
@@ -141,6 +148,8 @@ def draft_from_study(name: str, file: Path, code_dir: Path | None) -> Draft:
         raise OperatorError(f"{file}: its layout can't be edited; copy it, and set name = {format_value(name)}{pin}")
 
     report = [("copied", str(file))]
+    if has_trial_grace:
+        report.append(("grace", "the default, instead of the trial's short rounds.grace_s"))
     if digest:
         if digest == old.task.code:
             report.append(("code", "is unchanged"))

@@ -1,6 +1,7 @@
 """``p2pfl-node study wait`` and ``study start --wait``: waits for a node to be ready, and for a study to finish."""
 
 import contextlib
+import math
 import textwrap
 import threading
 import time
@@ -13,6 +14,7 @@ import click
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.summary_output import print_best_model
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
 from appliance.common.text_sanitizing import escape_unprintable
@@ -374,6 +376,9 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
         if _needs_notice(problem, status, view):
             yield problem.key, _describe_problem(problem)
 
+    if view.grace_left_s:
+        yield ("grace", *view.grace_left_s), [f"{view.name} is {_describe_grace(view)}"]
+
     if view.lacks and view.age_s < APPROVAL_GRACE_S:
         return  # the progress bar shows the missing approvals, and automatic approvals are about to arrive
     if view.command:
@@ -404,6 +409,14 @@ def _describe_problem(problem: ProblemView) -> list[str]:
     return lines
 
 
+def _describe_grace(view: StudyView) -> str:
+    """Describe the wait for sites that are down; empty if the round waits for none."""
+    if not view.grace_left_s:
+        return ""
+    left_s = math.ceil(max(view.grace_left_s.values()))
+    return f"waiting for {format_names(view.grace_left_s)} (grace period: {format_duration(left_s)} left)"
+
+
 def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
     if view.state == "finished":
         progress.update("waiting for the ServerApp")
@@ -416,6 +429,6 @@ def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
         step = "the final evaluation"
     else:
         step = view.step or view.phrase
-    parts = (step, format_time_left(view), format_study_metric(view))
+    parts = (step, _describe_grace(view) or format_time_left(view), format_study_metric(view))
     text = ", ".join(part for part in parts if part)
     progress.update(text, view.trained_rounds, view.max_rounds or None)

@@ -4,8 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
+from appliance.node.membership.cluster_init import default_privacy
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
+from appliance.protocol.study import TRIAL_GRACE_S
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import require_approval, set_approval, start, submit_request, toy_study
@@ -98,3 +100,54 @@ async def test_trial_is_rejected_under_protocol_1(tmp_path):
         await cluster.wait_for_round(1)
         with pytest.raises(OperatorError, match="trial"):
             await start(cluster, "node0", replace(toy_study("other"), trial=True))
+
+
+@pytest.mark.parametrize("idle_s", [1, 30])
+@on_virtual_time
+async def test_trial_of_init_has_its_next_model_within_ten_seconds_of_the_leaders_crash(tmp_path, idle_s):
+    settings = {"rounds": Rounds(grace_s=TRIAL_GRACE_S), "privacy": default_privacy(5)}
+    async with running(tmp_path, nodes=5, trial=True, **settings) as cluster:
+        await cluster.wait_for_round(1)
+        await cluster.run(idle_s)
+        leader = cluster["node0"].status().leader
+        survivor = next(name for name in cluster.up if name != leader)
+        rounds = view(cluster, "toy", survivor).trained_rounds
+        cluster.kill(leader)
+        await cluster.until(lambda: view(cluster, "toy", survivor).trained_rounds > rounds, within_s=10)
+
+
+@on_virtual_time
+async def test_every_node_shows_what_remains_of_a_grace_period(tmp_path):
+    settings = {"rounds": Rounds(interval_s=10.0, grace_s=40.0), "privacy": default_privacy(5)}
+    async with running(tmp_path, nodes=5, **settings) as cluster:
+        await cluster.wait_for_round(1)
+        leader = cluster["node0"].status().leader
+        victim = next(name for name in cluster.up if name != leader)
+        cluster.kill(victim)
+        await cluster.run(25)
+        for name in cluster.up:
+            assert view(cluster, "toy", name).grace_left_s == {victim: pytest.approx(15, abs=3)}
+
+        rounds = view(cluster, "toy", leader).trained_rounds
+        await cluster.until(lambda: view(cluster, "toy", leader).trained_rounds > rounds, within_s=20)
+        assert [view(cluster, "toy", name).grace_left_s for name in cluster.up] == [{}] * 4
+
+
+@on_virtual_time
+async def test_site_that_missed_a_round_has_a_grace_period_again_once_it_was_back(tmp_path):
+    settings = {"rounds": Rounds(interval_s=30.0, grace_s=20.0), "privacy": default_privacy(5)}
+    async with running(tmp_path, nodes=5, **settings) as cluster:
+        await cluster.wait_for_round(1)
+        await cluster.until(lambda: view(cluster, "toy").trained_rounds)
+        leader = cluster["node0"].status().leader
+        victim = next(name for name in cluster.up if name != leader)
+        cluster.kill(victim)
+        rounds = view(cluster, "toy", leader).trained_rounds
+        await cluster.until(lambda: view(cluster, "toy", leader).trained_rounds > rounds, within_s=40)
+
+        cluster.start(victim)
+        await cluster.run(20)
+        cluster.kill(victim)
+        await cluster.run(14)
+        for name in cluster.up:
+            assert view(cluster, "toy", name).grace_left_s == {victim: pytest.approx(6, abs=3)}

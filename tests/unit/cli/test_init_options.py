@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.config.config import load
 from appliance.config.study_file import load_study
+from appliance.protocol.versioning import required_features
 
 TASK = """
 from appliance.trainer.image_tasks import ann as make
@@ -98,3 +99,19 @@ def test_endless_first_studies_are_trials():
     trial, plain = load_study(role / "trial.toml"), load_study(role / "study.toml")
     assert (trial.is_trial, plain.is_trial) == (True, False)
     assert (trial.name, trial.task, trial.privacy) == (plain.name, plain.task, plain.privacy)
+    assert trial.rounds == load_study(Path("c/node0/study.toml")).rounds
+    assert trial.rounds.grace_period_s == 5
+
+
+@pytest.mark.parametrize("protocol", [1, 2, 3, 4])
+def test_ansible_chooses_a_first_study_that_the_initial_protocol_supports(protocol):
+    jinja2, yaml = pytest.importorskip("jinja2"), pytest.importorskip("yaml")
+    role = Path(__file__).parents[3] / "ansible/roles/p2pfl_node"
+    tasks = yaml.safe_load((role / "tasks/configure.yml").read_text())
+    [task] = [task for task in tasks if task["name"] == "Copy the first study file"]
+    source = jinja2.Template(task["ansible.builtin.copy"]["src"])
+
+    study = load_study(role / "files" / source.render(p2pfl_node_study="study.toml", p2pfl_node_protocol=str(protocol)))
+    assert max(required_features(study).values(), default=1) <= protocol
+    assert (study.is_trial, study.rounds.grace_period_s) == (protocol >= 2, 5 if protocol >= 3 else 120)
+    assert source.render(p2pfl_node_study="mine.toml", p2pfl_node_protocol=str(protocol)) == "mine.toml"

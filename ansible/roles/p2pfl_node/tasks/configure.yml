@@ -3,10 +3,11 @@
 
 - name: Copy the first study file
   ansible.builtin.copy:
-    # The key trial needs protocol 2.
+    # The key trial needs protocol 2, and rounds.grace_s needs protocol 3.
     src: >-
-      {{ 'trial.toml' if p2pfl_node_study == 'study.toml' and p2pfl_node_protocol | default(1) | int > 1
-         else p2pfl_node_study }}
+      {{ p2pfl_node_study if p2pfl_node_study != 'study.toml' or p2pfl_node_protocol | default(1) | int == 1
+         else 'trial-protocol-2.toml' if p2pfl_node_protocol | int == 2
+         else 'trial.toml' }}
     dest: "{{ p2pfl_node_first_study }}"
     owner: root
     group: root

@@ -249,12 +249,22 @@ def test_edited_template_is_rejected_until_it_is_pinned_again(template, code):
     run("check", "1-a.toml", *CONFIG)
 
 
-def test_copy_of_the_trial_study_differs_only_in_name_and_trial():
+def test_copy_of_the_trial_study_differs_only_in_name_trial_and_grace_period():
     run("init", "c", "--nodes", 3)
     run("study", "new", "s", "--from", "c/node0/study.toml", *CONFIG)
     old, copy = (tomllib.loads(Path(file).read_text()) for file in ("c/node0/study.toml", "s.toml"))
     assert old.pop("trial")
+    assert old["rounds"].pop("grace_s") == 5
     assert copy == old | {"name": "s"}
+    assert load_study(Path("s.toml")).rounds.grace_period_s == 120
+
+
+@pytest.mark.parametrize(("old", "new", "grace_s"), [("grace_s = 5.0", "grace_s = 30.0", 30), ("trial = true", "", 5)])
+def test_copy_keeps_a_grace_period_that_the_user_has_chosen(old, new, grace_s):
+    run("init", "c", "--nodes", 3)
+    Path("mine.toml").write_text(Path("c/node0/study.toml").read_text().replace(old, new))
+    run("study", "new", "s", "--from", "mine.toml", *CONFIG)
+    assert load_study(Path("s.toml")).rounds.grace_s == grace_s
 
 
 def test_codes_that_are_equal_only_as_numbers_stay_apart():

@@ -94,6 +94,14 @@ def test_follow_survives_queue_pause_and_restart_and_names_each_wait_once(capsys
     assert "\x1b" not in err
 
 
+def test_follow_counts_down_a_grace_period_and_announces_it_once(capsys, monkeypatch):
+    monkeypatch.setattr(progress, "LINE_INTERVAL_S", 0.0)
+    waits = [_with(replace(TRAINING, grace_left_s={"node2": left_s})) for left_s in (99.5, 0.2)]
+    study_wait.follow_study(ScriptedApi(*waits, _with(FINISHED)), "loans")
+    lines = [line for line in capsys.readouterr().err.splitlines() if "node2" in line]
+    assert [re.search(r"(\d+) s left", line)[1] for line in lines] == ["100", "100", "1"]
+
+
 @pytest.mark.parametrize(
     ("status", "remedy"),
     [
