@@ -21,7 +21,7 @@ from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.ancestry import find_ancestry
 from appliance.federation.studies.lineage import Lineage
-from appliance.federation.studies.provenance import qualified_archived_origin, qualified_origins
+from appliance.federation.studies.provenance import qualified_archived_origin
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.federation.validation.membership import requests_needed
 from appliance.node.api.results import build_result, require_result
@@ -38,6 +38,7 @@ from appliance.node.status.membership import (
 )
 from appliance.node.status.model_views import lineage_view
 from appliance.node.status.study_details import study_details
+from appliance.node.status.study_views import displayed_origins
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
 from appliance.node.variant_approver import VariantApprover
@@ -94,6 +95,11 @@ class Backend:
         status = self._monitor.status()
         return msgspec.structs.replace(status, studies=[*status.studies, *self._proposals.views()])
 
+    def active_status(self, study: StudyName | None = None) -> Status:
+        """Return the status without most finished studies. It includes ``study``, if that exists."""
+        status = self._monitor.active_status(also=() if study is None else [study])
+        return msgspec.structs.replace(status, studies=[*status.studies, *self._proposals.views()])
+
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
 
@@ -113,7 +119,7 @@ class Backend:
 
         name = state.study.name
         evaluation = self._services.participant_jobs.evaluations.get(name)
-        origins = qualified_origins(self._core.studies.by_name)
+        origins = displayed_origins(self._core.studies, [name])
         return lineage_view(state, origins[name], stored=self._core.stored, limit=newest, evaluation=evaluation)
 
     def _get_state(self, study: StudyName | None) -> StudyState | None:
@@ -154,14 +160,16 @@ class Backend:
 
     def archived_studies(self) -> list[StudyDetails]:
         """Return the details of this site's archived studies, oldest first."""
-        now = self._services.wall_clock()
-        details = []
-        for name, item in self._archived().items():
-            origin = self._archived_origin(item)
-            view = archived_view(name, item, origin, wall_now=now, history=self._services.consensus.voter_history)
-            ancestry = find_ancestry({}, item.state)
-            details.append(study_details(view, item.state, residuals={}, ancestry=ancestry))
-        return details
+        return [self._archived_details(name, item) for name, item in self._archived().items()]
+
+    def _archived_details(self, name: str, item: ArchiveItem) -> StudyDetails:
+        ancestry = find_ancestry({}, item.state)
+        return study_details(self._archived_view(name, item), item.state, residuals={}, ancestry=ancestry)
+
+    def _archived_view(self, name: str, item: ArchiveItem) -> StudyView:
+        history = self._services.consensus.voter_history
+        origin = self._archived_origin(item)
+        return archived_view(name, item, origin, wall_now=self._services.wall_clock(), history=history)
 
     async def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site. Raises OperatorError."""
@@ -185,25 +193,32 @@ class Backend:
     def _study_view(self, study: StudyName) -> StudyView:
         item = self._find_archived(study)
         if item is not None:
-            history = self._services.consensus.voter_history
-            origin = self._archived_origin(item)
-            return archived_view(study, item, origin, wall_now=self._services.wall_clock(), history=history)
+            return self._archived_view(study, item)
 
-        return next(view for view in self._monitor.study_views() if view.name == study)
+        [view] = self._monitor.study_views(only=[study])
+        return view
 
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order, and then of this node's proposals."""
-        views = {view.name: view for view in self._monitor.study_views()}
-        residuals = self._services.participant_jobs.evaluations.residuals
-        states = self._core.studies.by_name
-
-        details = []
-        for name, state in states.items():
-            ancestry = find_ancestry(states, state)
-            shared = study_details(views[name], state, residuals.get(name), ancestry)
-            coverage = self._variants.coverage_of(state)
-            details.append(msgspec.structs.replace(shared, variant_error=coverage.error))
+        details = [self._details(view) for view in self._monitor.study_views()]
         return [*details, *self._proposals.details()]
+
+    def studies_named(self, name: str, *, archived: bool = False) -> list[StudyDetails]:
+        """Return the entries of ``studies``, and on request of ``archived_studies``, that have this name."""
+        found = [self._details(view) for view in self._monitor.study_views(only=[name])]
+        found += [details for details in self._proposals.details() if details.view.name == name]
+        if archived and (item := self._find_archived(name)):
+            found.append(self._archived_details(name, item))
+        return found
+
+    def _details(self, view: StudyView) -> StudyDetails:
+        states = self._core.studies.by_name
+        state = states[view.name]
+        residuals = self._services.participant_jobs.evaluations.residuals.get(view.name)
+
+        shared = study_details(view, state, residuals, find_ancestry(states, state))
+        coverage = self._variants.coverage_of(state)
+        return msgspec.structs.replace(shared, variant_error=coverage.error)
 
     async def store_initial_model(self, chunks: AsyncIterable[bytes], size: int) -> Digest:
         """Store and pin the initial model of a study that is about to start."""

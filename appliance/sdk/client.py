@@ -50,9 +50,9 @@ class NodeApi:
 
     state: Path
 
-    def status(self) -> Status:
-        """Fetch and decode ``/v1/status``."""
-        content = self.get("/v1/status")
+    def status(self, study: StudyName | None = None) -> Status:
+        """Fetch and decode ``/v1/status``. With ``study``, the node may omit the other finished studies."""
+        content = self.get("/v1/status" + _study_query(study))
         try:
             return _status_decoder.decode(content)
         except msgspec.MsgspecError:
@@ -91,17 +91,28 @@ class NodeApi:
         content = self.get("/v1/lineage" + _study_query(study))
         return _lineage_decoder.decode(content)
 
-    def studies(self, *, archived: bool = False, proposed: bool = False) -> list[StudyDetails]:
-        """Return the cluster's studies, and on request this site's archived studies and its proposals."""
-        path = "/v1/studies"
+    def studies(
+        self, *, archived: bool = False, proposed: bool = False, name: StudyName | None = None
+    ) -> list[StudyDetails]:
+        """Return the cluster's studies, and on request this site's archived studies and its proposals.
+
+        With ``name``, return only the studies with that name.
+        """
+        query = {}
         if archived:
-            path += "?archived=true"
+            query["archived"] = "true"
+        if name is not None:
+            query["study"] = name
+
+        path = "/v1/studies"
+        if query:
+            path += "?" + urllib.parse.urlencode(query)
         studies = _studies_decoder.decode(self.get(path))
         return [details for details in studies if proposed or not details.view.proposal]
 
     def study(self, name: StudyName, *, archived: bool = False) -> StudyDetails:
         """Return a study or a proposal by name. Raises OperatorError if the node does not know it."""
-        for details in self.studies(archived=archived, proposed=True):
+        for details in self.studies(archived=archived, proposed=True, name=name):
             if details.view.name == name:
                 return details
         raise OperatorError(f"there is no study {name}; see p2pfl-node study list")

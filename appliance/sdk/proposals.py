@@ -56,7 +56,7 @@ def await_start(api: NodeApi, name: StudyName, on_wait: Callable[[StudyView], No
 
 def _fetch_proposal(api: NodeApi, name: StudyName) -> StudyView:
     """Return the state of a proposal, or of the study that it has become."""
-    status = api.status()
+    status = api.status(name)
     views = {view.name: view for view in status.studies}
     view = views.get(name + PROPOSAL_SUFFIX) or views.get(name)
     if view is None:

@@ -71,7 +71,7 @@ class Meter:
         totals = {
             "round_trips": (cluster.loop.time() - started_at) / ROUND_TRIP_S,
             "sent_kb": sent.total() / sites / 1000,
-            "busiest_kb": max(sent.values()) / 1000,
+            "busiest_kb": max(sent.values(), default=0) / 1000,
             "hashed_kb": self._counts["hashed_bytes"].total() / sites / 1000,
         }
         for kind in ("messages", "frames", "signatures", "fsyncs", "calls"):

@@ -112,6 +112,17 @@ async def idle_second(folder: Path, sites: int, studies: int = 1) -> dict[str, f
         return await meter.measure(cluster, asyncio.sleep(IDLE_S), IDLE_S)
 
 
+@contextlib.asynccontextmanager
+async def idle_cluster(folder: Path, sites: int, studies: int) -> AsyncIterator[tuple[Cluster, Meter]]:
+    """Run a cluster in which every node has ``studies`` finished studies."""
+    async with _metered(folder, sites, last=1) as (cluster, meter):
+        await _wait_until_idle(cluster)
+        for node in cluster.up.values():
+            _copy_study(node, studies)
+        await cluster.run(1)
+        yield cluster, meter
+
+
 async def _wait_until_idle(cluster: Cluster) -> None:
     leader = cluster[await cluster.wait_for_leader()]
     await cluster.until(lambda: [each.state for each in leader._core.studies.by_name.values()] == ["finished"])
@@ -127,6 +138,9 @@ def _copy_study(node: RunningNode, count: int) -> None:
         definition = {**first["study"], "name": f"copy{number}"}
         state["studies"].append({**first, "study": definition})
     node._core.studies = type(studies).decode(msgspec.msgpack.encode(state))
+
+    # A node follows the readiness of the studies that it has seen unfinished.
+    node._monitor.readiness._states = dict(node._core.studies.by_name)
 
 
 WORKLOADS: dict[str, Callable[..., Any]] = {

@@ -289,7 +289,7 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
     responded_at = time.monotonic()
     while True:
         try:
-            status = api.status()
+            status = api.status(name)
         except NodeGoneError as error:
             if time.monotonic() >= responded_at + RESTART_TIMEOUT_S:
                 raise OperatorError(f"{error} To follow the study again: p2pfl-node study wait {name}") from None

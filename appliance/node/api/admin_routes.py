@@ -240,9 +240,8 @@ def _resolve_alias(node: NodeBackend, alias: str, study: StudyName | None) -> tu
     lineage = node.lineage(newest=1, study=study)  # rejects an unknown study
     name = default_study(lineage) if study is None else study
 
-    studies = [*node.studies(), *node.archived_studies()]
-    views = {details.view.name: details.view for details in studies}
-    return name, resolve_alias(alias, views[name])
+    details = node.studies_named(name, archived=True)[-1]
+    return name, resolve_alias(alias, details.view)
 
 
 async def _model_response(request: web.Request, digest: Digest, content: Buffer) -> web.Response:

@@ -38,9 +38,9 @@ async def encode_importance(node: NodeBackend, name: StudyName) -> bytes:
 
 def _feature_columns(node: NodeBackend, name: StudyName) -> list[str]:
     """Return the column name of each feature of a study's trees. Raises OperatorError if the study has no trees."""
-    for details in (*node.studies(), *node.archived_studies()):
+    for details in node.studies_named(name, archived=True):
         study = details.study
-        if details.view.name == name and study.kind.sums_histograms:
+        if study.kind.sums_histograms:
             schema = task_type(study.task).schema()
             if schema is not None:
                 return [*schema.numbers, *schema.categories]

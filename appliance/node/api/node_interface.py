@@ -26,6 +26,9 @@ class NodeBackend(Protocol):
     def status(self) -> Status:
         """Return the node's current status."""
 
+    def active_status(self, study: StudyName | None = None) -> Status:
+        """Return the status without most finished studies. It includes ``study``, if that exists."""
+
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's models, oldest first. The default is the most recently trained study.
 
@@ -38,6 +41,9 @@ class NodeBackend(Protocol):
 
     def archived_studies(self) -> list[StudyDetails]:
         """Return the details of this site's archived studies. The methods that read a study accept their names."""
+
+    def studies_named(self, name: str, *, archived: bool = False) -> list[StudyDetails]:
+        """Return the entries of ``studies``, and on request of ``archived_studies``, that have this name."""
 
     async def remove_archived(self, study: str) -> None:
         """Remove an archived study from this site. Raises OperatorError."""

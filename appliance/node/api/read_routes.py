@@ -50,14 +50,14 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
         return response
 
     async def studies(request: web.Request) -> web.Response:
-        archived = []
-        if request.query.get("archived") == "true":
-            archived = backend.node.archived_studies()
-        selected = [*backend.node.studies(), *archived]
-
         name = request.query.get("study")
+        archived = request.query.get("archived") == "true"
         if name is not None:
-            selected = [details for details in selected if details.view.name == name]
+            selected = backend.node.studies_named(name, archived=archived)
+        elif archived:
+            selected = [*backend.node.studies(), *backend.node.archived_studies()]
+        else:
+            selected = backend.node.studies()
         return json_response(msgspec.json.encode(selected))
 
     async def result(request: web.Request) -> web.Response:
@@ -84,11 +84,10 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
             return json_response(body)
 
     async def methods(request: web.Request) -> web.Response:
-        name = request.query.get("study")
-        for details in backend.node.studies():
-            if details.view.name == name:
-                return json_response(msgspec.json.encode(describe_methods(details)))
-        return web.Response(status=404, text="name a study with ?study=NAME\n")
+        found = backend.node.studies_named(request.query.get("study", ""))
+        if not found:
+            return web.Response(status=404, text="name a study with ?study=NAME\n")
+        return json_response(msgspec.json.encode(describe_methods(found[0])))
 
     async def history(_: web.Request) -> web.Response:
         return json_response(msgspec.json.encode(backend.node.history()))
@@ -124,8 +123,9 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
     ]
 
 
-async def _status_response(backend: BackendSlot, _: web.Request, *, is_public: bool) -> web.Response:
-    status = backend.node.status()
+async def _status_response(backend: BackendSlot, request: web.Request, *, is_public: bool) -> web.Response:
+    study = request.query.get("study")
+    status = backend.node.status() if study is None else backend.node.active_status(study)
     if is_public:
         status = public_status(status)
     return json_response(msgspec.json.encode(status))
@@ -151,7 +151,7 @@ def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
     """Return the health check and metrics routes."""
 
     async def healthz(_: web.Request) -> web.Response:
-        status = backend.node.status()
+        status = backend.node.active_status()
         http_status = 200 if status.ready else 503
         return web.Response(status=http_status, text=status.summary + "\n")
 

@@ -12,7 +12,7 @@ from appliance.sdk.review.builder import build_review, public_findings
 async def encode_review(node: NodeBackend, name: str) -> bytes:
     """Return a study's review as JSON, without what only operators may see. Raises OperatorError."""
     studies = node.studies()
-    status = node.status()
+    status = node.active_status(name)
     for details in studies:
         if details.view.name == name:
             findings = public_findings(details, status.readiness.get(name))

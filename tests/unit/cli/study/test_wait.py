@@ -54,7 +54,7 @@ class ScriptedApi:
     def __init__(self, *statuses):
         self.statuses = list(statuses)
 
-    def status(self):
+    def status(self, study=None):
         status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
         if isinstance(status, Exception):
             raise status

@@ -111,6 +111,9 @@ class FakeNode:
     def status(self) -> Status:
         return self.state
 
+    def active_status(self, study: StudyName | None = None) -> Status:
+        return self.status()
+
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         self._require_study(study)
         return [msgspec.structs.replace(each, here=each.digest in self.bytes) for each in self.entries[-newest:]]
@@ -120,6 +123,10 @@ class FakeNode:
 
     def archived_studies(self) -> list[StudyDetails]:
         return []
+
+    def studies_named(self, name: str, *, archived: bool = False) -> list[StudyDetails]:
+        listed = [*self.studies(), *self.archived_studies()] if archived else self.studies()
+        return [details for details in listed if details.view.name == name]
 
     async def store_initial_model(self, chunks, size: int) -> Digest:
         content = b"".join([chunk async for chunk in chunks])
