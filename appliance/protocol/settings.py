@@ -301,6 +301,8 @@ class Machine(Section, frozen=True):
             ``Sat-Sun 00:00-24:00`` (``appliance.common.training_hours``). Empty means always.
         personalization: whether the built-in trainer also trains a local model for each study.
         python: the interpreter for the scripts and Flower apps of bundles; None is the trainer's own.
+        workers: the number of threads that decode image files ahead of training and evaluation. With 0, the thread
+            that trains decodes them.
     """
 
     threads: AtLeastOne = 1
@@ -309,6 +311,7 @@ class Machine(Section, frozen=True):
     hours: tuple[str, ...] = ()
     personalization: bool = True
     python: Path | None = None
+    workers: Annotated[int, Meta(ge=0, le=256)] = 0
 
 
 SCRIPT_TASK = "script"

@@ -124,6 +124,8 @@ class Stored:
 
     _loading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
     """The context in which a batch is loaded (``training.device.move_task``)."""
+    _decoding_threads = 0
+    """The site's ``trainer.workers``. Only a dataset of image files uses it."""
 
     def __init__(self, dataset: Any, workers: int = 0, *, collate_fn: Callable[[list[Any]], Any] | None = None) -> None:
         self._dataset = dataset
@@ -160,6 +162,12 @@ class Stored:
         """Return a digest of the dataset's class name and length only, since reading all samples may take hours."""
         identity = f"{type(self._dataset).__qualname__} {len(self)}"
         return hashlib.sha256(identity.encode()).digest()
+
+
+def set_decoding_threads(dataset: Rows, count: int) -> None:
+    """Let a dataset of image files decode them in this many threads. Other datasets are not affected."""
+    if isinstance(dataset, Stored):
+        dataset._decoding_threads = count
 
 
 class _SeededBatches:

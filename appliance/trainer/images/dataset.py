@@ -1,15 +1,18 @@
 """A site's training set and validation set of images, which are read from disk for each batch."""
 
+import contextlib
+import copy
 import hashlib
 import os
 import re
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from appliance.common.data_problems import DataError
@@ -19,7 +22,7 @@ from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.trainer.datasets.rearrangement import Indices, Rearrangeable
-from appliance.trainer.datasets.sample_datasets import Rows
+from appliance.trainer.datasets.sample_datasets import Batch, Rows, Stored
 from appliance.trainer.datasets.shards import partition
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
 from appliance.trainer.evaluation.sample_keys import id_keys
@@ -29,12 +32,14 @@ from appliance.trainer.images.directory import canonical, class_indices, format_
 from appliance.trainer.images.label_query import LabelQuery
 from appliance.trainer.images.layout import describe_few_groups, describe_patients
 from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
+from appliance.trainer.images.read_ahead import read_ahead
 from appliance.trainer.tabular.holdout_split import group_mask
 
 Transform = Callable[[Tensor], Tensor]
 ID_TIMEOUT_S = 120.0
 SPLIT_ID_TIMEOUT_S = 220.0
 """The limit if the split needs the IDs. With the survey, it stays below the time after which a task counts as hung."""
+_IMAGES_AHEAD_PER_THREAD = 4
 
 
 class LabelledImage(NamedTuple):
@@ -55,20 +60,26 @@ class LabelledImage(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Decoder:
+    """Decodes and augments images. ``decoded`` supplies their pixels instead, in the order of the requests."""
+
     images: Sequence[LabelledImage]
     options: ImageOptions
     transform: Transform | None
+    decoded: Iterator[NDArray[np.float32]] | None = None
 
     def __len__(self) -> int:
         return len(self.images)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        image = self.images[index]
-        array, _ = read_image(Path(image.path), self.options.size, self.options.bit_depth)
+        array = self.decode(index) if self.decoded is None else next(self.decoded)
         pixels = torch.from_numpy(array)
         if self.transform:
             pixels = self.transform(pixels)
-        return pixels, image.label
+        return pixels, self.images[index].label
+
+    def decode(self, index: int) -> NDArray[np.float32]:
+        array, _ = read_image(Path(self.images[index].path), self.options.size, self.options.bit_depth)
+        return array
 
 
 class StoredImages(Rearrangeable):
@@ -82,9 +93,32 @@ class StoredImages(Rearrangeable):
         self._options = options
         self._transform = transform
 
+    def batches(self, places: Iterable[Tensor], seed: int = 0) -> Iterator[Batch]:
+        """See ``Rows.batches``.
+
+        Other threads only decode. Augmentation draws from the global random generators, so it stays in this thread.
+        """
+        places = list(places)
+        indices: list[int] = []
+        for place in places:
+            indices += place.tolist()
+        threads = self._decoding_threads
+        if not threads or len(indices) < 2:
+            yield from super().batches(places, seed)
+            return
+
+        batch_size = max(len(place) for place in places)
+        ahead = max(batch_size, _IMAGES_AHEAD_PER_THREAD * threads)
+        with contextlib.closing(read_ahead(self._dataset.decode, indices, threads=threads, ahead=ahead)) as decoded:
+            reader = copy.copy(self)  # several iterations may be in progress
+            reader._dataset = replace(self._dataset, decoded=decoded)
+            yield from Stored.batches(reader, places, seed)
+
     def with_images(self, images: Sequence[LabelledImage]) -> "StoredImages":
-        """Return a dataset of other images, with the same options and augmentation."""
-        return StoredImages(images, self._options, self._transform)
+        """Return a dataset of other images, with the same options, augmentation and threads."""
+        dataset = StoredImages(images, self._options, self._transform)
+        dataset._decoding_threads = self._decoding_threads
+        return dataset
 
     def rearranged(self, kept: Indices, other: Rows, taken: Indices) -> "StoredImages":
         """See ``Rearrangeable.rearranged``."""

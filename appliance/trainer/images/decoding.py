@@ -43,8 +43,10 @@ def read_image(path: Path, size: int, bit_depth: BitDepth) -> tuple[NDArray[np.f
         Image.init()
         formats = [name for name in _FORMATS if name in Image.OPEN]
         # Pillow warns of damaged metadata, and of sizes that are rejected here.
+        # The filter stays, because ``catch_warnings`` is not safe in threads.
+        warnings.filterwarnings("ignore", module=r"PIL\.")
         with (
-            warnings.catch_warnings(action="ignore"),
+            np.errstate(all="ignore"),
             path.open("rb") as file,  # given a path, Pillow maps the file, and garbles a rotated TIFF
         ):
             header = headers.read_header(file)

@@ -78,7 +78,7 @@ class ImageClassification(Task):
         """Return a task that evaluates on all images, or on the site's validation directory if it has one."""
         task = copy.copy(self)
         if not self._has_validation_directory:
-            task.held_out = StoredImages([*self.training.images, *self.held_out.images], self.options)
+            task.held_out = self.held_out.with_images([*self.training.images, *self.held_out.images])
         return task
 
 

@@ -84,6 +84,7 @@ def test_load_rejects_missing_unreadable_or_non_utf8_file(tmp_path: Path) -> Non
         ("[consensus]\nperiod_s = nan\n", "consensus.period_s: must be a number > 0.0"),
         ("[consensus]\nperiod_s = 1e10\n", "consensus.period_s: must be a number <= 1000000000.0"),
         ("[trainer]\nthreads = 1.5\n", "trainer.threads: must be an integer, but is a number"),
+        ("[trainer]\nworkers = -1\n", "trainer.workers: must be an integer >= 0"),
         ("[trainer]\nthreads = 0\n", "trainer.threads: must be an integer >= 1"),
         ('[trainer]\nhours = "22:00-06:00"\n', "trainer.hours: must be a list, but is a quoted string"),
         ("[trainer]\nhours = [22]\n", "trainer.hours[0]: must be a quoted string, but is an integer"),

@@ -4,6 +4,7 @@ import csv
 import io
 import re
 import sys
+import threading
 from pathlib import Path
 from threading import Event
 
@@ -55,9 +56,10 @@ def sites(tmp_path, monkeypatch):
     run("init", "c", *(f"--data=images:{site}" for site in "nsw"), "--task-folder", ".")
 
 
-def trainer_of(name):
+def trainer_of(name, workers=0):
     config = load(Path(CONFIG[1]))
-    return create_trainer(load_study(Path(f"{name}.toml")), config.data, Machine(), Path("state"), config.studies.code)
+    machine = Machine(workers=workers)
+    return create_trainer(load_study(Path(f"{name}.toml")), config.data, machine, Path("state"), config.studies.code)
 
 
 def edit(name, old, new):
@@ -159,7 +161,7 @@ def test_differential_privacy_rejects_patients_and_batch_norm(options, error):
 
 
 @pytest.mark.usefixtures("sites")
-def test_augmentation_changes_only_training_and_resumes_exactly():
+def test_augmentation_changes_only_training_and_resumes_exactly_with_any_workers():
     run("study", "new", "s", *SMALL, *CONFIG)
     edit("s", r'\["crop"\]', '["crop", "flip", "vertical-flip", "rotate", "color"]')
     edit("s", "batch_size = 32", "batch_size = 4")
@@ -173,6 +175,16 @@ def test_augmentation_changes_only_training_and_resumes_exactly():
     whole = trainer.train(base, round=1, stop=Event(), checkpoint=lambda view: saved.append(view().copy()))
     assert len(saved) > 2
     assert trainer_of("s").train(base, round=1, stop=Event(), resume=saved[1]).weights == whole.weights != base
+
+    parallel = trainer_of("s", workers=3)
+    assert parallel.config_digest == trainer.config_digest
+    assert parallel.train(base, round=1, stop=Event(), resume=saved[1]).weights == whole.weights
+    thread_names = set()
+    result = parallel.train(
+        base, round=1, stop=Event(), checkpoint=lambda _: thread_names.update(t.name for t in threading.enumerate())
+    )
+    assert result == whole
+    assert "decode_0" in thread_names
 
 
 @pytest.mark.usefixtures("sites")
