@@ -6,14 +6,17 @@ from appliance.federation.sealed.aggregator import SealedCollector
 from appliance.federation.sealed.participant import SealedSubmitter
 from appliance.federation.secagg.aggregator import SecAggCollector
 from appliance.federation.secagg.participant import SecAggSubmitter
+from appliance.federation.secagg.shards import MeasureVector
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.settings import ExchangeName
 
 
-def create_collector(plan: RoundPlan, context: LeaderContext, /) -> UpdateCollector:
-    """Create the aggregator's collector for one round."""
+def create_collector(
+    plan: RoundPlan, context: LeaderContext, /, *, measure_vector: MeasureVector = lambda _: None
+) -> UpdateCollector:
+    """Create the aggregator's collector for one round. Without ``measure_vector``, the size of a sum is unknown."""
     if plan.uses_secagg:
-        return SecAggCollector(plan, context)
+        return SecAggCollector(plan, context, measure_vector)
     return SealedCollector(plan, context)
 
 

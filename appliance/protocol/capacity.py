@@ -1,4 +1,4 @@
-"""What a round with a model of a given size needs: disk space, bytes on a link, and a deadline."""
+"""What a round with a model of a given size needs: disk space, shard owners, bytes on a link, and a deadline."""
 
 import math
 
@@ -8,6 +8,11 @@ from appliance.protocol.study import Study
 
 SLOWEST_LINK_BYTES_PER_S = 10e6 / 8
 """The rate for which ``check`` advises while no rate has been measured. No timeout depends on it."""
+OWNER_BYTES = 128 * 1024
+"""What a shard owner may receive from all other sites together before the sum gets another owner.
+
+At 20 Mbit/s this takes about 50 ms. A smaller transfer does not justify the further requests and signatures.
+"""
 
 
 def global_model_bytes(study: Study, model_bytes: int) -> int:
@@ -20,21 +25,39 @@ def round_disk_bytes(study: Study, model_bytes: int) -> int:
     return (MODELS_PER_ROUND - 1) * model_bytes + global_model_bytes(study, model_bytes)
 
 
-def bottleneck_bytes(study: Study, model_bytes: int, sites: int, owners: int, exact_bytes: int = 0) -> float:
-    """Return the bytes that the busiest link carries, one after the other, in a round with this many shard owners.
+def count_owners(vector_bytes: float, sites: int) -> int:
+    """Return the number of shard owners for a sum of one vector from each site, if all sites accept connections.
 
-    ``exact_bytes`` of the model are not compressed in a sum.
+    ``vector_bytes`` excludes the header, which can't be divided. Apart from it, no site then sends or receives more
+    than two vectors, or else one vector and ``OWNER_BYTES``.
     """
-    compression_ratio = ENCODING_BITS[study.delivery.compression] / ENCODING_BITS["float32"]
-    peers = sites - 1
+    received_bytes = (sites - 1) * vector_bytes
+    needed = math.ceil(received_bytes / OWNER_BYTES)
+    return max(1, min(needed, sites))
 
+
+def compressed_bytes(study: Study, update_bytes: int, exact_bytes: int = 0) -> float:
+    """Return the size of an update after ``delivery.compression``. A sum does not compress ``exact_bytes`` of it."""
+    ratio = ENCODING_BITS[study.delivery.compression] / ENCODING_BITS["float32"]
     if study.privacy.exchange == "sum":
-        update_bytes = exact_bytes + compression_ratio * (model_bytes - exact_bytes)
-        # An owner receives its shard of each peer's update, and sends the shard's sum to each peer.
-        return 2 * peers * update_bytes / max(1, owners)
+        return exact_bytes + ratio * (update_bytes - exact_bytes)
+    return ratio * update_bytes
 
-    update_bytes = compression_ratio * model_bytes
-    return peers * (update_bytes + global_model_bytes(study, model_bytes))
+
+def bottleneck_bytes(study: Study, *, model_bytes: int, sent_bytes: float, sites: int, max_owners: int) -> float:
+    """Return the bytes that the busiest link carries, one after the other, in a round.
+
+    Args:
+        sent_bytes: the size of one site's update as it is sent.
+        max_owners: the number of sites that can own a shard of a sum.
+    """
+    peers = sites - 1
+    if study.privacy.exchange != "sum":
+        return peers * (sent_bytes + global_model_bytes(study, model_bytes))
+
+    owners = min(count_owners(sent_bytes, sites), max_owners)
+    # An owner receives its shard of each peer's update, and sends the shard's sum to each peer.
+    return 2 * peers * sent_bytes / max(1, owners)
 
 
 def suggested_deadline_s(round_s: float) -> int:

@@ -12,7 +12,16 @@ from dataclasses import dataclass
 import numpy as np
 
 from appliance.aggregation.trees.binning import cell_counts
-from appliance.aggregation.trees.forest import GROWING_TREES, LEAVES, MAX_BINS, UNDECIDED, Floats, Forest, Integers
+from appliance.aggregation.trees.forest import (
+    GROWING_TREES,
+    LEAVES,
+    MAX_BINS,
+    TREES_PER_ROUND,
+    UNDECIDED,
+    Floats,
+    Forest,
+    Integers,
+)
 
 _FEATURE_PERCENT = 40
 _MIN_FEATURES = 3
@@ -125,6 +134,25 @@ class CountTotals:
         return cls(base=base, counts=sums.counts * rows, classes=sums.classes * rows, rows=rows)
 
 
+def estimate_histogram_values(forest: Forest, depth: int) -> int:
+    """Estimate the values in a round's histograms once full trees of every depth are growing. Needs no bins yet."""
+    # Each feature has a further cell for its missing values.
+    numeric_cells = forest.numeric_features * (_NUMERIC_CELLS + 1)
+    category_cells = int(np.minimum(forest.code_counts + 1, MAX_BINS).sum())
+    sampled_fraction = min(1.0, _sampled_features(forest) / forest.features)
+    cells = sampled_fraction * (numeric_cells + category_cells)
+
+    nodes = TREES_PER_ROUND * ((1 << depth) - 1)
+    outputs = min(forest.outputs, _MAX_SPLIT_OUTPUTS) if forest.classes else 1
+    return min(round(2 * outputs * nodes * cells), _MAX_HISTOGRAM_VALUES)
+
+
+def _sampled_features(forest: Forest) -> int:
+    """Return the number of features that a histogram has at most."""
+    rounded_subset = (_FEATURE_PERCENT * forest.features + 50) // 100
+    return max(_MIN_FEATURES, rounded_subset)
+
+
 def _histogram_queries(forest: Forest, first: int) -> list[HistogramQuery]:
     """Return a query, with a random subset of the features, for each tree from ``first`` that has undecided nodes."""
     is_undecided = forest.columns[first:] == UNDECIDED
@@ -132,8 +160,7 @@ def _histogram_queries(forest: Forest, first: int) -> list[HistogramQuery]:
     all_outputs = forest.outputs if forest.classes else 1
     output_count = min(all_outputs, _MAX_SPLIT_OUTPUTS)
     max_cells = _MAX_HISTOGRAM_VALUES // (2 * output_count * undecided_count)
-    rounded_subset = (_FEATURE_PERCENT * forest.features + 50) // 100
-    feature_count = max(_MIN_FEATURES, rounded_subset)
+    feature_count = _sampled_features(forest)
 
     queries = []
     for tree, is_node_undecided in enumerate(is_undecided, start=first):

@@ -17,6 +17,7 @@ from appliance.node.status.formatting import format_duration
 from appliance.protocol.capacity import (
     SLOWEST_LINK_BYTES_PER_S,
     bottleneck_bytes,
+    compressed_bytes,
     global_model_bytes,
     round_disk_bytes,
     suggested_deadline_s,
@@ -80,9 +81,15 @@ class _Links:
             return f"at the measured {rate}"
         return f"if a link has only {rate}"
 
-    def transfer_s(self, study: Study, model_bytes: int, exact_bytes: int) -> float:
+    def transfer_s(self, study: Study, model_bytes: int, exact_bytes: int, histogram_bytes: int = 0) -> float:
         """Return the seconds for which the busiest link transfers in one round."""
-        size = bottleneck_bytes(study, model_bytes, self.sites, self.owners, exact_bytes)
+        if histogram_bytes:
+            sent_bytes = compressed_bytes(study, histogram_bytes)
+        else:
+            sent_bytes = compressed_bytes(study, model_bytes, exact_bytes)
+        size = bottleneck_bytes(
+            study, model_bytes=model_bytes, sent_bytes=sent_bytes, sites=self.sites, max_owners=self.owners
+        )
         return size / self.assumed_bytes_per_s
 
 
@@ -119,11 +126,18 @@ def compression_hints(
 
 
 def capacity_warnings(
-    config: Config, study: Study, model_bytes: int, network: NetworkView | None, exact_bytes: int = 0
+    config: Config,
+    study: Study,
+    model_bytes: int,
+    network: NetworkView | None,
+    *,
+    exact_bytes: int = 0,
+    histogram_bytes: int = 0,
 ) -> Iterator[str]:
     """Yield warnings about a model of this size. Raises OperatorError if this node can't train it at all.
 
-    ``exact_bytes`` is the part of the model that can't be compressed.
+    ``exact_bytes`` is the part of the model that can't be compressed. ``histogram_bytes`` is the size of an
+    update of trees.
     """
     size = format_size(model_bytes)
     global_bytes = global_model_bytes(study, model_bytes)
@@ -150,15 +164,16 @@ def capacity_warnings(
         )
 
     links = _Links.observe(config, network)
-    transfer_s = links.transfer_s(study, model_bytes, exact_bytes)
+    transfer_s = links.transfer_s(study, model_bytes, exact_bytes, histogram_bytes)
     download_note = ""
     if study.privacy.exchange == "sum" and study.delivery.compression != "float32":
         # The download is then the longer part, and a site that can't finish it within a round never returns.
         transfer_s += global_bytes / links.assumed_bytes_per_s
         download_note = " if a site must download the model first"
     if transfer_s > study.rounds.deadline_s and not study.is_evaluation_only:
+        content = f"histograms of {format_size(histogram_bytes)}" if histogram_bytes else f"a model of {size}"
         yield format_warning(
-            f"{links.rate_phrase}, a round with a model of {size} transfers for "
+            f"{links.rate_phrase}, a round with {content} transfers for "
             f"{format_duration(transfer_s)}{download_note}, "
             f"which exceeds rounds.deadline_s = {study.rounds.deadline_s:g}; "
             f"set it to {suggested_deadline_s(transfer_s)} plus the time of a round's training"

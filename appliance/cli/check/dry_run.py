@@ -22,7 +22,7 @@ from appliance.common.errors import OperatorError, StateError
 from appliance.config.base_model import BaseModel, Producer
 from appliance.config.config import Config
 from appliance.config.task_types.registry import task_type
-from appliance.federation.secagg.encoding import incompressible_bytes
+from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
 from appliance.local.simulation.site import SiteSetup, create_initial_model
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
@@ -157,6 +157,7 @@ def dry_run_training(
                 report="\n".join(line for line in lines if line),
                 model=metadata,
                 exact_bytes=incompressible_bytes(model),
+                histogram_bytes=estimate_histogram_bytes(study, model),
                 exclusion=find_exclusion(study, config.node, trainer.samples, trainer.account),
                 budget_warning=exceeded_budget,
                 column_warnings=[note.mismatch for note in mismatches],

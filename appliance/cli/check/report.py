@@ -15,6 +15,7 @@ class DryRun(Struct, frozen=True):
 
     Attributes:
         exact_bytes: the part of the model that a sum does not compress.
+        histogram_bytes: for trees, the estimated size of an update, which is unrelated to the model's; otherwise 0.
         exclusion: why the site could contribute no update, although the task runs; empty if it could contribute.
         budget_warning: set if the dataset's privacy budget does not cover the whole study.
         column_warnings, problem: the columns that match the study poorly, and what other sites may know of them.
@@ -23,6 +24,7 @@ class DryRun(Struct, frozen=True):
     report: str
     model: InitialModel = InitialModel(digest=compute_digest(b""))
     exact_bytes: int = 0
+    histogram_bytes: int = 0
     exclusion: str = ""
     budget_warning: str = ""
     column_warnings: list[str] = []

@@ -173,6 +173,14 @@ class SecAggJobs:
             size=WORD_BYTES * layout.words, header=layout.header, tensors=len(layout.tensors), grid=layout.grid
         )
 
+    def measure_vector(self, plan: RoundPlan) -> int | None:
+        """Return the bytes of a training round's vector after its header; None if the base model can't be read."""
+        try:
+            layout = VectorLayout(plan, self._models.open_unverified(plan.base))
+        except ApplianceError:
+            return None
+        return WORD_BYTES * (layout.words - layout.header.size)
+
     def unmask(self, masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
         """Remove the self-masks from a committed sum, and compute and durably store the resulting model.
 

@@ -14,7 +14,7 @@ from random import Random
 from typing import Any
 from unittest import mock
 
-from appliance.federation.secagg import shards
+from appliance.protocol import capacity
 from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import START_TIME, run_on_virtual_time
 
@@ -70,7 +70,7 @@ def play(result: HistoryResult, scenario: Callable[[Cluster], Awaitable[str | No
 
     with (
         tempfile.TemporaryDirectory(prefix="history.", dir=_tmpfs_directory()) as directory,
-        mock.patch.object(shards, "MIN_SHARD_BYTES", 16 if is_large else shards.MIN_SHARD_BYTES),
+        mock.patch.object(capacity, "OWNER_BYTES", 16 if is_large else capacity.OWNER_BYTES),
     ):
         try:
             run_on_virtual_time(run(Path(directory)))

@@ -72,6 +72,21 @@ def make_wide(data: Data, options: dict[str, Any], cache: Path) -> Task:
     return WideToy(toy.training, toy.held_out, shard=data.shard)
 
 
+class MediumToy(Toy):
+    """The same data with a model of 400 kB."""
+
+    name = "medium toy"
+
+    def network(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(4, 14_286), nn.ReLU(), nn.Linear(14_286, 2))
+
+
+def make_medium(data: Data, options: dict[str, Any], cache: Path) -> Task:
+    """Build a site's ``MediumToy``, with the data of ``make``."""
+    toy = make(data, options, cache)
+    return MediumToy(toy.training, toy.held_out, shard=data.shard)
+
+
 class LargeToy(Toy):
     """The same data with a model of 1.4 MB, so that each of five sites owns a shard."""
 

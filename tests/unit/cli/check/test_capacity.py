@@ -78,6 +78,14 @@ def test_deadline_of_a_compressed_sum_must_allow_for_a_download_of_the_model(nod
     assert "set it to 1700 " in " ".join(warning.split())  # twice the sum of 240 s and 600 s
 
 
+def test_deadline_of_trees_must_allow_for_their_histograms(node):
+    config = load(node(1e12))
+    study = Study("s", privacy=Privacy("sum"), rounds=Rounds(deadline_s=10.0))
+    assert not list(capacity_warnings(config, study, 20_000, network(1)))
+    (warning,) = capacity_warnings(config, study, 20_000, network(1), histogram_bytes=4_000_000)
+    assert "set it to 110 " in " ".join(warning.split())  # twice 51 s, rounded up
+
+
 def test_written_size_limit_applies(node):
     config = load(node(1e12, envelopes=Envelopes(max_message_mib=64)))
     with pytest.raises(OperatorError, match="max_message_mib"):

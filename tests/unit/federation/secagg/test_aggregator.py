@@ -26,7 +26,7 @@ class Round:
         self.membership.plan = plan
         self.membership.set_live(self.membership.members, NOW)
         self.participation = RoundParticipation(plan, NOW, DEADLINE)
-        self.collector = SecAggCollector(plan, leader)
+        self.collector = SecAggCollector(plan, leader, measure_vector=lambda _: 0)
         for site in FAST_SITES:
             self.participation.record_status(site, UpdateReady(1, 1), NOW)
 

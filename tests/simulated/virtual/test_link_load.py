@@ -1,0 +1,98 @@
+"""In a sum, no site sends much more than two vectors, whatever the size of the study's initial model."""
+
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from appliance.aggregation.trees.forest import parse_forest
+from appliance.aggregation.trees.queries import round_query
+from appliance.federation.secagg.encoding import estimate_histogram_bytes
+from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, TaskSettings
+from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.trainer.trainer import Trainer
+from tests.simulated.virtual.cluster import LARGE_TOY, TOY, running
+from tests.simulated.virtual.loop import on_virtual_time
+
+SITES = 5
+MAX_VECTORS = 2.5
+"""Two vectors, and room for the header with its score histograms, and for the round's messages."""
+# The interval separates the traffic of two rounds.
+PLAN = {"privacy": Privacy("sum"), "rounds": Rounds(last=100, interval_s=3.0, deadline_s=60.0, grace_s=0.0)}
+
+
+async def busiest_link_bytes(cluster):
+    """Run one round, and return the most that a site has sent, apart from consensus."""
+    cluster.network.sent.clear()
+    await cluster.run_rounds(1)
+    assert cluster.lineage[-1].updates == len(cluster.up)
+    return max(cluster.network.sent.values())
+
+
+def newest_model(cluster):
+    return cluster[cluster.leader]._services.models.get(cluster.lineage[-1].digest)
+
+
+def histogram_bytes(cluster):
+    return 4 * round_query(parse_forest(newest_model(cluster))).size
+
+
+def tree_plan(folder, column_count):
+    rng = np.random.default_rng(0)
+    columns = [f"x{number}" for number in range(column_count)]
+    tables = []
+    for site in range(SITES):
+        features = rng.normal(size=(600, column_count))
+        labels = features.sum(1) > rng.logistic(size=len(features))
+        path = folder / f"{site}.csv"
+        np.savetxt(path, np.c_[features, labels], "%.4g", ",", header=",".join([*columns, "y"]), comments="")
+        tables.append(Data("table", path))
+
+    options = {"label": "y", "numbers": columns, "classes": ["0", "1"], "model": "trees"}
+    task = TaskSettings("tabular", "table", options=options)
+    return {"task": task, "data": tables[0], "data_per_node": tuple(tables)}
+
+
+@on_virtual_time
+async def test_histograms_of_trees_are_spread_over_the_links(tmp_path, monkeypatch):
+    # Noise would change the splits, and with them the size of the histograms.
+    monkeypatch.setattr(SecureRandom, "normal", lambda _, count: np.zeros(count))
+    # The virtual trainer evaluates each update as a model, which histograms are not.
+    monkeypatch.setattr(Trainer, "evaluate", lambda *_: mock.Mock(accuracy=0, loss=0))
+
+    async with running(tmp_path, **PLAN, **tree_plan(tmp_path, 20)) as cluster:
+        await cluster.wait_for_round(0)
+        [state] = cluster[cluster.leader]._core.studies.by_name.values()
+        estimate = estimate_histogram_bytes(state.study, newest_model(cluster))
+
+        await cluster.wait_for_round(9)
+        vector_bytes = histogram_bytes(cluster)
+        assert estimate / 2 < vector_bytes <= estimate
+        assert vector_bytes < await busiest_link_bytes(cluster) < MAX_VECTORS * vector_bytes
+
+        vector_bytes = histogram_bytes(cluster)
+        cluster.kill(cluster.leader)
+        assert vector_bytes < await busiest_link_bytes(cluster) < MAX_VECTORS * vector_bytes
+
+
+@pytest.mark.parametrize(
+    ("task", "compression", "vector_bytes"),
+    [(TaskSettings("toy:make_medium", code=TOY.code), "float32", 400_000), (LARGE_TOY, "int8", 350_000)],
+    ids=["medium", "compressed"],
+)
+@on_virtual_time
+async def test_network_is_spread_over_the_links(tmp_path, task, compression, vector_bytes):
+    async with running(tmp_path, task=task, delivery=Delivery(compression=compression), **PLAN) as cluster:
+        await cluster.wait_for_round(1)
+        assert vector_bytes < await busiest_link_bytes(cluster) < MAX_VECTORS * vector_bytes
+
+        cluster.kill(cluster.leader)
+        assert vector_bytes < await busiest_link_bytes(cluster) < MAX_VECTORS * vector_bytes
+
+
+@on_virtual_time
+async def test_leader_alone_sums_a_tiny_model(tmp_path):
+    async with running(tmp_path, nodes=3, **PLAN) as cluster:
+        await cluster.wait_for_round(1)
+        await cluster.until(lambda: cluster[cluster.leader]._core.aggregator.cohort)
+        assert cluster[cluster.leader]._core.aggregator.cohort.owners == (cluster.leader,)
