@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from appliance.cluster.pki import consensus_signer, leader_statements
+from appliance.federation.storage import verified_copies
 from appliance.federation.storage.models import ModelStore
 from appliance.node import node
 from tests.results.workloads import WORKLOADS
@@ -89,9 +90,8 @@ def sync_twice(monkeypatch):
     call_twice(monkeypatch, ModelStore, "_sync_directory")
 
 
-def read_models_twice(monkeypatch):
-    call_twice(monkeypatch, ModelStore, "get")
-    call_twice(monkeypatch, ModelStore, "open")
+def hash_models_twice(monkeypatch):
+    call_twice(monkeypatch, verified_copies, "compute_digest")
 
 
 def send_twice(monkeypatch):
@@ -109,7 +109,7 @@ def check_health_at_every_tick(monkeypatch):
         pytest.param(verify_twice, "small_round", {"signatures"}, marks=pytest.mark.release),
         pytest.param(sync_twice, "small_round", {"fsyncs"}, marks=pytest.mark.release),
         pytest.param(send_twice, "small_round", {"messages", "sent_kb", "busiest_kb"}, marks=pytest.mark.release),
-        pytest.param(read_models_twice, "large_round", {"hashed_kb"}, marks=pytest.mark.release),
+        pytest.param(hash_models_twice, "large_round", {"hashed_kb"}, marks=pytest.mark.release),
     ],
 )
 def test_wasteful_build_changes_counts(waste, workload, kinds, tmp_path, monkeypatch):

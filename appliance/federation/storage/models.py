@@ -16,6 +16,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Digest, Identifier, Round, StudyName, compute_digest
 from appliance.common.zero_copy import EMPTY_VIEW, BytesLike, encode_parts, hash_buffer
+from appliance.federation.storage.verified_copies import VerifiedCopies
 from appliance.protocol.messages import UpdateId
 from appliance.protocol.model_metadata import Epsilon, SampleCount
 from appliance.protocol.transcript import Question
@@ -38,9 +39,10 @@ T = TypeVar("T")
 
 _DIGEST = re.compile(r"sha256:([0-9a-f]{64})")
 _SUFFIX = ".safetensors"
-_REHASH_LIMIT_BYTES = 16 * 2**20
+_SMALL_FILE_BYTES = 16 * 2**20
+"""A file of up to this size is verified whenever it is opened."""
 _VERIFIED_FOR_S = 600.0
-"""An unchanged file above ``_REHASH_LIMIT_BYTES`` is not hashed again for this long, as a round reads it repeatedly."""
+"""A larger file that is unchanged is not hashed again for this long, as a round reads it repeatedly."""
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +56,7 @@ class ModelStore:
         self._lock = threading.Lock()
         self._verified: dict[tuple[Digest, int, int], float] = {}
         """When each large file was hashed, by its digest, inode and change time."""
+        self._copies = VerifiedCopies()
         prepare_directory(directory)
 
     def put(self, content: bytes | memoryview) -> Digest:
@@ -120,6 +123,10 @@ class ModelStore:
         except OSError as error:
             raise state_error("read", self.path(digest), error) from error
 
+        if len(file) <= _SMALL_FILE_BYTES:
+            is_intact = self._copies.verify(digest, file)
+            return file if is_intact else self._remove_corrupt(digest)
+
         now = system_clock()
         verified_at = self._verified.get(_identity(digest, file), -math.inf)
         if now < verified_at + _VERIFIED_FOR_S:
@@ -132,7 +139,7 @@ class ModelStore:
 
     def _on_verified(self, digest: Digest, file: FileBuffer) -> None:
         """Remember that a large file matches its digest, and forget the verifications that have expired."""
-        if len(file) <= _REHASH_LIMIT_BYTES:
+        if len(file) <= _SMALL_FILE_BYTES:
             return
 
         now = system_clock()
@@ -192,6 +199,7 @@ class ModelStore:
                     break
                 digest = self._pending_deletions.pop()
                 remove(self.path(digest))
+            self._copies.discard(digest)
             has_deleted = True
 
         if has_deleted:

@@ -2,12 +2,15 @@
 
 import stat
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
 
 from appliance.common.errors import StateError
 from appliance.common.ids import compute_digest
+from appliance.common.zero_copy import CHUNK_BYTES
+from appliance.federation.storage import verified_copies
 from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.system.checksummed import Absent, write_checksummed
 
@@ -63,6 +66,27 @@ def test_corrupt_model_is_removed_and_can_be_put_again(tmp_path: Path) -> None:
     file.write_bytes(b"")
     store.put(b"model")
     assert store.get(digest) == b"model"
+
+
+def test_files_of_a_round_are_hashed_once_however_often_they_are_opened(tmp_path: Path) -> None:
+    store = ModelStore(tmp_path)
+    digests = [store.put(b"base model"), store.put(b"masked sum")]
+    with mock.patch.object(verified_copies, "compute_digest", wraps=compute_digest) as hashes:
+        for digest in 4 * digests:
+            store.require_file(digest, "a model")
+    assert hashes.call_count == 2
+
+
+@pytest.mark.parametrize("ending", [b"modeI", b"mode", b"model and more"])
+def test_damage_is_detected_right_after_a_verification(tmp_path: Path, ending: bytes) -> None:
+    store = ModelStore(tmp_path)
+    digest = store.put(bytes(CHUNK_BYTES) + b"model")
+    assert store.keep(digest)
+    store.path(digest).write_bytes(bytes(CHUNK_BYTES) + ending)
+    absent = store.open(digest)
+    assert isinstance(absent, Absent)
+    assert absent.damaged
+    assert not store.has(digest)
 
 
 def test_unknown_model_is_absent_but_not_corrupt(tmp_path: Path) -> None:
