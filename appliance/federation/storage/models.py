@@ -50,8 +50,10 @@ log = logging.getLogger(__name__)
 class ModelStore:
     """A directory of models named ``<SHA-256 in hex>.safetensors``. It is created if missing. Raises StateError."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, keeps_copies: bool = False) -> None:
+        """``keeps_copies`` trades memory for faster reads; see ``VerifiedCopies``."""
         self._directory = directory
+        self._keeps_copies = keeps_copies
         self._pending_deletions: set[Digest] = set()
         self._lock = threading.Lock()
         self._verified: dict[tuple[Digest, int, int], float] = {}
@@ -123,7 +125,7 @@ class ModelStore:
         except OSError as error:
             raise state_error("read", self.path(digest), error) from error
 
-        if len(file) <= _SMALL_FILE_BYTES:
+        if self._keeps_copies and len(file) <= _SMALL_FILE_BYTES:
             is_intact = self._copies.verify(digest, file)
             return file if is_intact else self._remove_corrupt(digest)
 

@@ -69,7 +69,7 @@ def test_corrupt_model_is_removed_and_can_be_put_again(tmp_path: Path) -> None:
 
 
 def test_files_of_a_round_are_hashed_once_however_often_they_are_opened(tmp_path: Path) -> None:
-    store = ModelStore(tmp_path)
+    store = ModelStore(tmp_path, keeps_copies=True)
     digests = [store.put(b"base model"), store.put(b"masked sum")]
     with mock.patch.object(verified_copies, "compute_digest", wraps=compute_digest) as hashes:
         for digest in 4 * digests:
@@ -79,7 +79,7 @@ def test_files_of_a_round_are_hashed_once_however_often_they_are_opened(tmp_path
 
 @pytest.mark.parametrize("ending", [b"modeI", b"mode", b"model and more"])
 def test_damage_is_detected_right_after_a_verification(tmp_path: Path, ending: bytes) -> None:
-    store = ModelStore(tmp_path)
+    store = ModelStore(tmp_path, keeps_copies=True)
     digest = store.put(bytes(CHUNK_BYTES) + b"model")
     assert store.keep(digest)
     store.path(digest).write_bytes(bytes(CHUNK_BYTES) + ending)
