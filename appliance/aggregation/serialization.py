@@ -169,7 +169,7 @@ def read_metadata(content: Buffer) -> dict[str, str]:
 
     try:
         return msgspec.json.decode(raw, type=dict[str, str])
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         raise RemoteError("not a safetensors model: its metadata can't be read") from None
 
 

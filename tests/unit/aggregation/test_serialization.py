@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 
-from appliance.aggregation.serialization import MAX_METADATA_BYTES, parse, serialize
+from appliance.aggregation.serialization import MAX_METADATA_BYTES, parse, read_metadata, serialize
 from appliance.common.errors import RemoteError
 from appliance.protocol.model_metadata import TensorLayout
 from tests.unit.aggregation.layouts import SMALL, models, random_model
@@ -139,3 +139,9 @@ def test_parse_rejects_every_header_that_safetensors_rejects(header: bytes) -> N
         safetensors.numpy.load(content)
     except SafetensorError as error:
         pytest.fail(f"the library rejects it: {error}")
+
+
+def test_metadata_that_is_not_utf_8_is_rejected() -> None:
+    content = safetensors.numpy.save({"w": np.zeros(1, np.float32)}, metadata={"key": "value"})
+    with pytest.raises(RemoteError):
+        read_metadata(content.replace(b"value", b"v\xfflue"))
