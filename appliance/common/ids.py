@@ -41,3 +41,8 @@ def compute_digest(content: bytes | bytearray | memoryview) -> Digest:
 def short_digest(digest: Digest) -> str:
     """Return the prefix of a digest that is displayed."""
     return digest.removeprefix("sha256:")[:SHORT_DIGEST_DIGITS]
+
+
+def start_id(study: Digest, started_at: float) -> str:
+    """Return the ID of one start of a study file."""
+    return f"{study.removeprefix('sha256:')}-{started_at:.6f}"

@@ -25,11 +25,6 @@ UNKNOWN_ORIGIN = "unknown"
 """The key of ``WorkOrder.origins`` for ancestors of the initial model whose studies the node does not know."""
 
 
-def start_id(study: Digest, started_at: float) -> str:
-    """Return the ID of one start of a study file."""
-    return f"{study.removeprefix('sha256:')}-{started_at:.6f}"
-
-
 def origins_at(site: NodeName, training_sites: Mapping[str, Collection[NodeName]]) -> dict[str, bool]:
     """Return a site's ``WorkOrder.origins``, given the sites that may have trained in each origin."""
     return {start: start == UNKNOWN_ORIGIN or site in sites for start, sites in training_sites.items()}

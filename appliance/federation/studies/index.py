@@ -4,10 +4,9 @@ import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Generic, TypeVar
 
-from appliance.common.ids import Digest, StudyName
+from appliance.common.ids import Digest, StudyName, start_id
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.settings import Models
-from appliance.site.work_orders import start_id
 
 _T = TypeVar("_T")
 

@@ -5,14 +5,14 @@ from collections.abc import Mapping
 from appliance.aggregation.lazy_arrays import LazyArray, chunk_slices, read_weights
 from appliance.aggregation.serialization import STATE_PREFIX, read_layout
 from appliance.common.errors import ApplianceError
-from appliance.common.ids import Digest, NodeName, StudyName
+from appliance.common.ids import Digest, NodeName, StudyName, start_id
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.studies.ancestry import find_ancestry, find_model_ancestry
 from appliance.federation.studies.state import Ancestry, StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.versioning import PROVENANCE_VERSION
-from appliance.site.work_orders import UNKNOWN_ORIGIN, start_id
+from appliance.site.work_orders import UNKNOWN_ORIGIN
 
 
 def find_site_origins(studies: Mapping[StudyName, StudyState], state: StudyState, site: NodeName) -> dict[str, bool]:

@@ -5,18 +5,12 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from appliance.cluster.raft.hard_state import VoterHistory
-from appliance.common.ids import NodeName, Round
+from appliance.common.ids import NodeName, Round, start_id
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.past_members import PastMembers
 from appliance.node.status.site_participation import round_outcomes, site_participation
-from appliance.site.work_orders import (
-    RecordedStudy,
-    WorkOrder,
-    is_charged_to_ledger,
-    is_served_by_own_program,
-    start_id,
-)
+from appliance.site.work_orders import RecordedStudy, WorkOrder, is_charged_to_ledger, is_served_by_own_program
 
 _UNKNOWN_ROUND: Round = 0
 """The last round of a site that is assumed to have contributed, although no entry shows when."""

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from appliance.common.ids import start_id
 from appliance.common.problems import studies as table
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.task_types.registry import task_type
@@ -21,7 +22,7 @@ from appliance.protocol.metrics import ACCURACY, REPORTED_PROPORTIONS
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk.views.studies import StudyView
-from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome, start_id
+from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import TRAINER_SERVICE_DIR
 

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterable, Iterator
 
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import NodeName
+from appliance.common.ids import NodeName, start_id
 from appliance.federation.studies.ancestry import as_ancestor
 from appliance.federation.studies.state import Ancestor, Ancestry, StudyState
-from appliance.site.work_orders import UNKNOWN_ORIGIN, start_id
+from appliance.site.work_orders import UNKNOWN_ORIGIN
 
 _SPLIT_NOTE = "Only a part of the rows was used: each site's validation split."
 _SPLIT_REMEDY = ' With rounds.rows = "unseen", sites use all rows that did not train the model.'

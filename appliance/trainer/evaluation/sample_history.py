@@ -16,11 +16,12 @@ from numpy.typing import NDArray
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.data_problems import DataError, Overlap
 from appliance.common.errors import StateError
+from appliance.common.ids import start_id
 from appliance.protocol.data_reports import EvaluatedRows
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder, start_id
+from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
 from appliance.tables.report_lines import warning_line
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
 from appliance.trainer.datasets.rearrangement import rearrange

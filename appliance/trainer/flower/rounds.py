@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 
 from appliance.common.errors import OperatorError
+from appliance.common.ids import start_id
 from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.client import Site, Work
 from appliance.site.order_source import STUDY_VARIABLE
-from appliance.site.work_orders import start_id
 from appliance.trainer.flower import exchange_files as files
 from appliance.trainer.flower.plan import is_fedavg, read_plan, scalar_metrics
 from appliance.trainer.programs import bootstrap

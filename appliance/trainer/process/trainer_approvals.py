@@ -9,13 +9,13 @@ from pathlib import Path
 from msgspec import UNSET
 
 from appliance.common.errors import OperatorError
-from appliance.common.ids import DataName, Digest
+from appliance.common.ids import DataName, Digest, start_id
 from appliance.config.approvals import Approvals, VariantApproval
 from appliance.config.variant_rules import compare_settings, find_budget_error
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.site.work_orders import WorkOrder, start_id
+from appliance.site.work_orders import WorkOrder
 from appliance.system.files import prepare_directory, state_errors, write_atomically
 
 VARIANTS_DIR = "analyses/variants"

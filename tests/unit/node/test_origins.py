@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.common.ids import start_id
 from appliance.federation.studies import ancestry
 from appliance.federation.studies.ancestry import find_ancestry, may_have_trained
 from appliance.federation.studies.lineage import Lineage
@@ -10,7 +11,7 @@ from appliance.federation.studies.state_machine import Studies
 from appliance.node.handlers.origins import find_new_origins, find_site_origins
 from appliance.node.handlers.overlap_reports import OverlapStore, overlap_notes
 from appliance.protocol.settings import Rounds
-from appliance.site.work_orders import UNKNOWN_ORIGIN, Assignment, WorkOrder, start_id
+from appliance.site.work_orders import UNKNOWN_ORIGIN, Assignment, WorkOrder
 from tests.unit.federation.studies.test_provenance import History
 
 

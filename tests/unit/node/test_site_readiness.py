@@ -6,13 +6,14 @@ from typing import get_args
 import pytest
 
 from appliance.common.data_problems import ReadinessProblem
+from appliance.common.ids import start_id
 from appliance.federation.runtime.readiness import Readiness, SiteStudy
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk import readiness as waiting
 from appliance.sdk.views.status import ReadinessView
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
-from appliance.site.work_orders import WorkOrder, start_id
+from appliance.site.work_orders import WorkOrder
 
 TABLE = Study("table", task=TaskSettings("tabular"))
 READY = DryRunResult(state="ready")

@@ -17,6 +17,7 @@ from PIL import Image
 from appliance.cli.jobs.job import Inputs
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
+from appliance.common.ids import start_id
 from appliance.config.config import load
 from appliance.config.image_options import ImageOptions
 from appliance.config.privacy_limit import find_budget
@@ -24,7 +25,7 @@ from appliance.config.study_file import load_study
 from appliance.config.task_types.registry import task_type
 from appliance.local.simulation.workers import stop_workers
 from appliance.protocol.settings import Data, Machine
-from appliance.site.work_orders import WorkOrder, start_id
+from appliance.site.work_orders import WorkOrder
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.evaluation.sample_history import SampleHistory
