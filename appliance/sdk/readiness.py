@@ -34,9 +34,10 @@ def await_readiness(api: NodeApi, name: StudyName) -> ReadinessReport:
 
     warnings = list(view.warnings)
     if view.state == "failed":
-        warnings.append(f"this site can't run {name}: {view.reason}")
+        text = f"this site can't run {name}: {view.reason}"
         if "node.toml" in view.reason and "reload" not in view.reason:
-            warnings.append("after a change to node.toml, run p2pfl-node reload")
+            text += " (after a change to node.toml, run p2pfl-node reload)"
+        warnings.append(text)
     elif view.state == "unknown":
         warnings.append(f"it is unknown whether this site can run {name}: {view.reason}")
     elif view.state != "ready":
