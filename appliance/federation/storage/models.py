@@ -285,7 +285,7 @@ class UpdateStore:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "update"
-        self.weights: ModelStore = _WeightStore(directory)
+        self.weights: ModelStore = _WeightStore(directory, keeps_copies=True)
 
     def save(self, update: PendingUpdate, weights: Digest) -> None:
         """Replace the pending update, durably. Its weights must already be stored; they are not read."""
