@@ -1,7 +1,5 @@
 """A node with 100 finished studies calls hardly more functions than a node with one."""
 
-import asyncio
-
 import pytest
 
 from tests.results.workloads import idle_cluster
@@ -17,7 +15,7 @@ async def _count_calls(folder, studies):
     """Return the leader's calls for each kind of work."""
     async with idle_cluster(folder, SITES, studies) as (cluster, meter):
         leader = cluster[cluster.leader]
-        counts = {"idle second": await meter.measure(cluster, asyncio.sleep(1))}
+        counts = {"idle second": await meter.measure(cluster, cluster.run(1))}
 
         await start(cluster, cluster.leader, toy_study("next", last=50, exchange="sum"))
         warm_round = leader._core.studies.next_round + 1
