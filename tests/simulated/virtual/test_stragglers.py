@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from appliance.common.ids import NodeName
+from appliance.federation.studies.retained_models import retained_models
 from appliance.protocol.settings import Delivery, Rounds
 from tests.simulated.virtual.cluster import EVERY_OTHER_MINUTE, Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time
@@ -47,7 +48,7 @@ async def test_lagging_node_fetches_no_model_that_it_would_not_retain(tmp_path: 
         restores = [line for line in cluster.find_logs("restored a snapshot", SLOW) if line.at > came_back_at]
         assert len(restores) <= 2, "expected at most its own snapshot and the leader's"
         requests = [line for line in cluster.find_logs("downloading model", SLOW) if line.at > came_back_at]
-        retained = cluster[SLOW]._core.studies.retained_models(cluster.configs[SLOW].models)
+        retained = retained_models(cluster[SLOW]._core.studies, cluster.configs[SLOW].models)
         missed = [model for model in cluster.lineage[missed_from + 1 : back_at - 1] if model.digest not in retained]
         assert len(requests) <= len(retained) < len(missed)
         assert not any(cluster.has_model(SLOW, model) for model in missed)

@@ -9,6 +9,7 @@ from appliance.common.timing import TransferActivity
 from appliance.federation.rounds.aggregator_state import RoundState
 from appliance.federation.rounds.exchange_interfaces import LeaderContext
 from appliance.federation.rounds.participation import RoundMembers
+from appliance.federation.studies.retained_models import retained_models
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.model_metadata import GlobalModel, Metrics
@@ -104,6 +105,6 @@ def observable_state(studies: Studies) -> tuple[object, ...]:
         studies.encode(),
         per_study,
         order,
-        studies.retained_models(Models(keep=2, hourly=1, daily=1)),
+        retained_models(studies, Models(keep=2, hourly=1, daily=1)),
         studies.has_history,
     )

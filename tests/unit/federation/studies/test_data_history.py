@@ -12,6 +12,7 @@ from appliance.federation.studies.data_history import (
     MAX_REPORTS_PER_ROUND,
     RETAINED_SITE_CHANGES,
 )
+from appliance.federation.studies.retained_models import retained_models
 from appliance.protocol.data_reports import DataState
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import CommittedChange, ReportData
@@ -164,7 +165,7 @@ def test_former_best_model_outlasts_further_reports_thinning_and_snapshot(accura
     log.state.retention_limit = 2
     log.state.thin()
     restored = log.studies.decode(log.studies.encode())
-    retained = restored.retained_models(Models(keep=2, hourly=0, daily=0))
+    retained = retained_models(restored, Models(keep=2, hourly=0, daily=0))
     assert digest in retained
     assert len(retained) <= 5
 

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from appliance.federation.studies.index import Memo
+from appliance.federation.studies.retained_models import retained_models
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.operator_requests import ProtocolUpgrade, SetApproval
 from appliance.protocol.settings import Models, Rounds
@@ -25,7 +26,7 @@ def _indexed_facts(studies):
         index.finished_model_bytes,
         None if latest is None else latest.study.name,
         studies.bases(),
-        studies.retained_models(POLICY),
+        retained_models(studies, POLICY),
     )
 
 

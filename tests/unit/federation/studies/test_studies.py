@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.ids import compute_digest
+from appliance.federation.studies.retained_models import retained_models
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.model_metadata import GlobalModel, RoundKind
 from appliance.protocol.operator_requests import CommittedChange, SetApproval, SetStudyState, StartStudy
@@ -280,11 +281,11 @@ def test_study_models_are_retained_until_study_is_deleted(log: Log) -> None:
     for _ in range(3):
         log.train("a", None)
         committed += log.studies.by_name["a"].lineage.models[-1:]
-    assert log.studies.retained_models(policy) == {committed[1].digest, committed[2].digest, compute_digest(b"b")}, (
+    assert retained_models(log.studies, policy) == {committed[1].digest, committed[2].digest, compute_digest(b"b")}, (
         "b has only its initial model"
     )
     log.set_state("a", "delete")
-    assert log.studies.retained_models(policy) == {compute_digest(b"b")}
+    assert retained_models(log.studies, policy) == {compute_digest(b"b")}
 
 
 def test_snapshot_round_trips_all_study_state(log: Log) -> None:

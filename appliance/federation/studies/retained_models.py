@@ -1,0 +1,39 @@
+"""Selects the files of all studies that a node retains, and the order in which it downloads the missing ones."""
+
+from appliance.common.ids import Digest
+from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.settings import Models
+
+
+def retained_models(studies: Studies, policy: Models) -> frozenset[Digest]:
+    """Return the digests of the models, the bundles and any masked sum that a node retains on disk."""
+    index = studies.index
+    digests = {*index.bundles, *index.unused_initials, *index.finished_models(policy)}
+    if studies.masked_sum is not None:
+        digests.add(studies.masked_sum.digest)
+
+    for state in studies.unfinished():
+        if state.lineage.head is None:
+            digests.add(state.initial.digest)
+        else:
+            digests |= state.lineage.retained_models(policy)
+    return frozenset(digests)
+
+
+def ranked_models(studies: Studies, policy: Models, *, with_finished: bool = True) -> list[Digest]:
+    """Return the digests of the committed models to retain: each study's best and newest model, then the rest."""
+    states = list(studies.by_name.values()) if with_finished else studies.unfinished()
+    lineages = [state.lineage for state in reversed(states) if state.lineage.head is not None]
+
+    digests = []
+    for lineage in lineages:
+        if lineage.best is not None:
+            best, _ = lineage.best
+            digests.append(best.digest)
+        newest = lineage.models[-1]
+        digests.append(newest.digest)
+
+    for lineage in lineages:
+        retained = lineage.retained_models(policy)
+        digests.extend(sorted(retained))
+    return list(dict.fromkeys(digests))  # without duplicates
