@@ -20,6 +20,7 @@ from appliance.federation.rounds.core import NodeCore
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.ancestry import find_ancestry
+from appliance.federation.studies.index import Memo
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.provenance import qualified_archived_origin
 from appliance.federation.studies.state import Origin, StudyState
@@ -31,13 +32,14 @@ from appliance.node.handlers.member_checks import members_view
 from appliance.node.monitor import Monitor
 from appliance.node.proposals.handler import ProposalHandler
 from appliance.node.services import Services
+from appliance.node.status.finished_studies import FinishedStudies, with_current_ages
 from appliance.node.status.membership import (
     past_changes,
     pending_requests,
     trust_notice,
 )
 from appliance.node.status.model_views import lineage_view
-from appliance.node.status.study_details import study_details
+from appliance.node.status.study_details import residuals_view, study_details
 from appliance.node.status.study_views import displayed_origins
 from appliance.node.study_start import StudyStarter
 from appliance.node.summary.builder import build_summary
@@ -90,6 +92,7 @@ class Backend:
         self._variants = variants
         self._proposals = proposals
         self._monitor = Monitor(config, core, services, dispatcher, study_starter)
+        self._finished_details = Memo[list[StudyDetails]]()
 
     def status(self) -> Status:
         status = self._monitor.status()
@@ -99,6 +102,9 @@ class Backend:
         """Return the status without most finished studies. It includes ``study``, if that exists."""
         status = self._monitor.active_status(also=() if study is None else [study])
         return msgspec.structs.replace(status, studies=[*status.studies, *self._proposals.views()])
+
+    def finished_studies(self) -> FinishedStudies:
+        return self._monitor.finished_studies()
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
@@ -200,8 +206,28 @@ class Backend:
 
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order, and then of this node's proposals."""
-        details = [self._details(view) for view in self._monitor.study_views()]
-        return [*details, *self._proposals.details()]
+        studies = self._core.studies
+        finished = self._monitor.finished_studies()
+        cached = self._finished_details.get(
+            lambda: [self._details(each.view) for each in finished.views.values()], inputs=(finished,)
+        )
+
+        at = self._services.wall_clock().timestamp()
+        by_name = {details.view.name: self._refresh_details(details, at) for details in cached}
+        for view in self._monitor.study_views(only=studies.index.unfinished):
+            by_name[view.name] = self._details(view)
+
+        started = [by_name[name] for name in studies.by_name]
+        return [*started, *self._proposals.details()]
+
+    def _refresh_details(self, details: StudyDetails, at: float) -> StudyDetails:
+        """Return a finished study's cached details with the parts that change although its view does not."""
+        name = details.view.name
+        state = self._core.studies.by_name[name]
+        residuals = self._services.participant_jobs.evaluations.residuals.get(name)
+        return msgspec.structs.replace(
+            details, view=with_current_ages(details.view, state, at), residuals=residuals_view(state.lineage, residuals)
+        )
 
     def studies_named(self, name: str, *, archived: bool = False) -> list[StudyDetails]:
         """Return the entries of ``studies``, and on request of ``archived_studies``, that have this name."""
@@ -267,7 +293,7 @@ class Backend:
 
     def history(self) -> list[EventView]:
         """Return the recent events, oldest first."""
-        return self._dispatcher.history.events(self._core.studies.by_name.values())
+        return self._dispatcher.history.events(self._core.studies)
 
     def elections(self) -> bytes:
         """Return the observed role changes as a JSON array."""

@@ -9,7 +9,7 @@ from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
 
 def repeats_model(studies: Studies, study: StudyState, rejections: Rejections) -> bool:
     """Return whether the study's committed sum unmasks to an earlier model, which protocol 1 never accepts."""
-    if studies.protocol >= EXACT_ROUNDS_VERSION:
+    if studies.protocol >= EXACT_ROUNDS_VERSION or study.state == "finished":
         return False
     masked_sum = studies.masked_sum
     if masked_sum is None or rejections.unmasked is None:

@@ -44,6 +44,6 @@ class Rejections:
     def repeated_reason(self, study: StudyState) -> str:
         """Return the reason why a study's next result was rejected more than once; otherwise an empty string."""
         rejection = self._by_study.get(study.study.name)
-        if rejection is None or rejection.head != study.lineage.head:
+        if rejection is None or rejection.head != study.lineage.head or study.state == "finished":
             return ""
         return rejection.reason if rejection.attempts > 1 else ""

@@ -1,5 +1,6 @@
 """Retains what this site's trainer has reported about its data, for the site's own operator."""
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -22,6 +23,11 @@ class DataReportStore:
         """Raises StateError."""
         self._path = path
         self._latest: dict[str, DataReport] = read_or_default({}, path, self._MAGIC, _decoder.decode)
+
+    @property
+    def latest(self) -> Mapping[str, DataReport]:
+        """All stored reports. A change replaces the mapping."""
+        return self._latest
 
     def get(self, start: str) -> DataReport:
         return self._latest.get(start, DataReport())

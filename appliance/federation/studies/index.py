@@ -4,6 +4,8 @@ import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Generic, TypeVar
 
+from msgspec import UNSET
+
 from appliance.common.ids import Digest, StudyName, start_id
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.settings import Models
@@ -50,6 +52,16 @@ class StudyIndex:
         """The name of each study, by its ``start_id``."""
         return {start_id(state.digest, state.started_at): name for name, state in self._studies.items()}
 
+    @functools.cached_property
+    def unfinished_sources(self) -> tuple[StudyName, ...]:
+        """The unfinished studies whose rounds may change the origin or the ancestry of a finished study.
+
+        Before protocol 4, a study did not record both, so they are derived from the studies that started earlier.
+        """
+        derived = [self.positions[state.study.name] for state in self.finished if _has_derived_ancestry(state)]
+        last_derived = max(derived, default=0)
+        return tuple(name for name in self.unfinished if self.positions[name] < last_derived)
+
     def finished_models(self, policy: Models) -> frozenset[Digest]:
         """Return the digests of the finished studies' committed models that a node retains."""
 
@@ -60,6 +72,13 @@ class StudyIndex:
             return frozenset(digests)
 
         return self._finished_models.get(collect, inputs=(policy,))
+
+
+def _has_derived_ancestry(state: StudyState) -> bool:
+    if state.study.initial is None:
+        return False
+    origin = state.progress.origin
+    return origin is None or origin.ancestry is UNSET
 
 
 def find_latest_training(states: Iterable[StudyState]) -> StudyState | None:

@@ -2,12 +2,15 @@
 
 import asyncio
 import re
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from appliance.federation.studies.index import Memo
+from appliance.node.api.finished_feed import FinishedFeed
 from appliance.node.api.node_interface import BackendSlot
 from appliance.node.api.page_files import PAGE_DIR
 from appliance.node.api.public_status import public_status
@@ -50,8 +53,22 @@ class _EncodedEntry(NamedTuple):
     content: bytes
 
 
+@dataclass(slots=True, kw_only=True)
+class Subscription:
+    """What a client has asked for, and what it has received.
+
+    Attributes:
+        revision: the client's revision of the finished studies; None if it wants them in every status.
+        sequence: the sequence number of the client's latest event; 0 before the first event.
+    """
+
+    with_lineage: bool
+    revision: str | None
+    sequence: int = 0
+
+
 class EventFeed:
-    """The console's events, computed once for all clients. A client tracks only its last sequence number."""
+    """The console's events, computed once for all clients."""
 
     def __init__(self, backend: BackendSlot) -> None:
         self._backend = backend
@@ -60,8 +77,9 @@ class EventFeed:
         self._last_change_key: object = None
         self._last_lineage_key: object = None
 
-        self._status = b""
-        self._status_sequence = 0
+        self._active_status = b""
+        self._full_status = Memo[bytes]()
+        self._finished = FinishedFeed()
         self._history = b""
         self._history_sequence = 0
         self._models: dict[int, _EncodedEntry] = {}
@@ -75,16 +93,16 @@ class EventFeed:
             return
         self._polled_at = now
 
-        status = self._backend.node.status()
-        change_key = _change_key(status)
+        status = self._backend.node.active_status()
+        self._finished.update(self._backend.node.finished_studies())
+        change_key = _change_key(status), self._finished.revision
         if change_key == self._last_change_key and now < self._published_at + KEEPALIVE_INTERVAL_S:
             return
 
         self.sequence += 1
         self._last_change_key = change_key
         self._published_at = now
-        self._status = msgspec.json.encode(public_status(status))
-        self._status_sequence = self.sequence
+        self._active_status = _encode_status(status)
 
         recent_events = self._backend.node.history()[-MAX_EVENTS:]
         history = msgspec.json.encode(recent_events)
@@ -108,21 +126,35 @@ class EventFeed:
                 models[model.version] = _EncodedEntry(changed_at=self.sequence, content=content)
         self._models = models
 
-    def events_after(self, sequence: int, *, with_lineage: bool = True) -> bytes:
-        """Return the encoded events after the given sequence number; 0 returns all."""
+    def take_events(self, client: Subscription) -> bytes:
+        """Return the encoded events that a client lacks, and record that it has them."""
+        if client.sequence == self.sequence:
+            return b""
+
         events = b""
-        if with_lineage:
-            changed = [entry.content for entry in self._models.values() if entry.changed_at > sequence]
-            is_new_client = sequence == 0
+        if client.with_lineage:
+            changed = [entry.content for entry in self._models.values() if entry.changed_at > client.sequence]
+            is_new_client = client.sequence == 0
             if changed or is_new_client:
                 json_array = b"[" + b",".join(changed) + b"]"
                 events += _encode_event("lineage", json_array)
 
-        if self._history_sequence > sequence:
+        if self._history_sequence > client.sequence:
             events += _encode_event("history", self._history)
-        if self._status_sequence > sequence:
-            events += _encode_event("status", self._status)
-        return events
+        client.sequence = self.sequence
+
+        if client.revision is None:
+            status = self._full_status.get(lambda: _encode_status(self._backend.node.status()), inputs=(self.sequence,))
+            return events + _encode_event("status", status)
+
+        if client.revision != self._finished.revision:
+            events += _encode_event("finished", self._finished.encode_changes(client.revision))
+            client.revision = self._finished.revision
+        return events + _encode_event("status", self._active_status)
+
+
+def _encode_status(status: Status) -> bytes:
+    return msgspec.json.encode(public_status(status))
 
 
 def _encode_event(name: str, data: bytes) -> bytes:
@@ -172,14 +204,12 @@ class EventStreamHandler:
         response = web.StreamResponse(headers={**_HEADERS, "Content-Type": "text/event-stream"})
         await response.prepare(request)
 
-        last_sent = 0
-        with_lineage = request.query.get("lineage") != "false"
+        query = request.query
+        client = Subscription(with_lineage=query.get("lineage") != "false", revision=query.get("finished"))
         try:
             while True:
                 self._feed.poll(loop.time())
-                if self._feed.sequence > last_sent:
-                    events = self._feed.events_after(last_sent, with_lineage=with_lineage)
-                    last_sent = self._feed.sequence
+                if events := self._feed.take_events(client):
                     async with asyncio.timeout(WRITE_TIMEOUT_S):
                         await response.write(events)
                 await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,10 +1,11 @@
-"""Prometheus metrics of a node, computed from its status on every scrape."""
+"""Prometheus metrics of a node, computed from its status on every scrape. The finished studies' series are cached."""
 
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import get_args
+from typing import NamedTuple, get_args
+from weakref import WeakKeyDictionary
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -12,6 +13,7 @@ from prometheus_client.registry import Collector
 
 from appliance.node.api.node_interface import NodeBackend
 from appliance.node.status.cluster_health import count_quorum
+from appliance.node.status.finished_studies import FinishedStudies
 from appliance.node.status.formatting import SECONDS_PER_DAY
 from appliance.node.status.host_diagnostics import compute_clock_skew
 from appliance.protocol.guarantee import AS_REPORTED
@@ -20,10 +22,31 @@ from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.studies import StudyPhase, StudyView
 
 
+class _FinishedSeries(NamedTuple):
+    """The finished studies' samples in the text format, by the name of their family."""
+
+    samples: Mapping[str, bytes]
+    is_any_unverified: bool
+
+
+_finished_cache: WeakKeyDictionary[FinishedStudies, _FinishedSeries] = WeakKeyDictionary()
+
+
+class _FamilyCollector(Collector):
+    def __init__(self, family: Metric) -> None:
+        self._family = family
+
+    def collect(self) -> Iterator[Metric]:
+        yield self._family
+
+
 class _NodeCollector(Collector):
     def __init__(self, node: NodeBackend, state: Path) -> None:
         self._node = node
-        self._status = node.status()
+        self._status = node.active_status()
+        self._finished = node.finished_studies()
+        self._unfinished = [study for study in self._status.studies if study.name not in self._finished.views]
+        self.finished_series = _finished_series(self._finished)
         self._state = state
 
     def collect(self) -> Iterator[Metric]:
@@ -59,35 +82,15 @@ class _NodeCollector(Collector):
             "consensus_datagrams_refused", "Consensus messages rejected since startup", "peer", rejected
         )
 
-    def _privacy_metrics(self) -> Iterator[Metric]:
-        status = self._status
-        unverified = {}
-        bounds = {}
-        for study in status.studies:
-            if guarantee := study.guarantee:
-                unverified[study.name] = 1.0 if study.epsilon_note else 0.0
-                bounds[study.name] = float("inf") if guarantee.epsilon is None else guarantee.epsilon
-
-        unverified_help = "Whether the study's epsilons may depend on a task that is not built in"
-        yield _labelled_gauge("epsilon_unverified", unverified_help, "study", unverified)
-
-        caveat = ""
-        if any(unverified.values()):
-            caveat = f"; {AS_REPORTED} where p2pfl_epsilon_unverified is 1"
-
-        spent = {study.name: study.epsilon for study in status.studies if study.epsilon is not None}
-        spent_help = "Largest part of the study's own privacy budget spent by any site"
-        yield _labelled_gauge("study_epsilon", spent_help + caveat, "study", spent)
-
-        bound_help = "Epsilon of the study's models, including earlier studies; +Inf if there is none or it is unknown"
-        yield _labelled_gauge("model_epsilon", bound_help + caveat, "study", bounds)
-
     def _training_metrics(self) -> Iterator[Metric]:
         status = self._status
-        states = Counter(study.state for study in status.studies)
+        states = Counter(study.state for study in self._unfinished)
+        states["finished"] += len(self._finished.views)
         counts = {state: float(states[state]) for state in get_args(StudyPhase)}
         yield _labelled_gauge("studies", "Number of studies in each state", "state", counts)
-        yield from self._privacy_metrics()
+
+        is_any_unverified = self.finished_series.is_any_unverified or _is_any_unverified(self._unfinished)
+        yield from _privacy_gauges(self._unfinished, with_caveat=is_any_unverified)
 
         study_info = {status.study: 1.0} if status.study else {}
         yield _labelled_gauge("study_info", "Study that the model and evaluation metrics refer to", "study", study_info)
@@ -101,7 +104,7 @@ class _NodeCollector(Collector):
 
         yield _gauge("overdue_seconds", "Time for which a new global model has been overdue", status.overdue_s)
         yield _study_problem_gauge(status.problems)
-        yield from _participation_gauges(status.studies)
+        yield from _participation_gauges(self._unfinished)
 
         missing = {site: float(status.nodes[site].state == "missing") for site in status.sites}
         yield _labelled_gauge("site_missing", "1 if the site is expected to participate but does not", "site", missing)
@@ -153,6 +156,48 @@ class _NodeCollector(Collector):
         yield _gauge("state_free_bytes", "Free space on the file system of the state directory", disk.free)
         yield _gauge("state_size_bytes", "Size of the file system of the state directory", disk.total)
         yield _gauge("reply_keys_ready", "Number of pre-generated RSA reply keys", status.reply_keys_ready)
+
+
+def _is_any_unverified(studies: Iterable[StudyView]) -> bool:
+    return any(study.guarantee and study.epsilon_note for study in studies)
+
+
+def _privacy_gauges(studies: Sequence[StudyView], *, with_caveat: bool) -> Iterator[Metric]:
+    unverified = {}
+    bounds = {}
+    for study in studies:
+        if guarantee := study.guarantee:
+            unverified[study.name] = 1.0 if study.epsilon_note else 0.0
+            bounds[study.name] = float("inf") if guarantee.epsilon is None else guarantee.epsilon
+
+    unverified_help = "Whether the study's epsilons may depend on a task that is not built in"
+    yield _labelled_gauge("epsilon_unverified", unverified_help, "study", unverified)
+
+    caveat = ""
+    if with_caveat:
+        caveat = f"; {AS_REPORTED} where p2pfl_epsilon_unverified is 1"
+
+    spent = {study.name: study.epsilon for study in studies if study.epsilon is not None}
+    spent_help = "Largest part of the study's own privacy budget spent by any site"
+    yield _labelled_gauge("study_epsilon", spent_help + caveat, "study", spent)
+
+    bound_help = "Epsilon of the study's models, including earlier studies; +Inf if there is none or it is unknown"
+    yield _labelled_gauge("model_epsilon", bound_help + caveat, "study", bounds)
+
+
+def _finished_series(finished: FinishedStudies) -> _FinishedSeries:
+    if finished in _finished_cache:
+        return _finished_cache[finished]
+
+    studies = [each.view for each in finished.views.values()]
+    samples = {}
+    for family in (*_privacy_gauges(studies, with_caveat=False), *_participation_gauges(studies)):
+        lines = _render(family).splitlines(keepends=True)
+        samples[family.name] = b"".join(line for line in lines if not line.startswith(b"#"))
+
+    series = _FinishedSeries(samples=samples, is_any_unverified=_is_any_unverified(studies))
+    _finished_cache[finished] = series
+    return series
 
 
 def _last_round_gauges(last: LineageEntry) -> Iterator[Metric]:
@@ -239,7 +284,16 @@ def render_metrics(node: NodeBackend, state: Path) -> bytes:
     Args:
         state: the node's state directory, for the disk space metrics.
     """
+    collector = _NodeCollector(node, state)
+    parts = []
+    for family in (*collector.collect(), *ProcessCollector(registry=None).collect()):
+        # The format requires the samples of a family to be adjacent.
+        parts.append(_render(family))
+        parts.append(collector.finished_series.samples.get(family.name, b""))
+    return b"".join(parts)
+
+
+def _render(family: Metric) -> bytes:
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_NodeCollector(node, state))
-    ProcessCollector(registry=registry)
+    registry.register(_FamilyCollector(family))
     return generate_latest(registry)

@@ -9,6 +9,7 @@ from aiohttp import web
 from appliance.analysis.result_view import ResultView
 from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import Buffer
+from appliance.node.status.finished_studies import FinishedStudies
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import Request
 from appliance.protocol.study import Study
@@ -28,6 +29,9 @@ class NodeBackend(Protocol):
 
     def active_status(self, study: StudyName | None = None) -> Status:
         """Return the status without most finished studies. It includes ``study``, if that exists."""
+
+    def finished_studies(self) -> FinishedStudies:
+        """Return the views of the finished studies. The result is the same object until anything in it changes."""
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's models, oldest first. The default is the most recently trained study.

@@ -5,6 +5,7 @@ The site's trainer runs the ServerApp. If that fails, or disagrees with a commit
 
 import asyncio
 import logging
+from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
@@ -49,6 +50,11 @@ class ServerAppHandler(Handler):
         )
         # A ServerApp that restarts needs all models again.
         self._core.retains_all_models = self._needs_server_app
+
+    @property
+    def outcomes(self) -> Mapping[str, tuple[ServerAppOutcome, bool]]:
+        """The outcomes by ``start_id``. A change replaces the mapping."""
+        return self._outcomes
 
     def _needs_server_app(self, state: StudyState) -> bool:
         """Return whether this site must still run the study's ServerApp."""

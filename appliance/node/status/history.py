@@ -8,7 +8,9 @@ from msgspec import Struct
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Term
+from appliance.federation.studies.index import Memo
 from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.state_machine import Studies
 from appliance.sdk.views.status import EventView
 
 MAX_EVENTS = 300
@@ -20,6 +22,7 @@ class History:
     def __init__(self) -> None:
         self._events: deque[EventView] = deque(maxlen=MAX_EVENTS)
         self._members: frozenset[NodeName] = frozenset()
+        self._finished_events = Memo[list[EventView]]()
 
     def add(self, at: float, text: str) -> None:
         """Record an event. ``at``: the wall-clock time on the machine that reported it."""
@@ -37,14 +40,20 @@ class History:
         if left:
             self.add(at, f"{format_names(left)} left the cluster")
 
-    def events(self, studies: Iterable[StudyState]) -> list[EventView]:
+    def events(self, studies: Studies) -> list[EventView]:
         """Return the recorded events and the events that follow from the studies' states, oldest first."""
-        events = set(self._events)
-        for study in studies:
-            events.update(_study_events(study))
+        index = studies.index
+        finished = self._finished_events.get(lambda: _latest_events((), index.finished), inputs=(index,))
+        return _latest_events([*self._events, *finished], studies.unfinished())
 
-        oldest_first = sorted(events, key=lambda event: event.at)
-        return oldest_first[-MAX_EVENTS:]
+
+def _latest_events(known: Iterable[EventView], studies: Iterable[StudyState]) -> list[EventView]:
+    events = set(known)
+    for study in studies:
+        events.update(_study_events(study))
+
+    oldest_first = sorted(events, key=lambda event: event.at)
+    return oldest_first[-MAX_EVENTS:]
 
 
 def _study_events(study: StudyState) -> Iterator[EventView]:

@@ -22,7 +22,7 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         columns=state.initial.columns,
         file=render_study(state.study),
         classes=class_names(state.study),
-        residuals=_residuals_view(state.lineage, residuals) if residuals else None,
+        residuals=residuals_view(state.lineage, residuals),
         origins=training_sites_by_start(state, ancestry),
         fingerprint=state.initial.task,
         initial_model=state.initial.digest,
@@ -33,8 +33,11 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
     )
 
 
-def _residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView | None:
+def residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView | None:
     """Return the residuals of the best model, or else of the newest model that has residuals; None if none has."""
+    if not residuals:
+        return None
+
     if lineage.best is not None:
         best, _ = lineage.best
         if best.digest in residuals:

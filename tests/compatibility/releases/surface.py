@@ -305,6 +305,13 @@ def metrics() -> dict[str, list[str]]:
         def status(self) -> Any:
             return samples["GET /v1/status"]
 
+        active_status = status
+
+        def finished_studies(self) -> Any:
+            from appliance.node.status.finished_studies import FinishedStudies  # noqa: PLC0415 - 0.4 lacks it
+
+            return FinishedStudies(names=(), views={})
+
         def lineage(self, newest: int = 0, study: str | None = None) -> list[Any]:
             return [samples["GET /v1/lineage []"]]
 

@@ -198,6 +198,31 @@ export function loadReport(snapshot) {
 
 // --- the event stream ---
 
+/** The order of all studies, and the finished ones, which a status omits. The node sends only their changes. */
+const finished = { revision: "", names: new Set(), entries: new Map() };
+
+function updateFinished({ revision, names, changed }) {
+  finished.revision = revision;
+  finished.names = new Set(names);
+  for (const entry of changed) finished.entries.set(entry.view.name, entry);
+  for (const name of finished.entries.keys()) {
+    if (!finished.names.has(name)) finished.entries.delete(name);
+  }
+}
+
+/** Return a status with all studies. Its proposals come last. */
+function withFinished(status) {
+  const sent = new Map(status.studies.map((study) => [study.name, study]));
+  const started = [...finished.names].map((name) => {
+    if (sent.has(name)) return sent.get(name);
+
+    const { view, at } = finished.entries.get(name);
+    return { ...view, age_s: view.age_s + status.at - at };
+  });
+  const others = status.studies.filter((study) => !finished.names.has(study.name));
+  return { ...status, studies: [...started, ...others] };
+}
+
 function evictDeletedStudies() {
   const existingNames = new Set(store.status.studies.map((study) => study.name));
   for (const cache of Object.values(caches)) {
@@ -217,8 +242,10 @@ function handleEvents(events) {
     const { name, data } = match.groups;
     if (name === "history") {
       store.events = JSON.parse(data);
+    } else if (name === "finished") {
+      updateFinished(JSON.parse(data));
     } else if (name === "status") {
-      store.status = JSON.parse(data);
+      store.status = withFinished(JSON.parse(data));
       store.receivedAt = performance.now();
       store.disconnected = null;
       evictDeletedStudies();
@@ -236,7 +263,8 @@ async function streamEvents() {
   const controller = new AbortController();
   let idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
   try {
-    const response = await fetch("v1/events?lineage=false", { signal: controller.signal, cache: "no-store" });
+    const path = `v1/events?lineage=false&finished=${finished.revision}`;
+    const response = await fetch(path, { signal: controller.signal, cache: "no-store" });
     if (!response.ok) return await errorMessage(response);
 
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

@@ -13,6 +13,7 @@ from appliance.common.ids import Digest, StudyName, Version, compute_digest
 from appliance.node.api.operator_server import operator_api
 from appliance.node.api.results import require_result
 from appliance.node.status.diagnostics import diagnose
+from appliance.node.status.finished_studies import FinishedStudies, FinishedView
 from appliance.protocol.operator_requests import AddMember, RemoveMember, Request, RollBack
 from appliance.protocol.settings import Member, Operator
 from appliance.protocol.study import Study
@@ -91,6 +92,7 @@ class FakeNode:
     def __init__(self) -> None:
         self.descriptions: list[SiteDatasets] = []
         self.state = STATUS
+        self._finished = FinishedStudies(names=(), views={})
         self.entries = [entry(0, 0.9), entry(1)]
         self.details: list[StudyDetails] = []
         self.results: dict[StudyName, ResultView] = {}
@@ -112,7 +114,18 @@ class FakeNode:
         return self.state
 
     def active_status(self, study: StudyName | None = None) -> Status:
-        return self.status()
+        """Omit the finished studies, except ``study`` and the one that has trained last."""
+        status = self.status()
+        studies = [view for view in status.studies if view.state != "finished" or view.name in (study, status.study)]
+        return msgspec.structs.replace(status, studies=studies)
+
+    def finished_studies(self) -> FinishedStudies:
+        status = self.status()
+        names = tuple(view.name for view in status.studies if not view.proposal)
+        views = {view.name: FinishedView(view, status.at) for view in status.studies if view.state == "finished"}
+        if (names, views) != (self._finished.names, self._finished.views):
+            self._finished = FinishedStudies(names=names, views=views)
+        return self._finished
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         self._require_study(study)

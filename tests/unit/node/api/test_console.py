@@ -65,9 +65,9 @@ async def test_status_is_polled_once_for_all_clients(tmp_path: Path) -> None:
     class Counted(FakeNode):
         looked = 0
 
-        def status(self) -> Any:
+        def active_status(self, study: Any = None) -> Any:
             self.looked += 1
-            return super().status()
+            return super().active_status(study)
 
     node = Counted()
     async with served(node, tmp_path) as port, contextlib.AsyncExitStack() as stack:

@@ -3,6 +3,7 @@
 from appliance.common.ids import compute_digest
 from appliance.federation.rounds.study_scheduler import describe_change
 from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.history import MAX_EVENTS, History
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, SetStudyState, StartStudy
@@ -13,7 +14,9 @@ STUDY = Study("loans")
 
 
 def _texts(history: History, *studies: StudyState) -> list[str]:
-    return [event.text for event in history.events(studies)]
+    replicated = Studies()
+    replicated.by_name = {state.study.name: state for state in studies}
+    return [event.text for event in history.events(replicated)]
 
 
 def test_events_are_merged_in_time_order() -> None:
@@ -53,5 +56,5 @@ def test_history_is_bounded() -> None:
     history = History()
     for at in range(2 * MAX_EVENTS):
         history.add(float(at), f"event {at}")
-    assert len(history.events([])) == MAX_EVENTS
+    assert len(history.events(Studies())) == MAX_EVENTS
     assert _texts(history)[-1] == f"event {2 * MAX_EVENTS - 1}"
