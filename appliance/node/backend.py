@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterable, Callable, Iterator
+from collections.abc import AsyncIterable, Callable, Iterator, Mapping
 
 import msgspec
 
@@ -22,7 +22,7 @@ from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.ancestry import find_ancestry
 from appliance.federation.studies.index import Memo
 from appliance.federation.studies.lineage import Lineage
-from appliance.federation.studies.provenance import qualified_archived_origin
+from appliance.federation.studies.provenance import qualified_archived_origin, with_sources
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.federation.validation.membership import requests_needed
 from appliance.node.api.results import build_result, require_result
@@ -149,7 +149,7 @@ class Backend:
         if study in self._proposals.listed():
             raise OperatorError(f"{study} is a proposal, and has not started; see p2pfl-node study show {study}")
 
-    def _archived(self) -> dict[str, ArchiveItem]:
+    def _archived(self) -> Mapping[str, ArchiveItem]:
         return self._services.archive.by_name(self._core.studies)
 
     def _find_archived(self, study: str | None) -> ArchiveItem | None:
@@ -158,7 +158,10 @@ class Backend:
         return self._services.archive.find(study, self._core.studies)
 
     def _archived_origin(self, item: ArchiveItem) -> Origin:
-        return qualified_archived_origin(item.state, item.record.origin, self._core.studies.by_name)
+        studies = self._core.studies
+        origin = item.record.origin
+        sources = with_sources(studies.by_name, [origin.study or ""])
+        return qualified_archived_origin(item.state, origin, studies.select(sources))
 
     def _model_store(self, study: StudyName | None) -> ModelStore:
         item = self._find_archived(study)

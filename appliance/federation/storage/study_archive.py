@@ -7,6 +7,7 @@ evidence stays in the evidence store.
 
 import os
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from appliance.common.ids import Digest, NodeName, StudyName
 from appliance.common.zero_copy import read_chunks
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.studies.archival import ArchivedStudy
+from appliance.federation.studies.index import Memo
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.system.checksummed import Absent, read_or_default, write_checksummed
@@ -55,6 +57,8 @@ class StudyArchive:
         for path in sorted(directory.glob("*@*")):
             if path.is_dir() and _KEY.fullmatch(path.name):
                 self._load_item(path)
+        self._keys = tuple(self._items)
+        self._named_items = Memo[dict[str, ArchiveItem]]()
 
     def _load_item(self, path: Path) -> None:
         """Load an archived study from its directory, or delete its files if a crash interrupted a change to them."""
@@ -109,6 +113,7 @@ class StudyArchive:
 
         write_checksummed(path / "study", _STUDY_MAGIC, msgspec.msgpack.encode(record))
         self._items[key] = ArchiveItem(key=key, record=record, state=state, models=models)
+        self._keys = tuple(self._items)
         return True
 
     def keep_all_models(self, directory: Path) -> None:
@@ -149,14 +154,17 @@ class StudyArchive:
 
     def keys(self) -> tuple[str, ...]:
         """Return the keys of the archived studies."""
-        return tuple(self._items)
+        return self._keys
 
-    def by_name(self, studies: Studies) -> dict[str, ArchiveItem]:
+    def by_name(self, studies: Studies) -> Mapping[str, ArchiveItem]:
         """Return the archived studies by the names that operators use, oldest first.
 
         A study is listed under its own name, or under its key if a study of the cluster or a newer archived study has
         that name.
         """
+        return self._named_items.get(lambda: self._name_items(studies), inputs=(studies.index, self._keys))
+
+    def _name_items(self, studies: Studies) -> dict[str, ArchiveItem]:
         items = sorted(self._items.values(), key=lambda item: item.record.index)
         newest_keys: dict[StudyName, str] = {item.state.study.name: item.key for item in items}
 
@@ -176,6 +184,7 @@ class StudyArchive:
         """Remove a study durably. Call ``delete_files`` afterwards, which may be slow."""
         write_atomically(self._tombstone(key), b"")
         del self._items[key]
+        self._keys = tuple(self._items)
 
     def delete_files(self, key: str) -> None:
         """Delete an archived study's record and models."""
