@@ -6,6 +6,8 @@ from msgspec.structs import replace
 
 from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.ids import NodeName, Round, start_id
+from appliance.federation.storage.study_archive import StudyArchive
+from appliance.federation.studies.index import Memo
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.past_members import PastMembers
@@ -16,18 +18,39 @@ _UNKNOWN_ROUND: Round = 0
 """The last round of a site that is assumed to have contributed, although no entry shows when."""
 
 
+class RecordedStudies:
+    """Finds the studies that a site's trainer accounts for. It caches the finished and the archived studies."""
+
+    def __init__(self, site: NodeName, archive: StudyArchive) -> None:
+        self._site = site
+        self._archive = archive
+        self._past = Memo[tuple[RecordedStudy, ...]]()
+
+    def find(self, studies: Studies, members: frozenset[NodeName], history: VoterHistory) -> tuple[RecordedStudy, ...]:
+        def summarize_past() -> tuple[RecordedStudy, ...]:
+            archived = [item.state for item in self._archive.by_name(studies).values()]
+            return find_recorded_studies(studies, [*studies.index.finished, *archived], self._site, members, history)
+
+        stopped_sum = None  # a study can be stopped between its sum and its model
+        if studies.masked_sum is not None and studies.masked_sum.study not in studies.index.unfinished:
+            stopped_sum = studies.masked_sum
+
+        inputs = studies.index, self._archive.keys(), members, history, stopped_sum
+        past = self._past.get(summarize_past, inputs=inputs)
+        return past + find_recorded_studies(studies, studies.unfinished(), self._site, members, history)
+
+
 def find_recorded_studies(
     studies: Studies,
-    archived: Iterable[StudyState],
+    states: Iterable[StudyState],
     site: NodeName,
     members: frozenset[NodeName],
     history: VoterHistory,
 ) -> tuple[RecordedStudy, ...]:
-    """Return the studies that a site's trainer accounts for, each with the least that the site has contributed."""
+    """Return the ``states`` that a site's trainer accounts for, each with the least that the site has contributed."""
     masked_sum = studies.masked_sum
     records = []
-    with_budget = studies.select(studies.index.with_budget)
-    for state in (*with_budget.values(), *archived):
+    for state in states:
         if not is_charged_to_ledger(state.study) or not state.study.includes(site):
             continue
 

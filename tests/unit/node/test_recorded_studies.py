@@ -18,5 +18,5 @@ def test_rounds_are_expected_in_the_ledger_if_the_trainer_may_have_run_them(fing
     assert log.studies.apply_model(replace(log.next_proposal("a"), members=1, updates=1))
     log.studies.by_name["a"].started_by = starter
 
-    [record] = find_recorded_studies(log.studies, [], "node0", frozenset(["node0"]), None)
+    [record] = find_recorded_studies(log.studies, log.studies.by_name.values(), "node0", frozenset(["node0"]), None)
     assert (record.last_round is not None) == is_expected
