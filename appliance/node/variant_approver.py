@@ -119,8 +119,9 @@ class VariantApprover(Handler):
         if not is_training or self._core.is_refused(study.digest):
             return Coverage()
 
+        studies = self._core.studies
         candidates = []
-        for state in self._core.studies.by_name.values():
+        for state in studies.select(studies.index.with_variants).values():
             terms = state.terms_of(self._core.node)
             if state.study.task.data == study.task.data and (terms.variants or terms.variants_used):
                 candidates.append(state)

@@ -23,7 +23,7 @@ class StudyIndex:
         positions: each study's position in the order of the starts.
         unfinished: the open and paused studies, in that order.
         finished: the other studies, in that order.
-        with_budget: the studies with a privacy budget, in that order.
+        with_variants: the studies whose variants a site has approved, at present or earlier, in that order.
         bundles: the digests of the archives with the studies' code.
         finished_bases: the latest model of each finished study, or else its initial model.
         unused_initials: the initial models of the studies that finished before they committed a model.
@@ -36,7 +36,7 @@ class StudyIndex:
         self.positions = {name: position for position, name in enumerate(studies)}
         self.unfinished = tuple(name for name, state in studies.items() if state.state != "finished")
         self.finished = tuple(state for state in studies.values() if state.state == "finished")
-        self.with_budget = tuple(name for name, state in studies.items() if state.study.privacy.epsilon is not None)
+        self.with_variants = tuple(name for name, state in studies.items() if _has_variant_terms(state))
         self.bundles = frozenset(state.initial.bundle for state in studies.values() if state.initial.bundle)
 
         self._begun = [state for state in self.finished if state.lineage.head is not None]
@@ -72,6 +72,10 @@ class StudyIndex:
             return frozenset(digests)
 
         return self._finished_models.get(collect, inputs=(policy,))
+
+
+def _has_variant_terms(state: StudyState) -> bool:
+    return any(terms.variants or terms.variants_used for terms in state.progress.terms.values())
 
 
 def _has_derived_ancestry(state: StudyState) -> bool:
