@@ -62,7 +62,7 @@ class ViewInputs(NamedTuple):
         for site, reports in self.problems.items():
             problems[site] = [by_study.get(name) for by_study in reports]
 
-        overlaps = set()
+        overlaps: set[tuple[NodeName, SiteOverlap]] = set()
         for site, site_overlaps in self.overlaps.items():
             overlaps.update((site, overlap) for overlap in site_overlaps if overlap.study == name)
 

@@ -372,3 +372,19 @@ async def test_demo_buttons_kill_and_restart_leader(browser: Browser) -> None:
         assert posted == ["/demo/kill", "/demo/start/node2"]
         results = await Axe().run(view.page)
         assert results.violations_count == 0, results.generate_report()
+
+
+async def test_page_follows_finished_studies_that_the_status_omits(browser: Browser) -> None:
+    running = study("running")
+    older = study("older", "finished")
+    async with open_console(
+        browser, healthy(studies=[older, study("old", "finished"), running], study="running")
+    ) as view:
+        names = "async () => (await import('./store.js')).store.status.studies.map((study) => study.name)"
+        assert await view.page.evaluate(names) == ["older", "old", "running"]
+
+        stopped = study("older", "finished", text="finished: it was stopped", phrase="finished: it was stopped")
+        await view.show(healthy(studies=[stopped, running], study="running"))
+        assert await view.page.evaluate(names) == ["older", "running"]
+        await expect(view.page.locator("#studies")).to_contain_text("it was stopped")
+        assert view.errors == []

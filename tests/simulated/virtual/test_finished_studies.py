@@ -1,53 +1,159 @@
-"""The responses that skip finished studies agree with those that visit all studies."""
+"""The cached views of the finished studies equal freshly built ones, whatever changes."""
 
+import json
+
+import pytest
 from msgspec.structs import replace
+from prometheus_client.parser import text_string_to_metric_families
 
+from appliance.common.ids import start_id
+from appliance.node.api.finished_feed import FinishedFeed
+from appliance.node.api.metrics import render_metrics
+from appliance.protocol.data_reports import DataReport
+from appliance.protocol.messages import SiteOverlap, SiteProblem
 from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.settings import Privacy, Rounds
+from appliance.site.work_orders import ServerAppOutcome
 from tests.simulated.virtual.cluster import running
-from tests.simulated.virtual.loop import run_on_virtual_time
-from tests.simulated.virtual.operators import start, submit_request, toy_study
+from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import remove_member, set_approval, start, submit_request, toy_study
+
+ONE_ROUND = Rounds(last=1, interval_s=0.0)
 
 
-def _assert_consistent(node):
-    full = node.status()
-    for view in full.studies:
-        partial = node.active_status(view.name)
-        names = {shown.name for shown in partial.studies}
-        assert view.name in names
-
-        studies = [listed for listed in full.studies if listed.name in names]
-        readiness = {name: listed for name, listed in full.readiness.items() if name in names}
-        # The disk is real, so its free space changes.
-        expected = replace(full, studies=studies, readiness=readiness, disk=partial.disk, nodes=partial.nodes)
-        assert partial == expected
-
+def assert_cache_is_current(node):
+    assert [details.view for details in node.studies()] == node.status().studies
     for details in node.studies():
-        assert node.studies_named(details.view.name) == [details]
-    for details in node.archived_studies():
-        assert node.studies_named(details.view.name, archived=True) == [details]
-        assert node.studies_named(details.view.name) == []
-    assert node.studies_named("unknown", archived=True) == []
+        assert [details] == node.studies_named(details.view.name)
 
 
-def test_responses_for_one_study_agree_with_full_responses(tmp_path):
-    async def scenario():
-        async with running(tmp_path, nodes=3) as cluster:
-            leader = await cluster.wait_for_leader()
-            node = cluster[leader]
-            await cluster.wait_for_round(1)
-            [first] = node._core.studies.by_name
-            await submit_request(cluster, leader, SetStudyState(study=first, to="pause"))
+async def wait_until_finished(cluster, name):
+    def is_finished(node):
+        studies = node._core.studies
+        return name in studies.by_name and name not in studies.index.unfinished
 
-            for name, initial in (("a", None), ("b", "study:a"), ("c", "study:b"), ("d", None)):
-                await start(cluster, leader, toy_study(name, last=1, initial=initial))
-                _assert_consistent(node)
-                await cluster.until(lambda name=name: node._core.studies.by_name[name].state == "finished")
-                _assert_consistent(node)
-            assert [view.name for view in node.active_status().studies] == [first, "d"]
+    await cluster.wait_for_leader()
+    await cluster.until(lambda: all(map(is_finished, cluster.up.values())))
+    await cluster.run(2)
 
-            await submit_request(cluster, leader, SetStudyState(study="a", to="delete"))
-            await cluster.run(2)
-            _assert_consistent(node)
-            assert list(node._services.trainer.info.studies) == [first, "b", "c", "d"]
 
-    run_on_virtual_time(scenario())
+class Page:
+    """Follows the event ``finished``."""
+
+    def __init__(self, node):
+        self._node = node
+        self._feed = FinishedFeed()
+        self._revision = ""
+        self.names = []
+
+    def read_changes(self):
+        """Return the names of the studies that the node sends."""
+        assert_cache_is_current(self._node)
+        self._feed.update(self._node.finished_studies())
+        event = json.loads(self._feed.encode_changes(self._revision))
+        self._revision = event["revision"]
+        self.names = event["names"]
+        return {entry["view"]["name"] for entry in event["changed"]}
+
+
+@on_virtual_time
+async def test_only_the_studies_that_a_request_changes_are_sent_again(tmp_path):
+    async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        page = Page(cluster["node0"])
+        assert page.read_changes() == {"toy"}
+
+        private = replace(toy_study("private", 1, exchange="sum"), privacy=Privacy("sum", epsilon=8.0))
+        await start(cluster, "node0", private)
+        assert page.read_changes() == set()
+        await wait_until_finished(cluster, "private")
+        assert page.read_changes() == {"private"}
+
+        await start(cluster, "node0", toy_study("next", None, exchange="sum", initial="study:private"))
+        await cluster.run_rounds(2)
+        await submit_request(cluster, "node0", SetStudyState("next", "stop"))
+        await wait_until_finished(cluster, "next")
+        assert page.read_changes() == {"next"}
+
+        await set_approval(cluster, "node1", "toy", approves=False)
+        await cluster.run(1)
+        assert page.read_changes() == {"toy"}
+
+        # Without its source, nothing shows that the inherited epsilon comes from a built-in task.
+        await submit_request(cluster, "node0", SetStudyState("private", "delete"))
+        await cluster.run(1)
+        assert page.read_changes() <= {"next"}
+        assert page.names == ["toy", "next"]
+
+        await start(cluster, "node0", toy_study("private", 2))
+        await wait_until_finished(cluster, "private")
+        assert page.read_changes() == {"private"}
+
+        core = cluster["node0"]._core
+        core.studies = type(core.studies).decode(core.studies.encode())  # as if it had received a snapshot
+        assert page.read_changes() == set()
+
+        await remove_member(cluster, "node3")
+        await cluster.run(2)
+        assert page.read_changes() == {"toy", "next", "private"}
+
+
+def _report_from_peer(node, **fields):
+    reports = node._dispatcher.handlers.peer_reports
+    reports.on_report("node1", replace(reports.latest["node1"], **fields), node._services.wall_clock())
+
+
+def _add_problem(node, state):
+    _report_from_peer(node, problems=(SiteProblem("toy", state.started_at, "missing-column"),))
+
+
+def _add_overlap(node, state):
+    _report_from_peer(node, overlaps=(SiteOverlap("toy", state.started_at, "unknown"),))
+
+
+def _add_data_report(node, state):
+    start_key = start_id(state.digest, state.started_at)
+    node._services.participant_jobs.data_reports.put(start_key, DataReport(warnings=("a warning",)))
+
+
+def _add_server_app_outcome(node, state):
+    start_key = start_id(state.digest, state.started_at)
+    outcome = ServerAppOutcome(id=start_key, kind="agreed", text="files")
+    node._dispatcher.handlers.server_apps._outcomes = {start_key: (outcome, False)}
+
+
+@pytest.mark.parametrize("change", [_add_problem, _add_overlap, _add_data_report, _add_server_app_outcome])
+@on_virtual_time
+async def test_view_follows_what_is_not_replicated(tmp_path, change):
+    async with running(tmp_path, nodes=3, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        node = cluster["node0"]
+        [before] = node.studies()
+
+        change(node, node._core.studies.by_name["toy"])
+        [after] = node.studies()
+        assert after.view.notes != before.view.notes
+        assert_cache_is_current(node)
+
+
+@on_virtual_time
+async def test_metrics_have_each_series_of_finished_and_running_studies_once(tmp_path):
+    async with running(tmp_path, nodes=3, rounds=ONE_ROUND, privacy=Privacy("sum", epsilon=8.0)) as cluster:
+        await wait_until_finished(cluster, "toy")
+
+        def scrape(name):
+            text = render_metrics(cluster["node0"], tmp_path).decode()
+            [family] = [each for each in text_string_to_metric_families(text) if each.name == name]
+            return sorted((*sample.labels.values(), sample.value) for sample in family.samples)
+
+        assert [study for study, _ in scrape("p2pfl_study_epsilon")] == ["toy"]
+        study = replace(toy_study("next", 50, exchange="sum"), privacy=Privacy("sum", epsilon=8.0))
+        await start(cluster, "node0", study)
+        await cluster.run_rounds(3)
+        assert [study for study, _ in scrape("p2pfl_study_epsilon")] == ["next", "toy"]
+        assert len(scrape("p2pfl_site_left_out")) == 6
+        assert {("finished", 1), ("training", 1)} <= set(scrape("p2pfl_studies"))
+
+        await submit_request(cluster, "node0", SetStudyState("toy", "delete"))
+        await cluster.run(1)
+        assert [study for study, _ in scrape("p2pfl_study_epsilon")] == ["next"]

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from appliance.node.api import console
+from tests.end_to_end.browser.scenes import study
 from tests.unit.node.api.entries import entry
 from tests.unit.node.api.fake import STATUS, FakeNode, served
 
@@ -133,3 +134,24 @@ async def test_content_security_policy_forbids_external_resources(tmp_path: Path
                 assert policy.startswith("default-src 'none'; script-src 'self';")
                 assert "unsafe" not in policy
                 assert "http" not in (await response.text()).replace("http://www.w3.org/2000/svg", "")
+
+
+async def test_finished_studies_are_sent_once_also_to_a_client_that_reconnects(tmp_path: Path) -> None:
+    node = FakeNode()
+    node.state = msgspec.structs.replace(STATUS, studies=[study("old", "finished"), study("new")])
+    async with served(node, tmp_path) as port:
+        async with _subscribe(port, "?lineage=false&finished=") as response:
+            events = dict([await _next_event(response) for _ in range(3)])
+        assert events["finished"]["names"] == ["old", "new"]
+        assert [entry["view"]["name"] for entry in events["finished"]["changed"]] == ["old"]
+        assert [view["name"] for view in events["status"]["studies"]] == ["new"]
+
+        async with _subscribe(port, f"?lineage=false&finished={events['finished']['revision']}") as response:
+            assert [(await _next_event(response))[0] for _ in range(2)] == ["history", "status"]
+
+        async with _subscribe(port, "?lineage=false&finished=another-1") as response:
+            assert dict([await _next_event(response) for _ in range(3)])["finished"] == events["finished"]
+
+        async with _subscribe(port, "?lineage=false") as response:
+            events = dict([await _next_event(response) for _ in range(2)])
+        assert [view["name"] for view in events["status"]["studies"]] == ["old", "new"]
