@@ -232,7 +232,7 @@ class Node:
 
     def models(self, study: str) -> list[Row]:
         """Return one row per model version of a study, oldest first. For an analysis, the list is empty."""
-        for details in self._api.studies(archived=True):
+        for details in self._api.studies(archived=True, name=study):
             if details.view.name == study and details.view.is_analysis:
                 return []
         return [model_row(entry) for entry in self._api.lineage(study)]

@@ -49,7 +49,7 @@ def _poll(api: NodeApi, name: StudyName) -> ReadinessView | None:
     """Return the site's readiness; None if the site has no part in the study, or the node is of release 0.4."""
     began_at = time.monotonic()
     while True:
-        view = api.status().readiness.get(name)
+        view = api.status(name).readiness.get(name)
         if view is None:
             return None
 

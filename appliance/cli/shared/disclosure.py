@@ -37,7 +37,7 @@ def warn_of_second_sum(api: NodeApi, site: NodeName, only_study: str | None = No
     ``only_study`` is the study that the site refuses; None if the site leaves the cluster.
     """
     try:
-        studies = api.studies()
+        studies = api.studies(name=only_study)
     except OperatorError:
         return  # the command's own request reports the error
     unfinished = [details for details in studies if details.view.state != "finished"]

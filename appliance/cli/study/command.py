@@ -278,7 +278,7 @@ def delete(file: Path, name: str, *, yes: bool) -> None:
     In a consortium, each other site archives the best model and the evidence until its own operator deletes them.
     """
     api = NodeApi(load(file).state)
-    views = [details.view for details in api.studies(archived=True, proposed=True)]
+    views = [details.view for details in api.studies(archived=True, proposed=True, name=name)]
     proposed = [view.name for view in views if view.proposal]
     if name in proposed:
         if not yes:

@@ -84,7 +84,7 @@ def review_budget(details: StudyDetails, file: Path, config: Config) -> str:
 def _has_run(details: StudyDetails, config: Config) -> bool:
     """Return whether the study's latest dry run or work has succeeded at this site."""
     try:
-        view = NodeApi(config.state).status().readiness.get(details.view.name)
+        view = NodeApi(config.state).status(details.view.name).readiness.get(details.view.name)
     except OperatorError:
         return False
     return view is not None and view.state == "ready"
@@ -93,7 +93,7 @@ def _has_run(details: StudyDetails, config: Config) -> bool:
 def _ask_node(details: StudyDetails, config: Config) -> list[str]:
     """Return what is missing or unknown, although the site's files suit the study."""
     try:
-        status = NodeApi(config.state).status()
+        status = NodeApi(config.state).status(details.view.name)
     except OperatorError as error:
         return [f"unknown: {error}"]
 

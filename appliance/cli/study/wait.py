@@ -62,7 +62,7 @@ def wait(file: Path, name: str) -> None:
     api = NodeApi(load(file).state)
     with explain_interrupt(f"stopped waiting; this does not affect the study {name}"):
         deadline = time.monotonic() + READY_TIMEOUT_S
-        _wait_for_node(api, deadline, lambda status: _missing_for_lookup(status, name))
+        _wait_for_node(api, name, deadline, lambda status: _missing_for_lookup(status, name))
     follow_study(api, name)
 
 
@@ -84,7 +84,7 @@ def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None], *, s
     """
     find_missing = _missing_leader_or_trainer if skips_first_study else _missing_for_start
     deadline = time.monotonic() + READY_TIMEOUT_S
-    status = _wait_for_node(api, deadline, find_missing)
+    status = _wait_for_node(api, study.name, deadline, find_missing)
     is_new_name = _find_study(status, study.name) is None
 
     while True:
@@ -96,7 +96,7 @@ def start_when_ready(api: NodeApi, study: Study, start: Callable[[], None], *, s
         else:
             return
 
-        status = _wait_for_node(api, deadline, find_missing)
+        status = _wait_for_node(api, study.name, deadline, find_missing)
         has_appeared = is_new_name and _find_study(status, study.name) is not None
         if has_appeared and api.study(study.name).digest == study.digest:
             return  # the earlier attempt has started the study, and only its reply was lost
@@ -200,21 +200,26 @@ def _missing_catch_up(status: Status) -> str:
     return "the node to catch up"
 
 
-def _poll(api: NodeApi, find_missing: Callable[[Status], str]) -> tuple[Status | NodeGoneError, str]:
-    """Return the node's status, or the error if it does not respond, and what to wait for, which may be empty."""
+def _poll(
+    api: NodeApi, find_missing: Callable[[Status], str], name: StudyName = ""
+) -> tuple[Status | NodeGoneError, str]:
+    """Return the node's status, or the error if it does not respond, and what to wait for, which may be empty.
+
+    The status omits most finished studies, but not the study ``name``.
+    """
     try:
-        status = api.status()
+        status = api.status(name)
     except NodeGoneError as error:
         return error, "the node to start"
     return status, find_missing(status)
 
 
-def _wait_for_node(api: NodeApi, deadline: float, find_missing: Callable[[Status], str]) -> Status:
+def _wait_for_node(api: NodeApi, name: StudyName, deadline: float, find_missing: Callable[[Status], str]) -> Status:
     """Return the node's status once ``find_missing`` returns "". Raises OperatorError at the deadline."""
     reported = ""
     with show_progress("contacting the node") as progress:
         while True:
-            status, missing = _poll(api, find_missing)
+            status, missing = _poll(api, find_missing, name)
             if isinstance(status, Status) and not missing:
                 return status
 
