@@ -107,7 +107,7 @@ async def idle_second(folder: Path, sites: int, studies: int = 1) -> dict[str, f
     """One second without an active study. The leader has ``studies`` finished ones, and the followers have one."""
     async with _metered(folder, sites, last=1) as (cluster, meter):
         await _wait_until_idle(cluster)
-        _copy_study(cluster[cluster.leader], studies)
+        copy_studies(cluster[cluster.leader], studies)
         await cluster.run(1)
         return await meter.measure(cluster, asyncio.sleep(IDLE_S), IDLE_S)
 
@@ -118,7 +118,7 @@ async def idle_cluster(folder: Path, sites: int, studies: int) -> AsyncIterator[
     async with _metered(folder, sites, last=1) as (cluster, meter):
         await _wait_until_idle(cluster)
         for node in cluster.up.values():
-            _copy_study(node, studies)
+            copy_studies(node, studies)
         await cluster.run(1)
         yield cluster, meter
 
@@ -129,14 +129,15 @@ async def _wait_until_idle(cluster: Cluster) -> None:
     await cluster.run(1)
 
 
-def _copy_study(node: RunningNode, count: int) -> None:
-    """Copy a node's only study until it has ``count``. To run as many would take minutes."""
+def copy_studies(node: RunningNode, count: int) -> None:
+    """Copy each of a node's studies until it has ``count`` of each. To run as many would take minutes."""
     studies = node._core.studies
     state = msgspec.msgpack.decode(studies.encode())
-    [first] = state["studies"]
+    originals = list(state["studies"])
     for number in range(1, count):
-        definition = {**first["study"], "name": f"copy{number}"}
-        state["studies"].append({**first, "study": definition})
+        for original in originals:
+            definition = {**original["study"], "name": f"{original['study']['name']}-{number}"}
+            state["studies"].append({**original, "study": definition})
     node._core.studies = type(studies).decode(msgspec.msgpack.encode(state))
 
     # A node follows the readiness of the studies that it has seen unfinished.
