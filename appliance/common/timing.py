@@ -1,6 +1,6 @@
 """Timing for rounds: observed transfers and congestion, exponential backoff, and the pacing of rounds."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from appliance.common.ids import Monotonic, NodeName
 
@@ -160,6 +160,7 @@ class RoundPacer:
         self._opened_at = _DISTANT_PAST
         self._not_before = _DISTANT_PAST
         self._suspended_opened_at: dict[str, Monotonic] = {}
+        """For each study that has yielded between two rounds, the start of its latest round."""
         self.missed_deadlines = 0
 
         initial_s, max_s = FAILURE_RETRY_S
@@ -192,9 +193,19 @@ class RoundPacer:
             resumes: the study that continues its training, if any.
         """
         if suspends is not None:
-            self._suspended_opened_at = {suspends: self._opened_at}
+            self._suspended_opened_at[suspends] = self._opened_at
         self.start()
         self._opened_at = self._suspended_opened_at.pop(resumes or "", _DISTANT_PAST)
+
+    def opened_at(self, study: str | None = None) -> Monotonic:
+        """Return the start of the latest round of a suspended study or, with None, of the current study."""
+        if study is None:
+            return self._opened_at
+        return self._suspended_opened_at.get(study, _DISTANT_PAST)
+
+    def retain(self, studies: Collection[str]) -> None:
+        """Forget the intervals of all other suspended studies."""
+        self._suspended_opened_at = {name: at for name, at in self._suspended_opened_at.items() if name in studies}
 
     def stop(self) -> None:
         """Open no further rounds, because leadership is being transferred."""

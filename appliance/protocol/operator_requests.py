@@ -269,10 +269,15 @@ class LegacyEntryPart(Struct, frozen=True, forbid_unknown_fields=True, tag="Part
     content: bytes
 
 
+OTHER_ROUND_IS_OPEN = "another study's round is open, so nothing was rolled back; retry"
+"""The rejection of a ``RollBack`` that may succeed later."""
+
+
 class RollBack(_Request, frozen=True, tag="RollBack"):
-    """Roll the current study back to an earlier model."""
+    """Roll a study back to an earlier model. Without ``study``, it is the one that has trained most recently."""
 
     version: Version
+    study: StudyName | UnsetType = UNSET
 
 
 class EnableBft(_Request, frozen=True, tag="Guard"):

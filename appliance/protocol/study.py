@@ -149,6 +149,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
             study or an export. From protocol 3.
         has_roles: true, and otherwise unset, if the model describes which of its tensors are statistics.
         bundle: the digest of the archive with the study's code. Each reader verifies its files against ``task.bundle``.
+        has_own_loop: whether a plug-in overrides ``Task.fit``. Unset for other tasks, and before protocol 4.
     """
 
     digest: Digest
@@ -161,6 +162,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     source: Digest | UnsetType = UNSET
     has_roles: bool | UnsetType = UNSET
     bundle: Digest | UnsetType = UNSET
+    has_own_loop: bool | UnsetType = UNSET
 
     @property
     def is_multi_label(self) -> bool:

@@ -42,6 +42,8 @@ class OrderSource:
         bundle_study, _, bundle_study_digest = os.environ.get(STUDY_VARIABLE, "").partition("@")
         self._bundle_study_digest = bundle_study_digest
         self.node = node
+        if bundle_study_digest:
+            node.is_trainer = True
         self.study = bundle_study or study
         self._until_finished = until_finished or bool(bundle_study)
         self._has_seen_study = False

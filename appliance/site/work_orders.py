@@ -236,6 +236,7 @@ class Assignment:
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
         data_problem: the kind of problem that the trainer has found in its data, if any.
         code_failure: where the code of the study's bundle has raised an exception, if it has.
+        has_own_loop: whether the task overrides ``Task.fit``. The trainer reports it for an initial model.
         overlap: the result of the trainer's check of its validation set. A program may have none.
         ending: ``pause`` or ``stop`` if the work was cancelled, else empty.
         validation_metrics: metrics of the new weights, or None until the trainer has reported them.
@@ -248,6 +249,7 @@ class Assignment:
         self.data_report: DataReport | None = None
         self.data_problem: DataProblem | None = None
         self.code_failure: CodeFailure | UnsetType = UNSET
+        self.has_own_loop = False
         self.overlap: Overlap = "unknown" if any(order.origins.values()) else "none"
         self.ending: Ending = ""
         self.validation_metrics: ValidationMetrics | None = None

@@ -2,11 +2,13 @@
 
 import os
 import textwrap
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
@@ -48,7 +50,16 @@ def model_api(config: Config, study: StudyName | None) -> NodeApi:
 
     if views and all(view.is_analysis for view in views):
         require_training(views[-1])
+    if study is None:
+        _warn_of_turns(views)
     return api
+
+
+def _warn_of_turns(views: Sequence[StudyView]) -> None:
+    names = [view.name for view in views if view.is_due and view.model is not None and not view.is_analysis]
+    if len(names) > 1:
+        text = f"Warning: {format_names(names)} take turns, so the default study changes. Choose one with --study."
+        click.echo(textwrap.fill(text, width=80), err=True)
 
 
 def warn_of_restarted_selection(requested: Version | str, view: StudyView) -> None:

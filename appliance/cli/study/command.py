@@ -255,7 +255,7 @@ def _add_state_command(action: Literal["pause", "resume", "stop"], help_text: st
 
 _add_state_command(
     "pause",
-    help_text="Pause a study; the next one in the queue trains meanwhile.",
+    help_text="Pause a study; other studies train meanwhile.",
     confirmation="the study {} is paused",
 )
 _add_state_command(

@@ -126,5 +126,6 @@ def describe_wait(view: StudyView) -> Iterator[str]:
         yield with_config(describe_result(view))
     if lacks_approvals and view.behind:
         yield f"once approved, it is queued behind {format_names(view.behind)}"
-        command = with_config(pause_command(view.behind))
-        yield f"to train {view.name} first: {command}"
+        if view.may_pause_ahead:
+            command = with_config(pause_command(view.behind))
+            yield f"to train {view.name} first: {command}"

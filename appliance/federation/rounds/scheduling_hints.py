@@ -1,10 +1,13 @@
 """What the leader needs to know about the aggregator's round to schedule studies."""
 
-from appliance.common.ids import NodeName
-from appliance.federation.rounds.aggregator_state import (
-    AggregatorPhase,
-)
+import math
+
+from appliance.common.ids import NodeName, StudyName
+from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.aggregator_view import AggregatorView
+from appliance.federation.studies.state import StudyState
+from appliance.federation.studies.state_machine import Studies
+from appliance.protocol.model_metadata import TRAINING_ROUND
 
 
 def is_between_rounds(aggregator: AggregatorView) -> bool:
@@ -12,6 +15,28 @@ def is_between_rounds(aggregator: AggregatorView) -> bool:
     if current := aggregator.round_in(AggregatorPhase.COLLECTING):
         return current.missed_deadlines > 0 and aggregator.membership.lacks_sites(current)
     return aggregator.phase in (AggregatorPhase.IDLE, AggregatorPhase.COMMITTING)
+
+
+def due_at(aggregator: AggregatorView, state: StudyState) -> float:
+    """Return when a study's next round is due. Only the interval between two training rounds delays it."""
+    if state.lineage.head is None or state.next_round_kind != TRAINING_ROUND:
+        return -math.inf
+
+    plan = aggregator.plan
+    name = state.study.name
+    if plan is None or plan.study.name != name:
+        return aggregator.pacer.opened_at(name) + state.study.interval_s
+    if plan.kind != TRAINING_ROUND:
+        return -math.inf  # training follows the statistics round immediately
+    return aggregator.pacer.opened_at() + state.study.interval_s
+
+
+def study_to_roll_back(aggregator: AggregatorView, studies: Studies) -> StudyName | None:
+    """Return the study of an operator's rollback that has not been committed; None if there is none."""
+    rollback = aggregator.rollback
+    if rollback is None or rollback.request in studies.results:
+        return None
+    return rollback.model.study
 
 
 def has_missed_deadline(aggregator: AggregatorView) -> bool:

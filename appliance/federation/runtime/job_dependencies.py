@@ -11,7 +11,7 @@ from appliance.common.ids import Digest, StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.readiness import Readiness
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.messages import SiteProblem
+from appliance.protocol.messages import SiteProblem, SitePrograms
 from appliance.site.work_orders import Assignment, FollowedStudy, IdlePolicy, ServerAppOutcome, SiteInfo, WorkResult
 
 
@@ -47,5 +47,7 @@ class SiteTrainer(Protocol):
 
     @property
     def device(self) -> str: ...
+    @property
+    def programs(self) -> SitePrograms: ...
     def run(self, assignment: Assignment) -> WorkResult | None: ...
     def status(self) -> TrainerStatus: ...

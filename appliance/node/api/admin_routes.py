@@ -220,19 +220,20 @@ async def _remove_archived(backend: BackendSlot, request: web.Request) -> web.Re
 class _RollBackToAlias(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     type: Literal["RollBack"]
     version: VersionAlias
+    study: StudyName | None = None
 
 
 def _parse_request(content: bytes, node: NodeBackend) -> Request:
     """Parse an operator's request. Members exchange only version numbers, so ``best`` and ``latest`` are resolved."""
     try:
-        alias = msgspec.json.decode(content, type=_RollBackToAlias).version
+        rollback = msgspec.json.decode(content, type=_RollBackToAlias)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         request: Request = _parse_body(content, Request, "a request")
         return request
 
     with on_operator_error(web.HTTPConflict):
-        _, version = _resolve_alias(node, alias, study=None)
-        return RollBack(version)
+        _, version = _resolve_alias(node, rollback.version, rollback.study)
+        return RollBack(version, study=rollback.study or msgspec.UNSET)
 
 
 def _resolve_alias(node: NodeBackend, alias: str, study: StudyName | None) -> tuple[StudyName, Version]:
@@ -267,8 +268,9 @@ def describe_request(request: Request) -> str:
                 description += f", with {format_variants(request.variants)}"
         case SetStudyState(study=name, to=to):
             description = f"asks to {to} the study {name}"
-        case RollBack(version):
-            description = f"rolls back to version {version}"
+        case RollBack(version, rolled_back):
+            subject = f" the study {rolled_back}" if rolled_back else ""
+            description = f"rolls back{subject} to version {version}"
         case AddMember(node, host):
             description = f"adds {node} ({host})"
         case RemoveMember(node, wanted):

@@ -29,11 +29,13 @@ class Caller:
     Attributes:
         pid: its process ID; 0 if it is in another PID namespace.
         token: tells apart programs with the same ``pid``. Empty for clients of release 0.3, and for curl.
+        is_trainer: whether it is the built-in trainer, or a bundled program that the trainer has started.
     """
 
     pid: int = 0
     token: str = ""
     user: str = ""
+    is_trainer: bool = field(default=False, compare=False)
     connection: asyncio.BaseTransport | None = field(default=None, compare=False)
 
     def __str__(self) -> str:

@@ -17,7 +17,7 @@ from appliance.federation.runtime.readiness import Readiness
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.protocol.data_reports import DataReport
-from appliance.protocol.messages import MAX_SITE_PROBLEMS, CodeFailure, SiteProblem
+from appliance.protocol.messages import MAX_NAMED_PROGRAMS, MAX_SITE_PROBLEMS, CodeFailure, SiteProblem, SitePrograms
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Ending, FailureKind, WorkHeldError
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
@@ -127,6 +127,20 @@ class WorkQueue:
         devices = {program.device for program in self._holders.values() if self._is_alive(program)}
         devices.discard("")
         return ", ".join(sorted(devices))
+
+    @property
+    def programs(self) -> SitePrograms:
+        """The programs that take this site's work. One that is connected counts, however long it has been silent."""
+        present = [each for each in self._holders.values() if each.open_connections or self._is_responsive(each)]
+        own_studies = {program.study for program in present if not program.caller.is_trainer}
+        own_studies |= {job.declaration.study for job in self.queued_jobs.active()}
+        named = tuple(sorted(study for study in own_studies if study is not None))[:MAX_NAMED_PROGRAMS]
+
+        if None in own_studies:
+            return SitePrograms(named=named, general="program")
+        if any(program.caller.is_trainer for program in present):
+            return SitePrograms(named=named, general="trainer")
+        return SitePrograms(named=named)
 
     def _queued_job_wait_reason(self) -> WaitReason | None:
         """Return the wait for a queued job, unless a program has begun the current work."""

@@ -17,6 +17,7 @@ from appliance.node.status.peer_reports import PeerVersions
 from appliance.protocol.messages import ForwardedRequest
 from appliance.protocol.model_metadata import MAX_WALL_TIME
 from appliance.protocol.operator_requests import (
+    OTHER_ROUND_IS_OPEN,
     AddMember,
     AuthorizeRollback,
     EnableBft,
@@ -33,6 +34,8 @@ from appliance.protocol.study_validation import find_study_error, find_unknown_s
 from appliance.protocol.versioning import PROTOCOL_VERSION
 
 POLL_INTERVAL_S = 0.05
+ROLLBACK_WAIT_S = 20.0
+"""How long a rollback waits for another study's round. It must not take effect after its request has timed out."""
 
 SUCCESS = ""
 """The result of a committed request: there is no reason for a rejection."""
@@ -87,8 +90,9 @@ class RequestProcessor(Handler):
         match request:
             case RollBack(version):
                 if is_new:
-                    self._dispatch(self._core.roll_back(version, self._clock(), id_))
-                return await self._wait_for_result(lambda: self._rollback_result(id_))
+                    self._dispatch(self._core.roll_back(version, self._clock(), id_, request.study or None))
+                deadline = self._clock() + ROLLBACK_WAIT_S
+                return await self._wait_for_result(lambda: self._rollback_result(id_, deadline))
             case AddMember():
                 return await self._add_member(request)
             case Finalize():
@@ -123,7 +127,8 @@ class RequestProcessor(Handler):
                     return problem  # reject it before it is replicated
             case AuthorizeRollback() if is_new:
                 # This raises for an invalid version. Otherwise the log would authorize a rejected rollback.
-                self._core.rollback_target(change.version)
+                names = (name for name, state in self._core.studies.by_name.items() if state.digest == change.study)
+                self._core.rollback_target(change.version, next(names, None))
         return await self._commit(id_, signed, is_new=is_new)
 
     async def _execute_addition(
@@ -232,9 +237,13 @@ class RequestProcessor(Handler):
                 return None
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _rollback_result(self, id_: RequestId) -> str | None:
+    def _rollback_result(self, id_: RequestId, deadline: float) -> str | None:
         rollback = self._core.aggregator.rollback
         is_in_progress = rollback is not None and rollback.request == id_
+        if is_in_progress and self._clock() > deadline:
+            is_cancelled = self._core.aggregator.cancel_waiting_rollback()
+            if is_cancelled:
+                return OTHER_ROUND_IS_OPEN
         if not self._core.is_leading or is_in_progress:
             return None
 

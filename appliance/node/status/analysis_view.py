@@ -16,6 +16,7 @@ from appliance.node.status.study_progress import (
     StudyContext,
     base_view,
     describe_missing,
+    find_conflict,
     study_sites,
     unapproved_sites,
 )
@@ -69,6 +70,9 @@ def analysis_view(context: StudyContext, state: StudyState, nodes: Mapping[NodeN
         sites |= _unready_sites(state, sites, nodes)
         absences = core.analysis_absences.get(state.digest, {})
         wait = _describe_wait(state, sites, context.current, absences)
+        if conflict := find_conflict(context, state):
+            holder, phrase = conflict
+            wait = _Wait(phrase=phrase, ahead=(holder,))
 
     view = base_view(context, state, phase, wait.phrase, sites=sites, members=names, ahead=wait.ahead)
     return replace(

@@ -2,6 +2,7 @@
 
 Reports are unverified and are shown as the peer's own claims. Only ``lacks`` and ``problems`` (the site can't
 train) affect a decision: whether a leader could complete a round, and so whether to replace a stalled one.
+``programs`` tells the scheduler which studies can take turns.
 """
 
 import os
@@ -89,7 +90,7 @@ class PeerReports:
         upgraded = self._upgraded.intersection(peers)
         self._upgraded = set()
 
-        ability_to_train = own_report.lacks, own_report.problems, own_report.readiness
+        ability_to_train = own_report.lacks, own_report.problems, own_report.readiness, own_report.programs
         if now < self._next_broadcast and ability_to_train == self._announced_ability:
             return upgraded.union(came_up)
 

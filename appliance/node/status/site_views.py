@@ -7,6 +7,7 @@ from appliance.common.absence_reasons import OFFLINE_REASONS, Absence
 from appliance.common.data_problems import TABLE_FAILURES, is_failure
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
+from appliance.federation.studies.index import find_latest_training
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.host_diagnostics import is_disk_low
 from appliance.node.status.peer_liveness import PeerLiveness
@@ -28,7 +29,11 @@ def current_state(core: NodeCore, peers: PeerLiveness) -> StudyState | None:
         up = {core.node, *peers.live}
         if up.issuperset(latest.fixed_sites):
             return latest
-    return core.studies.latest_training
+
+    trained = core.studies.latest_training
+    if trained is not None and trained.state == "finished":  # it may have used the interval of another study
+        return find_latest_training(core.scheduler.runnable(core.studies)) or trained
+    return trained
 
 
 def current_data_problems(core: NodeCore, node: NodeName, reported: Iterable[_Reported]) -> dict[StudyName, _Reported]:

@@ -8,6 +8,7 @@ from appliance.cluster.raft.hard_state import VoterHistory
 from appliance.common.absence_reasons import SiteAbsence, format_names
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.core import NodeCore
+from appliance.federation.rounds.turn_conflicts import TurnConflicts
 from appliance.federation.studies.state import Origin, StudyState
 from appliance.node.status.formatting import MAX_NAMED_STUDIES, pause_command, with_privacy
 from appliance.sdk.views.studies import SiteView, SlowRoundView, StallView, StudyPhase, StudyView
@@ -32,6 +33,7 @@ class StudyContext(NamedTuple):
         current: the study whose turn it is.
         sites: each member's state in the round of the current study.
         queue: the approved open studies that wait for their turn to train, in the scheduler's order.
+        conflicts: what prevents turns with the studies in ``queue``; None if the cluster's protocol has no turns.
     """
 
     core: NodeCore
@@ -39,6 +41,7 @@ class StudyContext(NamedTuple):
     current: StudyState | None
     sites: dict[NodeName, SiteView]
     queue: list[StudyState]
+    conflicts: TurnConflicts | None
     origins: Mapping[StudyName, Origin]
     stalls: Mapping[StudyName, StallView]
     slow_rounds: Mapping[StudyName, SlowRoundView | None]
@@ -82,6 +85,8 @@ def base_view(
     other_sites = {site: view for site, view in sites.items() if site not in named_in_phrase}
 
     names_ahead = [other.study.name for other in ahead]
+    may_pause_all = all(core.node in other.controlling_sites(present) for other in ahead)
+    pausable = names_ahead if may_pause_all else []
     if awaits_approval:
         command = f"p2pfl-node study approve {name}"
     elif missing_approvals:
@@ -89,7 +94,7 @@ def base_view(
     elif state.state == "paused":
         command = f"p2pfl-node study resume {name}"
     else:
-        command = pause_command(names_ahead)
+        command = pause_command(pausable)
 
     text = f"is {phrase}" if is_open else phrase
     return StudyView(
@@ -111,6 +116,8 @@ def base_view(
         stall=context.stalls.get(name),
         rejection=core.rejections.repeated_reason(state),
         behind=names_ahead,
+        may_pause_ahead=may_pause_all,
+        has_conflict=is_open and find_conflict(context, state) is not None,
         command=command,
         named_sites=sorted(state.study.privacy.sites or ()),
         initial_sites=list(state.initial_sites),
@@ -170,6 +177,24 @@ def describe_queue(ahead: Sequence[StudyState]) -> str:
     if not others:
         return f"queued behind {last}"
     return f"queued behind {', '.join(others)} and {last}"
+
+
+def find_conflict(context: StudyContext, state: StudyState) -> tuple[StudyState, str] | None:
+    """Return the study with which ``state`` can't take turns, and the phrase that says why; None if there is none."""
+    core = context.core
+    is_in_round = state is context.current and core.participant.round_announcement is not None
+    if context.conflicts is None or is_in_round:
+        return None
+    conflict = context.conflicts.find(state)
+    if conflict is None:
+        return None
+
+    holder = core.studies.by_name[conflict.holder]
+    phrase = f"{describe_queue([holder])}, because {conflict.reason}"
+    controlling_sites = holder.controlling_sites(core.aggregator.membership.sites)
+    if core.node not in controlling_sites:
+        phrase += f"; only the sites of {conflict.holder} can pause it"
+    return holder, phrase
 
 
 def unapproved_sites(state: StudyState, members: Collection[NodeName]) -> dict[NodeName, SiteView]:

@@ -30,6 +30,7 @@ class _Wait:
     Attributes:
         commit: identifies the study's latest model or sum.
         elapsed_s: the time in which the study could have trained.
+        idle_s: the part of ``elapsed_s`` in which it waited for its interval.
         transfer_s: the part of ``elapsed_s`` in which sites were receiving data.
         is_passed_over: whether it is another study's turn.
         training, finished: the sites that were seen in these states.
@@ -39,6 +40,7 @@ class _Wait:
 
     commit: object
     elapsed_s: float = 0.0
+    idle_s: float = 0.0
     transfer_s: float = 0.0
     is_passed_over: bool = False
     training: set[NodeName] = field(default_factory=set)
@@ -81,11 +83,13 @@ class StudyStallDetector:
                 wait.elapsed_s += elapsed_s
                 if study is due and is_transferring(status):
                     wait.transfer_s += elapsed_s
+                if study is due and _is_between_rounds(study):
+                    wait.idle_s = min(wait.idle_s + elapsed_s, rounds.interval_s)
 
             wait.is_passed_over = study is not due
             # The leader gives up on a study only after this time. A shorter turn was a transition between studies.
             min_turn_s = min(STALL_TIMEOUT_S, rounds.deadline_s) / 2
-            if wait.is_passed_over and wait.elapsed_s < min_turn_s:
+            if wait.is_passed_over and wait.elapsed_s - wait.idle_s < min_turn_s:
                 continue
 
             limit_s = stall_limit_s(rounds)
@@ -105,6 +109,11 @@ def _commit_key(study: StudyView) -> object:
     if study.model is None:
         return study.sums
     return study.sums, study.model.version, study.model.digest
+
+
+def _is_between_rounds(study: StudyView) -> bool:
+    states = {site.state for site in study.sites.values()}
+    return "waiting" in states and states.isdisjoint(("training", "finished"))
 
 
 def _could_advance(status: Status, study: StudyView, due: StudyView | None) -> bool:

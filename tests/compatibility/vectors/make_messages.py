@@ -38,6 +38,7 @@ from appliance.protocol.messages import (
     SignedStatement,
     SiteOverlap,
     SiteProblem,
+    SitePrograms,
     SiteReadiness,
     SnapshotReply,
     SnapshotRequest,
@@ -88,7 +89,7 @@ from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.transcript import Question
 from appliance.protocol.transfer_messages import BlobRequest, Offer, OfferStatus, TransferReport
-from appliance.protocol.versioning import FEATURE_VERSIONS
+from appliance.protocol.versioning import FEATURE_VERSIONS, required_features
 
 FILE = Path(__file__).parent / "messages.json"
 DIGEST = "sha256:" + "ab" * 32
@@ -183,6 +184,9 @@ MESSAGES: dict[str, list[Message]] = {
         TransferReport(1000, 4000, 500, waits_for=("node1",), download="round"),
         DescriptionsRequest(ID),
         DescriptionsReply(ID, encode_descriptions({"loans": DESCRIPTION})),
+        NodeReport("c", "0.5.0", 1.8e9, 1.9e9, programs=SitePrograms(("loans",), "trainer")),
+        ForwardedRequest(ID, RollBack(6, "loans")),
+        ForwardedRequest(ID, StartStudy(START.study, InitialModel(DIGEST, has_own_loop=True))),
     ],
     "blob request": [BlobRequest("masked", SECRET, 1000, 4000)],
     "shard": [ShardDigest(DIGEST, b"certificate", b"signature")],
@@ -262,6 +266,8 @@ def vector_name(message: Message) -> str:
     tag = wire_tag(type(message))
     fields = (name for name in message.__struct_fields__ if getattr(message, name) is not msgspec.UNSET)
     added = "".join(f" +{name}" for name in fields if f"{tag}.{name}" in FEATURE_VERSIONS)
+    if isinstance(inner, RollBack | StartStudy):
+        added += "".join(f", with {name}" for name, protocol in required_features(inner).items() if protocol >= 4)
     return tag + ("" if inner is None else f" {wire_tag(type(inner))}") + added
 
 

@@ -57,6 +57,25 @@ def make(data: Data, options: dict[str, Any], cache: Path) -> Task:
     return task
 
 
+class MomentumToy(Toy):
+    """A custom loop whose result depends on the rounds that its process has trained."""
+
+    name = "momentum toy"
+    trained_rounds = 0
+
+    def fit(self, network: nn.Module, settings: Any, tell: Any) -> None:
+        self.trained_rounds += 1
+        with torch.no_grad():
+            network.bias += 0.01 * self.trained_rounds
+        tell(1.0)
+
+
+def make_momentum(data: Data, options: dict[str, Any], cache: Path) -> Task:
+    """Build a site's ``MomentumToy``, with the data of ``make``."""
+    toy = make(data, options, cache)
+    return MomentumToy(toy.training, toy.held_out, shard=data.shard)
+
+
 class WideToy(Toy):
     """The same data with a hidden layer, so that a bad learning rate can ruin the model."""
 

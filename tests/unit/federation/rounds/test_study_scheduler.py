@@ -3,13 +3,9 @@
 from appliance.common.ids import Monotonic, StudyName
 from appliance.common.timing import TransferActivity
 from appliance.federation.rounds.actions import SubmitRequest
-from appliance.federation.rounds.study_scheduler import (
-    DEFER_S,
-    PREFETCH_INTERVAL_S,
-    AutoApprover,
-    ModelPrefetcher,
-    StudyScheduler,
-)
+from appliance.federation.rounds.automatic_requests import AutoApprover
+from appliance.federation.rounds.model_prefetch import PREFETCH_INTERVAL_S, ModelPrefetcher
+from appliance.federation.rounds.study_scheduler import DEFER_S, StudyScheduler
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.operator_requests import CommittedChange, SetApproval

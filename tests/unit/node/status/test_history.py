@@ -1,7 +1,7 @@
 """``History``: the operator's list of events, merged from recorded events and the studies' state."""
 
 from appliance.common.ids import compute_digest
-from appliance.federation.rounds.study_scheduler import describe_change
+from appliance.federation.rounds.change_texts import describe_change
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.status.history import MAX_EVENTS, History

@@ -1,0 +1,178 @@
+"""Finds the studies that can't take turns, because a turn would change a result at a site that they share."""
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+from typing import Literal, NamedTuple
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName, Round, StudyName
+from appliance.federation.studies.state import StudyState
+from appliance.protocol.messages import SitePrograms
+from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK
+
+_Server = Literal["trainer", "named", "unnamed", "none"]
+"""What does a study's work at a site: the built-in trainer, a program that names it, one that names no study, or
+nothing."""
+
+
+class Conflict(NamedTuple):
+    """Why a study must wait until the study ``holder`` has ended. ``reason`` is a clause for operators."""
+
+    holder: StudyName
+    reason: str
+
+
+class _Demands(NamedTuple):
+    """What a study needs of its sites.
+
+    Attributes:
+        last_round: the latest round in which its sites have worked; -1 if there is none.
+        state_holder, state_sites: the code that keeps state in memory between rounds, and the sites that run it.
+        servers: what does its work at each site that has reported its programs.
+        is_plain: whether only built-in trainers do its work, and lose nothing when they switch.
+    """
+
+    state: StudyState
+    sites: frozenset[NodeName]
+    last_round: Round
+    state_holder: str
+    state_sites: frozenset[NodeName]
+    servers: Mapping[NodeName, _Server]
+    is_plain: bool
+
+
+class TurnConflicts:
+    """The conflicts with a set of studies that can advance.
+
+    Args:
+        programs: the sites' reports. A false report can only keep the studies of that site in a queue.
+    """
+
+    def __init__(
+        self, studies: Iterable[StudyState], members: Collection[NodeName], programs: Mapping[NodeName, SitePrograms]
+    ) -> None:
+        self._members = members
+        self._programs = programs
+
+        trainings = [self._demands(state) for state in studies if state.study.kind.has_model]
+        holders = [each for each in trainings if each.last_round >= 0 and not each.state.study.is_trial]
+        self._holders = sorted(holders, key=lambda each: each.last_round, reverse=True)
+        self._special_holders = [each for each in self._holders if not each.is_plain]
+
+    def find(self, state: StudyState) -> Conflict | None:
+        """Return why a study can't have the next turn; None if it can."""
+        candidate = self._demands(state)
+        holders = self._special_holders if candidate.is_plain else self._holders
+        for holder in holders:
+            if holder.last_round <= candidate.last_round:
+                break
+            if reason := _find_reason(holder, candidate):
+                return Conflict(holder=holder.state.study.name, reason=reason)
+        return None
+
+    def _demands(self, state: StudyState) -> _Demands:
+        sites = state.approvers(state.sites(self._members))
+        state_holder, state_sites = _find_state_in_memory(state, sites)
+        servers = {site: _find_server(state, self._programs[site]) for site in sites if site in self._programs}
+
+        keeps_state = bool(state_sites) or _has_residual(state) or state.progress.predates_upgrade
+        has_only_trainers = all(server == "trainer" for server in servers.values())
+        return _Demands(
+            state=state,
+            sites=sites,
+            last_round=last_worked_round(state),
+            state_holder=state_holder,
+            state_sites=state_sites,
+            servers=servers,
+            is_plain=has_only_trainers and not keeps_state,
+        )
+
+
+def last_worked_round(state: StudyState) -> Round:
+    """Return the latest round in which a study's sites have worked; -1 if there is none."""
+    for model in reversed(state.lineage.models):
+        if model.version > 0 and model.request is None:
+            return model.round
+    return -1
+
+
+def _find_state_in_memory(state: StudyState, sites: frozenset[NodeName]) -> tuple[str, frozenset[NodeName]]:
+    """Return the code that a trainer would end to do another study's work, and the sites that run it."""
+    task = state.study.task
+    if not state.study.kind.has_model or task.is_built_in or _needs_own_program(state):
+        return "", frozenset()
+    if task.name == SCRIPT_TASK:
+        return "script", sites
+    if task.name == FLOWER_TASK and task.bundle:  # each message to a ClientApp runs in a new process anyway
+        return "ServerApp", sites & {state.started_by}
+
+    if state.initial.has_own_loop is False:
+        return "", frozenset()
+    return "training loop", sites
+
+
+def _needs_own_program(state: StudyState) -> bool:
+    """Return whether each site's operator starts the study's script."""
+    task = state.study.task
+    return task.name == SCRIPT_TASK and not task.bundle
+
+
+def _find_server(state: StudyState, programs: SitePrograms) -> _Server:
+    if state.study.name in programs.named:
+        return "named"
+    if programs.general == "program":
+        return "unnamed"
+
+    needs_own_program = _needs_own_program(state)
+    if programs.general == "trainer" and not needs_own_program:
+        return "trainer"
+    if programs.general is None and not programs.named and not needs_own_program:
+        return "trainer"  # it is not running at the moment
+    return "none"
+
+
+def _has_residual(state: StudyState) -> bool:
+    study = state.study
+    return study.privacy.exchange == "sealed" and study.delivery.compression != "float32"
+
+
+def _find_reason(holder: _Demands, candidate: _Demands) -> str:
+    """Return why ``candidate`` can't run between two rounds of ``holder``; empty if it can."""
+    if sites := holder.state_sites & candidate.sites:
+        return f"a turn would end that study's {holder.state_holder} at {format_names(sites)}"
+    if not candidate.state.study.kind.has_model:
+        return ""  # an analysis is short, and no site's own program takes its work
+
+    if holder.state.progress.predates_upgrade:
+        return "that study's schedule counts the rounds of all studies"
+    if reason := _find_site_reason(holder, candidate):
+        return reason
+
+    keeps_sites = candidate.state_sites & holder.sites
+    if keeps_sites and _rounds_left(candidate.state) >= _rounds_left(holder.state):
+        return f"its {candidate.state_holder} can't take turns at {format_names(keeps_sites)}"
+    return ""
+
+
+def _find_site_reason(holder: _Demands, candidate: _Demands) -> str:
+    """Return why a shared site can't do the work of both studies in alternation; empty if all can."""
+    shared = holder.sites & candidate.sites
+    if shared and _has_residual(holder.state) and _has_residual(candidate.state):
+        return "both compress sealed updates, and a site keeps one residual"
+
+    reporting = shared & candidate.servers.keys()
+    mixing = [site for site in reporting if holder.servers[site] == candidate.servers[site] == "unnamed"]
+    if mixing:
+        return f"the program at {format_names(mixing)} names no study"
+
+    unserved = [site for site in reporting if candidate.servers[site] == "none"]
+    if unserved:
+        return f"no program serves it at {format_names(unserved)}"
+    return ""
+
+
+def _rounds_left(state: StudyState) -> float:
+    last = state.study.rounds.last
+    if last is None:
+        return math.inf
+    return last - state.trained_rounds

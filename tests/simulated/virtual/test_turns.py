@@ -1,0 +1,238 @@
+"""Studies take turns between rounds, unless a turn would change a result."""
+
+import asyncio
+import itertools
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.messages import SitePrograms
+from appliance.protocol.operator_requests import OTHER_ROUND_IS_OPEN, RollBack, SetStudyState
+from appliance.protocol.settings import Delivery, Privacy, TaskSettings, Training
+from tests.simulated.virtual.analyses import add_tables, analysis
+from tests.simulated.virtual.cluster import TOY, running
+from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import start, submit_request, toy_study
+from tests.simulated.virtual.test_studies import lineage, wait_until_finished
+
+MOMENTUM = TaskSettings(name="toy:make_momentum", code=TOY.code)
+TABULAR = TaskSettings(name="toy:make_tabular", code=TOY.code)
+FAULTY = replace(TOY, options={"odd": "raises", "at": [1, 2, 3, 4]})
+
+
+def summed(name, last, task=TOY, *, sites=None, **rounds):
+    study = toy_study(name, last, task=task, exchange="sum")
+    privacy = Privacy("sum", trusted_sites=True, sites=sites) if sites else study.privacy
+    return replace(study, rounds=replace(study.rounds, **rounds), privacy=privacy)
+
+
+async def without_first_study(cluster):
+    await cluster.wait_for_round(0)
+    await submit_request(cluster, "node0", SetStudyState("toy", "delete"))
+
+
+async def begin(cluster, study, rounds=2, site="node0"):
+    await start(cluster, site, study)
+    await cluster.until(lambda: len(lineage(cluster, study.name)) > rounds, 600)
+
+
+def view(cluster, node, study):
+    return next(details.view for details in cluster[node].studies() if details.view.name == study)
+
+
+def turns(cluster, since=0):
+    return [name for name, _ in itertools.groupby(model.study for model in cluster.lineage[since:])]
+
+
+def trainers(cluster):
+    return [node._services.trainer for node in cluster.up.values()]
+
+
+def digests(cluster, study):
+    return [model.digest for model in lineage(cluster, study)]
+
+
+@on_virtual_time
+async def test_short_study_at_other_sites_does_not_wait_for_a_long_one(tmp_path):
+    async with running(tmp_path, nodes=4) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("long", 1000, sites=("node0", "node1")))
+
+        started_at = cluster.loop.time()
+        await start(cluster, "node2", summed("short", 1, sites=("node2", "node3")))
+        await wait_until_finished(cluster, "short")
+        assert cluster.loop.time() - started_at < 15
+
+        trained = len(lineage(cluster, "long"))
+        await cluster.until(lambda: len(lineage(cluster, "long")) > trained)
+        assert cluster["node0"]._services.trainer.loads.count("long") == 1
+
+
+@pytest.mark.parametrize("exchange", ["sum", "sealed"])
+def test_studies_give_the_same_models_with_turns_as_alone(tmp_path, exchange):
+    studies = [
+        replace(toy_study(name, 6, task=task, exchange=exchange), training=Training(seed=seed))
+        for seed, (name, task) in enumerate((("a", TOY), ("b", TABULAR), ("c", MOMENTUM)))
+    ]
+
+    @on_virtual_time
+    async def run(*, folder, together):
+        async with running(folder, nodes=3, training_s=lambda *_: 0.5) as cluster:
+            await without_first_study(cluster)
+            for study in studies:
+                await start(cluster, "node0", study)
+                if not together:
+                    await wait_until_finished(cluster, study.name)
+            await wait_until_finished(cluster, "a", "b", "c")
+            results[together] = {study.name: digests(cluster, study.name) for study in studies}
+            assert not together or len(turns(cluster)) > 4
+
+    results = {}
+    run(folder=tmp_path / "alone", together=False)
+    run(folder=tmp_path / "together", together=True)
+    assert results[True] == results[False]
+
+
+@pytest.mark.parametrize("interval_s", [0.0, 3.0])
+@on_virtual_time
+async def test_switching_takes_at_most_a_tenth_of_the_time_and_discards_no_work(tmp_path, interval_s):
+    async with running(tmp_path, nodes=3, training_s=lambda *_: 2.0) as cluster:
+        await without_first_study(cluster)
+        trainer = cluster["node1"]._services.trainer
+        for name in ("a", "b"):
+            await start(cluster, "node0", summed(name, None, interval_s=interval_s))
+
+        trainer.load_s = 1.0
+        trainer.loads.clear()
+        work = []
+        trainer.change_result = lambda order, result: work.append((order.study.name, order.base)) or result
+        await cluster.run(100)
+
+        assert 4 <= len(trainer.loads) <= 10
+        committed = {(model.study, model.base) for model in cluster.lineage}
+        assert set(work[:-1]) <= committed
+        assert len(set(work)) == len(work)
+
+
+@on_virtual_time
+async def test_study_uses_the_interval_of_another_which_keeps_its_pace(tmp_path):
+    async with running(tmp_path, nodes=3) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("paced", None, interval_s=40.0))
+        term = cluster["node0"].status().term
+
+        await start(cluster, "node1", summed("quick", 5, deadline_s=5.0))
+        await wait_until_finished(cluster, "quick")
+        assert len(lineage(cluster, "paced")) == 3
+
+        await cluster.until(lambda: len(lineage(cluster, "paced")) == 4)
+        before, after = lineage(cluster, "paced")[-2:]
+        assert after.committed_at - before.committed_at == pytest.approx(40, abs=2)
+        assert cluster["node0"].status().term == term
+        assert not cluster["node0"].status().problems
+
+
+@on_virtual_time
+async def test_waiting_for_a_slow_turn_is_no_stall(tmp_path):
+    async with running(tmp_path, nodes=3, training_s=lambda *_: 0.5) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("paced", None, interval_s=20.0, deadline_s=5.0))
+        await cluster.run(12)
+        cluster["node1"]._services.trainer.load_s = 70.0
+        await start(cluster, "node0", summed("slow", None, deadline_s=200.0))
+
+        await cluster.run(65)
+        paced = view(cluster, "node2", "paced")
+        assert paced.state == "waiting"
+        assert (paced.stall, paced.behind, paced.command) == (None, [], "")
+        assert view(cluster, "node2", "slow").left_s is None
+
+
+@on_virtual_time
+async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_to_pause(tmp_path):
+    async with running(tmp_path, nodes=4, start=False) as cluster:
+        add_tables(cluster)
+        cluster.start()
+        await without_first_study(cluster)
+        await start(cluster, "node1", analysis(trusted_sites=True, sites=("node1", "node2")))
+        await wait_until_finished(cluster, "stats")
+
+        await begin(cluster, summed("loop", 20, MOMENTUM, sites=("node0", "node1")))
+        await start(cluster, "node2", summed("shared", 1, sites=("node1", "node2")))
+        await start(cluster, "node2", replace(analysis(trusted_sites=True, sites=("node1", "node2")), name="count"))
+        await start(cluster, "node2", summed("apart", 1, sites=("node2", "node3")))
+        await wait_until_finished(cluster, "apart")
+
+        for study in ("shared", "count"):
+            assert not lineage(cluster, study)
+            at_site, elsewhere = view(cluster, "node1", study), view(cluster, "node2", study)
+            assert at_site.behind == elsewhere.behind == ["loop"]
+            assert "node1" in elsewhere.phrase
+            assert (at_site.command, elsewhere.command) == ("p2pfl-node study pause loop", "")
+
+        await wait_until_finished(cluster, "loop", "shared", "count")
+        assert cluster["node1"]._services.trainer.loads.count("loop") == 1
+
+
+@on_virtual_time
+async def test_program_that_names_no_study_gets_one_study_after_the_other(tmp_path):
+    async with running(tmp_path, nodes=3) as cluster:
+        await without_first_study(cluster)
+        follower = next(name for name in cluster.up if name != cluster.leader)
+        cluster[follower]._services.trainer.programs = SitePrograms(general="program")
+        await cluster.run(2)
+        since = len(cluster.lineage)
+
+        await begin(cluster, summed("a", 20))
+        await start(cluster, "node0", summed("b", 3))
+        await cluster.stop(cluster.leader)
+        cluster.start(*(cluster.configs.keys() - cluster.up.keys()))
+        await wait_until_finished(cluster, "a", "b")
+        assert [name for name in turns(cluster, since) if name != "toy"] == ["a", "b"]
+
+
+@on_virtual_time
+async def test_sealed_studies_with_compression_do_not_alternate(tmp_path):
+    async with running(tmp_path, nodes=3) as cluster:
+        await without_first_study(cluster)
+        delivery = Delivery(window_s=0.1, compression="int8")
+        await begin(cluster, replace(toy_study("a", 10), delivery=delivery))
+        await start(cluster, "node0", replace(toy_study("b", 2), delivery=delivery))
+        await wait_until_finished(cluster, "a", "b")
+        assert turns(cluster)[-2:] == ["a", "b"]
+        assert turns(cluster).count("a") == 1
+
+
+@on_virtual_time
+async def test_failing_study_takes_little_time_from_a_healthy_one(tmp_path):
+    async with running(tmp_path, nodes=3, training_s=lambda *_: 4.0) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("healthy", None))
+        await start(cluster, "node0", summed("failing", 3, FAULTY))
+        await cluster.run(300)
+        assert 2 <= cluster["node1"]._services.trainer.loads.count("healthy") <= 3
+
+
+@on_virtual_time
+async def test_rollback_names_its_study_and_interrupts_no_other(tmp_path):
+    async with running(tmp_path, nodes=3, training_s=lambda *_: 0.5) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("a", None, interval_s=1000.0), rounds=1)
+        await begin(cluster, summed("b", None, deadline_s=200.0))
+        with pytest.raises(OperatorError, match="a and b"):
+            await submit_request(cluster, "node1", RollBack(0))
+
+        trainer = cluster["node1"]._services.trainer
+        trainer.restart()
+        trainer.load_s = 40.0
+        await cluster.run(3)
+        with pytest.raises(OperatorError, match=OTHER_ROUND_IS_OPEN):
+            await submit_request(cluster, "node1", RollBack(0, study="a"))
+        await asyncio.sleep(5)
+        assert not any(model.rolled_back_to is not None for model in cluster.lineage)
+
+        await submit_request(cluster, "node1", RollBack(0, study="a"))
+        [rollback] = [model for model in cluster.lineage if model.rolled_back_to is not None]
+        assert (rollback.study, rollback.rolled_back_to) == ("a", 0)
+        assert all(model.updates == 3 for model in lineage(cluster, "b")[1:])
