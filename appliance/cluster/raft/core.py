@@ -96,6 +96,8 @@ class Raft:
         self._fetched_snapshots = FetchedSnapshots(node, self._voters, random)
         self.mismatched_leader: NodeName | None = None
         """A node that claims to lead, but whose voters differ from this new node's configuration; otherwise None."""
+        self._unsigned: tuple[NodeName, AppendEntries] | None = None
+        """The leader and its latest message, if the validator has objected to the entries that it asks to sign."""
 
         self._outbox = Outbox(hard_state)
         self._send = self._outbox.send
@@ -304,6 +306,14 @@ class Raft:
             term=self._lease.term, accepted=True, index=self._log.commit, certified_index=self._certified_index
         )
         self._send(leader, reply)
+
+    def revalidate(self) -> None:
+        """Validate again the entries that this node could not sign, instead of waiting for the next heartbeat."""
+        if self._unsigned is None or self._leader_state is not None:
+            return
+        leader, message = self._unsigned
+        if self._lease.is_held_by(message.term, leader):
+            self._maybe_send_prepare(leader, message)
 
     def revoke_lease(self) -> None:
         """Stop honouring the lease of a leader that makes no progress: grant votes to others despite its heartbeats.
@@ -515,6 +525,7 @@ class Raft:
 
     def _maybe_send_prepare(self, leader: NodeName, message: AppendEntries) -> None:
         """Send a prepare vote for the index that the leader names, if the signing rules and the validator allow it."""
+        self._unsigned = None
         commit = self._log.commit
         point = self._log.point_at(message.target_index)
         if point is None or point.term != message.term:
@@ -542,6 +553,7 @@ class Raft:
             )
             objection = self._validate(proposal)
             if objection is not None:
+                self._unsigned = leader, message
                 return
 
         self._send_vote(leader, Vote(kind=PREPARE, voters_key=message.voters_key, point=point))

@@ -87,6 +87,7 @@ class RoundState(RoundParticipation):
         samples: the total number of training samples in an unmasked sum.
         trained_at: the time at which the last site reported its update; -inf until a site has.
         delivery_at: the time at which the delivery of updates last began; -inf until it has.
+        replicating_at: the time at which the leader had stored the result; -inf until it has.
         sum_times: the times of the round up to its masked sum, if this leader collected the sum.
     """
 
@@ -100,6 +101,7 @@ class RoundState(RoundParticipation):
     samples: SampleTotal = 0
     trained_at: float = -math.inf
     delivery_at: float = -math.inf
+    replicating_at: float = -math.inf
     sum_times: RoundTimes | None = None
 
     def times(self, now: Monotonic) -> RoundTimes | None:

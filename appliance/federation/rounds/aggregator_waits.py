@@ -35,6 +35,9 @@ def _describe_wait(aggregator: AggregatorView) -> tuple[str, Monotonic | None]:
     if current := aggregator.round_in(AggregatorPhase.REPLICATING):
         text = _describe_replication(current, needed=membership.quorum)
         return text, aggregator.announcer.proposal_retry.next_at
+    if current := aggregator.round_in(AggregatorPhase.COMMITTING):
+        if len(current.stored_by) < membership.quorum:
+            return _describe_replication(current, needed=membership.quorum), None
 
     has_key = aggregator.announcer.announcement is not None
     blocked_plan = aggregator.blocked_plan

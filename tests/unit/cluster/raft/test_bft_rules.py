@@ -164,6 +164,23 @@ def test_follower_signs_only_if_leader_log_contains_its_election_point(point: Lo
     assert (raft.leader, signed_indices(raft)) == ("a", signed_for)
 
 
+@pytest.mark.parametrize(("has_new_leader", "signed_for"), [(False, [1]), (True, [])])
+def test_revalidation_signs_once_and_only_for_the_current_leader(has_new_leader: bool, signed_for: list[int]) -> None:
+    raft = make_raft("b", 3)
+    raft._validate = deferring_validator(lambda _: True)
+    follow(raft, "a", 1)
+    raft.step("a", make_append(raft, LEADER_ENTRY), T0)
+    raft.revalidate()
+    assert signed_indices(raft) == []
+
+    if has_new_leader:
+        follow(raft, "c", 2)
+    raft._validate = lambda _: None
+    raft.revalidate()
+    raft.revalidate()
+    assert signed_indices(raft) == signed_for
+
+
 def test_follower_does_not_sign_entry_that_it_cannot_validate_yet() -> None:
     raft = make_raft("b", 3)
     raft._validate = deferring_validator(lambda entry: entry.kind == "data")

@@ -1,0 +1,60 @@
+"""Decides whether the leader appends a round's result to the log without waiting for ``ModelStoredAck``.
+
+A voter signs only a sum or model that it has stored, so the commit itself proves that a quorum has the file. But an
+entry that is not signed holds up the log, and finally ends the leader's term. The leader therefore saves the round trip
+only if it has reason to expect the signatures soon.
+"""
+
+from appliance.common.ids import Monotonic, NodeName, StudyName
+from appliance.federation.rounds.aggregator_state import RoundState
+from appliance.federation.rounds.participation import RoundMembers
+from appliance.protocol.versioning import EARLY_PROPOSAL_VERSION
+
+QUICK_S = 5.0
+"""The limit for a quick transfer or commit: a third of the time within which an entry must be committed."""
+
+_ResultKind = tuple[StudyName, bool]
+"""A study, and whether the result is a masked sum rather than a model."""
+
+
+class EarlyProposals:
+    """Remembers which members have quickly stored each study's latest sum and model, in this term.
+
+    Args:
+        are_entries_validated: whether voters validate an entry before it is committed. With raftos they do not.
+    """
+
+    def __init__(self, *, are_entries_validated: bool) -> None:
+        self._are_entries_validated = are_entries_validated
+        self._quick_members: dict[_ResultKind, frozenset[NodeName]] = {}
+
+    def reset(self) -> None:
+        """Forget all results. Call it at the start of a term, since a missing file may have ended the previous one."""
+        self._quick_members = {}
+
+    def on_committed(self, round_: RoundState, now: Monotonic) -> None:
+        """Record the commit of this leader's result. After a slow one, the next sum and the next model both wait."""
+        if now < round_.replicating_at + QUICK_S:
+            self._quick_members[_result_kind(round_)] = frozenset(round_.stored_by)
+        else:
+            self.reset()
+
+    def allows(self, round_: RoundState, membership: RoundMembers, now: Monotonic) -> bool:
+        """Return whether a result that the leader has stored may be proposed before a quorum has acknowledged it."""
+        plan = round_.plan
+        if not self._are_entries_validated or plan.protocol < EARLY_PROPOSAL_VERSION:
+            return False
+        # The members compute only the results of a sum themselves. They have to download any other model.
+        if not plan.is_sharded or round_.rollback is not None:
+            return False
+
+        times = round_.times(now)
+        if times is None or times.transfer_s >= QUICK_S:
+            return False
+
+        quick_members = self._quick_members.get(_result_kind(round_), frozenset())
+        return len(quick_members & membership.live_members) >= membership.quorum
+
+
+def _result_kind(round_: RoundState) -> _ResultKind:
+    return round_.plan.study.name, round_.produces_masked_sum

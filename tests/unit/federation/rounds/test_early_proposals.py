@@ -1,0 +1,61 @@
+"""Each condition under which the leader waits for acknowledgements before it appends a result."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from appliance.common.ids import Monotonic
+from appliance.federation.rounds.aggregator_state import RollbackTarget, RoundState
+from appliance.federation.rounds.early_proposals import QUICK_S, EarlyProposals
+from appliance.federation.rounds.participation import RoundMembers
+from appliance.protocol.model_metadata import RoundTimes
+from appliance.protocol.settings import Privacy
+from tests.unit.federation.rounds.entries import model, round_plan
+
+MEMBERS = frozenset("abc")
+NOW = Monotonic(50.0)
+
+
+def unmasked_round(exchange="sum", protocol=4, transfer_s=1.0, rollback=None):
+    plan = round_plan(model(4))
+    study = msgspec.structs.replace(plan.study, privacy=Privacy(exchange))
+    return RoundState(
+        plan=replace(plan, study=study, protocol=protocol),
+        opened_at=NOW,
+        deadline=NOW,
+        stored_by={"a", "b"},
+        rollback=rollback,
+        replicating_at=NOW,
+        sum_times=RoundTimes(training_s=1.0, transfer_s=transfer_s),
+    )
+
+
+def is_allowed(round_, *, are_entries_validated=True, previous_commit_s=1.0, live="bc"):
+    membership = RoundMembers("a", MEMBERS, lambda *_: True)
+    membership.set_live(frozenset(live), NOW)
+    proposals = EarlyProposals(are_entries_validated=are_entries_validated)
+    proposals.on_committed(unmasked_round(), Monotonic(NOW + previous_commit_s))
+    return proposals.allows(round_, membership, NOW)
+
+
+def test_result_of_a_quick_sum_is_proposed_early():
+    assert is_allowed(unmasked_round())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"exchange": "sealed"}, {"protocol": 3}, {"transfer_s": QUICK_S}, {"rollback": RollbackTarget(model(3), "worse")}],
+    ids=["sealed", "protocol 3", "long transfer", "rollback"],
+)
+def test_other_results_wait(change):
+    assert not is_allowed(unmasked_round(**change))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"are_entries_validated": False}, {"previous_commit_s": QUICK_S}, {"live": "c"}],
+    ids=["raftos", "slow commit", "quick member is down"],
+)
+def test_result_waits_unless_signatures_are_expected_soon(change):
+    assert not is_allowed(unmasked_round(), **change)
