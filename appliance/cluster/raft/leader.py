@@ -1,6 +1,7 @@
 """The leader's side of consensus: replication, commitment, membership changes, CheckQuorum and leadership transfer."""
 
 import math
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -55,6 +56,7 @@ class FollowerProgress:
             acknowledgement adds one, as in TCP. Without this, most messages arrive out of order on a network that
             reorders them.
         match_at_heartbeat: ``match`` at the last heartbeat. No progress since then indicates a lost message.
+        next_at_heartbeat: ``next`` at the last heartbeat. The reply to a later entry is not overdue yet.
         certified_index: the index up to which the follower reports its log as both prepared and committed.
         voters_index: the index of the latest voter change that the follower reports to know, with trust anchors.
         election_qc_sent: the quorum certificate (QC) of this leader's election was sent since the last heartbeat.
@@ -68,6 +70,7 @@ class FollowerProgress:
     window: int = MAX_INFLIGHT_ENTRIES
     last_reply_at: Monotonic | None = None
     match_at_heartbeat: Index = 0
+    next_at_heartbeat: Index = 0
     certified_index: Index = 0
     voters_index: Index = 0
     election_qc_sent: bool = False
@@ -81,6 +84,11 @@ MAX_ANCHORED_CHANGES = 2
 """The number of voter changes that are sent at once if they hold trust anchors."""
 MAX_ELECTION_QC_REJECTIONS = 3
 """After this many rejections, the leader assumes that a follower can't verify the election QC."""
+QC_OVERDUE_HEARTBEATS = 2
+"""A follower's confirmation of a QC is overdue once this many heartbeats have followed the QC.
+
+The first heartbeat asks for the confirmation, and the second allows for the round trip.
+"""
 
 
 @dataclass(slots=True)
@@ -136,6 +144,8 @@ class LeaderState:
         self._election_qc = election_qc
 
         self._collector = VoteCollector(node=node, term=term, log=log, voters=self._voters, keys=keys)
+        self._qcs_at_heartbeats: deque[dict[str, QuorumCertificate]] = deque(maxlen=QC_OVERDUE_HEARTBEATS)
+        """The latest QC of each kind at each recent heartbeat, oldest first."""
         self._followers: dict[NodeName, FollowerProgress] = {}
         self._sync_followers()
 
@@ -367,7 +377,7 @@ class LeaderState:
             self.on_signed_vote(self._node, vote, signature)
 
     def _broadcast_qc(self, qc: QuorumCertificate) -> None:
-        """Send a QC to all followers. Heartbeats retransmit it until they have it."""
+        """Send a QC to all followers. Heartbeats retransmit it to those whose confirmation is overdue."""
         self._collector.record_qc(qc)
         for name in self._followers:
             self._send(name, qc)
@@ -385,8 +395,8 @@ class LeaderState:
         """Send a heartbeat to every follower, and retransmit whatever appears to be lost."""
         self.heartbeat_due = Monotonic(now + self._settings.heartbeat_interval_s)
         for name, follower in self._followers.items():
-            has_inflight_entries = follower.next > follower.match + 1
-            is_stalled = has_inflight_entries and follower.match == follower.match_at_heartbeat
+            has_overdue_entries = min(follower.next, follower.next_at_heartbeat) > follower.match + 1
+            is_stalled = has_overdue_entries and follower.match == follower.match_at_heartbeat
             if is_stalled and not follower.probing:
                 follower.probing = True
                 follower.next = follower.match + 1
@@ -398,14 +408,30 @@ class LeaderState:
             elif follower.certified_index < self._log.last_index:
                 if missing_changes := self._missing_changes(follower):
                     self._send(name, missing_changes[0])
-                for qc in self._collector.qcs.values():
+                for qc in self._overdue_qcs(follower):
                     self._send(name, qc)
             self._send_append(name, follower)
+            follower.next_at_heartbeat = follower.next
+        self._qcs_at_heartbeats.append(dict(self._collector.qcs))
 
         if self.pending_transfer is not None:
             self._advance_transfer(self.pending_transfer, now)
         elif self.has_stale_election_qc:
             self._start_transfer(now, target=None, resign=False)
+
+    def _overdue_qcs(self, follower: FollowerProgress) -> list[QuorumCertificate]:
+        """Return the latest QC of each kind of which the follower should have confirmed an earlier or the same one.
+
+        A QC has a signature of most voters, so repeating it at every heartbeat would dominate the leader's traffic.
+        """
+        latest = self._collector.qcs
+        if self.pending_transfer is not None:
+            return list(latest.values())  # the transfer may have only three heartbeats until its deadline
+        if len(self._qcs_at_heartbeats) < QC_OVERDUE_HEARTBEATS:
+            return []
+
+        due = self._qcs_at_heartbeats[0]
+        return [latest[kind] for kind, qc in due.items() if qc.vote.point.index > follower.certified_index]
 
     def _send_election_qc(self, name: NodeName, follower: FollowerProgress) -> None:
         """Send the election QC, preceded by the voter changes that the follower may lack."""

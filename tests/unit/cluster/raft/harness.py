@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from appliance.cluster.raft.core import Raft
 from appliance.cluster.raft.hard_state import HardState
 from appliance.cluster.raft.hash_chain import GENESIS
+from appliance.cluster.raft.leader import QC_OVERDUE_HEARTBEATS
 from appliance.cluster.raft.membership import Membership, bootstrap_alternatives
 from appliance.cluster.raft.messages import (
     NULL_ENTRY_ID,
@@ -34,6 +35,8 @@ from tests.simulated.raft.keys import VirtualKeys
 
 TIMEOUT = Consensus().election_timeout_s
 HEARTBEAT = Consensus().heartbeat_interval_s
+QC_RETRY = QC_OVERDUE_HEARTBEATS * HEARTBEAT
+"""The additional time after which a follower gets a QC that it has missed."""
 T0 = Monotonic(0.0)
 
 

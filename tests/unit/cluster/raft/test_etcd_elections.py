@@ -29,6 +29,7 @@ from appliance.cluster.raft.ready import Role
 from appliance.common.ids import Monotonic, Term
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
+    QC_RETRY,
     T0,
     TIMEOUT,
     RaftCluster,
@@ -171,7 +172,7 @@ def test_candidate_concedes_to_elected_leader() -> None:
     cluster.campaign("c")
     cluster.down = set()
     cluster.propose("c", b"force follower")
-    cluster.advance(2 * HEARTBEAT)
+    cluster.advance(2 * HEARTBEAT + QC_RETRY)
     assert (cluster.nodes["a"].role, cluster.nodes["a"].term) == (Role.FOLLOWER, 1)
     assert cluster.data("a") == cluster.data("b") == cluster.data("c") == [b"force follower"]
 

@@ -31,6 +31,7 @@ from appliance.cluster.raft.messages import (
 from appliance.common.ids import NodeName, Term
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
+    QC_RETRY,
     T0,
     TIMEOUT,
     RaftCluster,
@@ -225,7 +226,7 @@ def test_log_replication_across_leader_change() -> None:
     cluster.campaign("b")
     cluster.down = set()
     cluster.propose("b", b"2")
-    cluster.advance(3 * HEARTBEAT)
+    cluster.advance(3 * HEARTBEAT + QC_RETRY)
     assert cluster.data("a") == cluster.data("b") == cluster.data("c") == [b"1", b"2"]
 
 
@@ -330,5 +331,5 @@ def test_heartbeat_resends_lost_commit_qc() -> None:
     cluster.propose("a", b"x")
     assert [cluster.nodes[name].log.commit for name in "abc"] == [3, 3, 2]
     cluster.should_drop = lambda _sender, _to, _message: False
-    cluster.advance(HEARTBEAT)
+    cluster.advance(1.5 * HEARTBEAT + QC_RETRY)
     assert cluster.nodes["c"].log.commit == 3

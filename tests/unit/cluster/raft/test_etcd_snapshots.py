@@ -24,6 +24,7 @@ from appliance.cluster.raft.snapshot import Snapshot
 from appliance.common.ids import Monotonic, NodeName
 from tests.unit.cluster.raft.harness import (
     HEARTBEAT,
+    QC_RETRY,
     T0,
     TIMEOUT,
     RaftCluster,
@@ -168,5 +169,5 @@ def test_older_snapshot_suffices_if_leader_log_continues_from_it() -> None:
     cluster.down = set()
     c.step("a", SnapshotOffer(1, 12), cluster.now)
     c.install_snapshot("a", snapshot, cluster.now)
-    cluster.advance(2 * HEARTBEAT)
+    cluster.advance(2 * HEARTBEAT + QC_RETRY)
     assert cluster.data("c") == [b"x"]
