@@ -29,6 +29,17 @@ class WideRing:
         self._has_next_word = np.ones(self.size, np.bool_)
         self._has_next_word[ends - 1] = False
 
+    def boundary_before(self, word: int) -> int:
+        """Return the greatest index up to ``word`` at which an integer begins, or the vector ends."""
+        while word > 0 and self._has_next_word[word - 1]:
+            word -= 1
+        return word
+
+    def part(self, start: int, stop: int) -> "WideRing":
+        """Return the layout of the words between two different boundaries of integers."""
+        last_words = np.flatnonzero(~self._has_next_word[start:stop])
+        return WideRing(np.diff(last_words, prepend=-1))
+
     def reduce(self, sums: NDArray[np.int64]) -> Words:
         """Propagate the carries of word-by-word sums or differences."""
         words = sums.copy()

@@ -28,8 +28,8 @@ def round_disk_bytes(study: Study, model_bytes: int) -> int:
 def count_owners(vector_bytes: float, sites: int) -> int:
     """Return the number of shard owners for a sum of one vector from each site, if all sites accept connections.
 
-    ``vector_bytes`` excludes the header, which can't be divided. Apart from it, no site then sends or receives more
-    than two vectors, or else one vector and ``OWNER_BYTES``.
+    ``vector_bytes`` excludes the header of a training round, which is not divided. Apart from it, no site then sends or
+    receives more than two vectors, or else one vector and ``OWNER_BYTES``.
     """
     received_bytes = (sites - 1) * vector_bytes
     needed = math.ceil(received_bytes / OWNER_BYTES)

@@ -4,7 +4,7 @@ Jobs may run on any thread.
 """
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import LazyArray
@@ -164,22 +164,31 @@ class SecAggJobs:
 
     def vector_shape(self, plan: RoundPlan, cohort: Cohort | MaskedSum) -> VectorShape:
         """Return the shape of a round's masked vectors. Raises ApplianceError if the base model is missing."""
-        if cohort.question is not None:
-            return analysis_sums.vector_shape(cohort.question)
+        if cohort.question is None:
+            return self._model_vector_shape(plan)
+        shape = analysis_sums.vector_shape(cohort.question)
+        return replace(shape, divides_header=plan.divides_header)
 
+    def _model_vector_shape(self, plan: RoundPlan) -> VectorShape:
         base = self._models.open_unverified(plan.base) if plan.kind == TRAINING_ROUND else b""
         layout = VectorLayout(plan, base)
         return VectorShape(
-            size=WORD_BYTES * layout.words, header=layout.header, tensors=len(layout.tensors), grid=layout.grid
+            size=WORD_BYTES * layout.words,
+            header=layout.header,
+            tensors=len(layout.tensors),
+            grid=layout.grid,
+            divides_header=plan.divides_header,
         )
 
     def measure_vector(self, plan: RoundPlan) -> int | None:
-        """Return the bytes of a training round's vector after its header; None if the base model can't be read."""
+        """Return the bytes of a vector that the shard owners divide; None if the base model can't be read.
+
+        The round must not belong to an analysis, whose vectors depend on its question.
+        """
         try:
-            layout = VectorLayout(plan, self._models.open_unverified(plan.base))
+            return self._model_vector_shape(plan).divided_bytes
         except ApplianceError:
             return None
-        return WORD_BYTES * (layout.words - layout.header.size)
 
     def unmask(self, masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
         """Remove the self-masks from a committed sum, and compute and durably store the resulting model.

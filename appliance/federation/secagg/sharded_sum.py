@@ -234,10 +234,12 @@ class ShardedSum:
 
 def _parts(shape: VectorShape, shard: range, sources: int) -> Iterator[tuple[slice, WideRing | None]]:
     """Yield the parts of a shard that are added at a time, each with its ring if it has wide integers."""
-    body_start = max(shard.start, shape.header_bytes)
-    if shard.start < body_start:
-        yield slice(0, body_start), shape.header
+    header_stop = min(shard.stop, shape.header_bytes)
+    if shape.header is not None and shard.start < header_stop:
+        ring = shape.header.part(shard.start // WORD_BYTES, header_stop // WORD_BYTES)
+        yield slice(shard.start, header_stop), ring
 
+    body_start = max(shard.start, shape.header_bytes)
     bytes_per_source = _MAX_BUFFERED_BYTES // max(1, sources)
     words_per_source = bytes_per_source // WORD_BYTES
     step = min(CHUNK_BYTES, WORD_BYTES * words_per_source)

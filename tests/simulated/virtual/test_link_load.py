@@ -5,14 +5,20 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.queries import round_query
+from appliance.analysis.result import decode_tables
 from appliance.federation.secagg.encoding import estimate_histogram_bytes
 from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, TaskSettings
+from appliance.protocol.transcript import FLOAT_BYTES, INTEGER_BYTES, Transcript
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.trainer import Trainer
+from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import LARGE_TOY, TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import start
+from tests.simulated.virtual.test_studies import SHORT, lineage, wait_until_finished
 
 SITES = 5
 MAX_VECTORS = 2.5
@@ -37,18 +43,18 @@ def histogram_bytes(cluster):
     return 4 * round_query(parse_forest(newest_model(cluster))).size
 
 
-def tree_plan(folder, column_count):
+def table_plan(folder, column_count, rows=600, **more_options):
     rng = np.random.default_rng(0)
     columns = [f"x{number}" for number in range(column_count)]
     tables = []
     for site in range(SITES):
-        features = rng.normal(size=(600, column_count))
+        features = rng.normal(size=(rows, column_count))
         labels = features.sum(1) > rng.logistic(size=len(features))
         path = folder / f"{site}.csv"
         np.savetxt(path, np.c_[features, labels], "%.4g", ",", header=",".join([*columns, "y"]), comments="")
         tables.append(Data("table", path))
 
-    options = {"label": "y", "numbers": columns, "classes": ["0", "1"], "model": "trees"}
+    options = {"label": "y", "numbers": columns, "classes": ["0", "1"], **more_options}
     task = TaskSettings("tabular", "table", options=options)
     return {"task": task, "data": tables[0], "data_per_node": tuple(tables)}
 
@@ -60,7 +66,7 @@ async def test_histograms_of_trees_are_spread_over_the_links(tmp_path, monkeypat
     # The virtual trainer evaluates each update as a model, which histograms are not.
     monkeypatch.setattr(Trainer, "evaluate", lambda *_: mock.Mock(accuracy=0, loss=0))
 
-    async with running(tmp_path, **PLAN, **tree_plan(tmp_path, 20)) as cluster:
+    async with running(tmp_path, **PLAN, **table_plan(tmp_path, 20, model="trees")) as cluster:
         await cluster.wait_for_round(0)
         [state] = cluster[cluster.leader]._core.studies.by_name.values()
         estimate = estimate_histogram_bytes(state.study, newest_model(cluster))
@@ -88,6 +94,39 @@ async def test_network_is_spread_over_the_links(tmp_path, task, compression, vec
 
         cluster.kill(cluster.leader)
         assert vector_bytes < await busiest_link_bytes(cluster) < MAX_VECTORS * vector_bytes
+
+
+@pytest.mark.parametrize(("protocol", "min_vectors", "max_vectors"), [(4, 1, MAX_VECTORS), (3, SITES - 1, SITES)])
+@on_virtual_time
+async def test_sum_of_an_analysis_is_exact_and_spread_from_protocol_4(tmp_path, protocol, min_vectors, max_vectors):
+    count = 10_001
+    vector_bytes = count * (INTEGER_BYTES + FLOAT_BYTES)
+    study = analysis("wide", options={"count": count, "rows": 9 * SITES, "total": 36 * SITES})
+
+    async with running(tmp_path, start=False, rounds=SHORT, protocol=protocol) as cluster:
+        add_tables(cluster)
+        cluster.start()
+        await cluster.wait_for_round(0)
+        await wait_until_finished(cluster, "toy")
+
+        cluster.network.sent.clear()
+        await start(cluster, cluster.leader, study)
+        await wait_until_finished(cluster, "stats")
+        assert min_vectors < max(cluster.network.sent.values()) / vector_bytes < max_vectors
+
+        content = cluster[cluster.leader]._services.models.get(lineage(cluster, "stats")[-1].digest)
+        assert decode_tables(Transcript.decode(content).result)["x"].columns == {"wrong": [0]}
+
+
+@on_virtual_time
+async def test_statistics_of_a_wide_table_are_spread_over_the_links(tmp_path):
+    column_count = 2000
+    vector_bytes = len(ColumnSums.zeros(column_count).encode())
+    async with running(tmp_path, **PLAN, **table_plan(tmp_path, column_count, rows=30)) as cluster:
+        await cluster.until(lambda: cluster.leader and cluster[cluster.leader]._core.aggregator.cohort)
+        cluster.network.sent.clear()
+        await cluster.until(lambda: cluster[cluster.leader]._core.studies.next_round > 1)
+        assert vector_bytes < max(cluster.network.sent.values()) < MAX_VECTORS * vector_bytes
 
 
 @on_virtual_time

@@ -16,6 +16,15 @@ def moments(rows, options):
     return {"x": {"n": [n], "mean": [total / n], "variance": [squares / (n - 1)], "sign": [signs.sum()]}}
 
 
+def wide(rows, options):
+    """One large sum, whose negative numbers carry through all their words."""
+    x = rows.numbers("x")
+    steps = np.arange(options["count"])
+    integers, floats = yield [-steps * len(x), -steps * x.sum()]
+    is_wrong = (integers != -steps * options["rows"]) | (floats != -steps * options["total"])
+    return {"x": {"wrong": [int(is_wrong.sum())]}}
+
+
 def own_rows(rows, options):
     """Returns a number that only one site has."""
     x = rows.numbers("x")
