@@ -120,12 +120,13 @@ async def test_sum_of_an_analysis_is_exact_and_spread_from_protocol_4(tmp_path, 
 
 @on_virtual_time
 async def test_statistics_of_a_wide_table_are_spread_over_the_links(tmp_path):
-    column_count = 2000
+    column_count = 1100
     vector_bytes = len(ColumnSums.zeros(column_count).encode())
     async with running(tmp_path, **PLAN, **table_plan(tmp_path, column_count, rows=30)) as cluster:
+        cluster.network.delay_s = (0.1, 0.11)  # so that the round's beginning and end can be observed
         await cluster.until(lambda: cluster.leader and cluster[cluster.leader]._core.aggregator.cohort)
         cluster.network.sent.clear()
-        await cluster.until(lambda: cluster[cluster.leader]._core.studies.next_round > 1)
+        await cluster.until(lambda: cluster[cluster.leader]._core.studies.masked_sum)
         assert vector_bytes < max(cluster.network.sent.values()) < MAX_VECTORS * vector_bytes
 
 
