@@ -13,6 +13,7 @@ from appliance.common.ids import Digest, Monotonic, NodeName
 from appliance.common.random import RandomBytes
 from appliance.common.timing import Backoff
 from appliance.federation.rounds.exchange_interfaces import REPLY_TIMEOUT_S
+from appliance.federation.runtime.callbacks import check_model_lost
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.secagg.decoding import InvalidSumError
 from appliance.federation.secagg.jobs import SecAggJobs, UnmaskedSum
@@ -267,6 +268,8 @@ class Unmasker(Handler):
                 self._executor.log_rejection("the leader's self-mask seeds", error.reason)
             else:
                 self._executor.report_fault("aggregation", error)
+                for digest in committed.pins:
+                    check_model_lost(digest, self._core, self._models)
 
         self._executor.run_in_pool(verify_and_unmask, on_done, on_error)
 

@@ -6,6 +6,7 @@ import pytest
 
 from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.protocol.operator_requests import RollBack
+from appliance.protocol.settings import Privacy
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
@@ -32,6 +33,33 @@ async def test_lost_or_corrupt_pending_update_is_retrained(tmp_path: Path, damag
         assert cluster.lineage[round_].updates == len(cluster.configs)
         assert cluster.find_logs(f"repeating training for round {round_}", name)
         assert cluster.find_logs("the pending update is lost", name)
+
+
+@pytest.mark.parametrize("part", ["header", "weights"])
+@pytest.mark.parametrize("moment", ["trained", "summed"])
+@on_virtual_time
+async def test_base_model_that_is_damaged_on_the_leader_costs_seconds(tmp_path: Path, moment: str, part: str) -> None:
+    async with running(tmp_path, nodes=4, privacy=Privacy("sum")) as cluster:
+        await cluster.wait_for_round(1)
+        leader = cluster[await cluster.wait_for_leader()]
+        core = leader._core
+        cluster.network.delay_s = (0.1, 0.11)  # so that each step of the round can be observed
+        if moment == "trained":
+            await cluster.until(lambda: core.participant.phase is ParticipantPhase.FINISHED)
+        else:
+            await cluster.until(lambda: core.studies.masked_sum)
+
+        round_ = core.studies.next_round
+        path = leader._services.models.path(cluster.lineage[-1].digest)
+        content = bytearray(path.read_bytes())
+        content[8 if part == "header" else -1] ^= 0xFF
+        cluster.allow_file_loss()
+        path.write_bytes(content)
+
+        await cluster.wait_for_round(round_, within_s=20)
+        assert cluster.lineage[round_].updates == 4
+        assert cluster.find_logs("did not match its digest", core.node)
+        assert not cluster.find_logs("repeating training")
 
 
 @on_virtual_time
