@@ -65,8 +65,11 @@ def _restore_analysis_records(backup: Path, replaced: Path, trainer: Path) -> No
 
 def put_back_analysis_records(cluster: Cluster) -> None:
     """Follow the remedy of each site whose status asks for a record that a restore has moved aside."""
-    for site, faults in cluster.faults().items():
+    for site, node in cluster.up.items():
         trainer = cluster.state_dirs[site] / "trainer"
+        if not any(trainer.glob(f"{ASIDE_PREFIX}*/{RECORDS_DIR}")):
+            continue  # building a status is slow
+        faults = node.status().faults
         for record in re.findall(rf"({RECORDS_DIR}/\w+\.json).*put it back", "\n".join(faults)):
             # After several restores, a later directory may hold only the older record from a backup.
             if copies := sorted(trainer.glob(f"{ASIDE_PREFIX}*/{record}")):

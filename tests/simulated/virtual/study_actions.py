@@ -24,9 +24,6 @@ from tests.simulated.virtual.restores import put_back_analysis_records
 FINISH_TIMEOUT_S = 300.0
 """The virtual time in which all runnable studies must end. A failing study takes 15 s, again after each minute."""
 
-NAMES = "second", "third", "stats"
-"""The studies in addition to the cluster's initial study, ``toy``. The last is an analysis."""
-
 
 def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
     """Draw two short studies. Each may start from the model of ``toy``, or fail at too many sites to finish a round."""
@@ -40,7 +37,7 @@ def draw_studies(random: Random, nodes: int) -> tuple[Study, ...]:
             initial=random.choice(initials),
             exchange=random.choice(("sealed", "sum")),
         )
-        for name in NAMES[:2]
+        for name in ("second", "third")
     )
 
 
@@ -52,11 +49,16 @@ def with_validation_site(study: Study, site: NodeName) -> Study:
 
 def is_broken(study: Study) -> bool:
     """Return whether the study's task fails at most sites."""
-    return bool(study.task.options)
+    return "odd" in study.task.options
 
 
 def _pick_node(cluster: Cluster, random: Random) -> NodeName | None:
     return random.choice(sorted(cluster.up)) if cluster.up else None
+
+
+def _pick_study(cluster: Cluster, random: Random) -> StudyName:
+    """Choose the cluster's initial study, ``toy``, or a planned one."""
+    return random.choice(["toy", *(study.name for study in cluster.planned_studies)])
 
 
 async def _start(cluster: Cluster, random: Random) -> str:
@@ -69,7 +71,7 @@ async def _start(cluster: Cluster, random: Random) -> str:
 
 
 async def _set_state(cluster: Cluster, random: Random) -> str:
-    name, study = _pick_node(cluster, random), random.choice(("toy", *NAMES))
+    name, study = _pick_node(cluster, random), _pick_study(cluster, random)
     to = random.choice(("pause", "resume", "resume", "stop", "delete"))
     if name is None:
         return NOTHING
@@ -78,7 +80,7 @@ async def _set_state(cluster: Cluster, random: Random) -> str:
 
 
 async def _set_approval(cluster: Cluster, random: Random) -> str:
-    name, study, approves = _pick_node(cluster, random), random.choice(("toy", *NAMES)), random.random() < 0.7
+    name, study, approves = _pick_node(cluster, random), _pick_study(cluster, random), random.random() < 0.7
     if name is None:
         return NOTHING
     description = f"{name} {'approves' if approves else 'refuses'} {study}"
@@ -98,21 +100,19 @@ async def finish_all_studies(cluster: Cluster, random: Random) -> None:
     for study in cluster.planned_studies:
         if study.name not in await _studies(cluster):
             fresh = msgspec.structs.replace(study, initial=None)  # ``toy`` may be deleted, or have no model
-            await _recreate_study(cluster, random.choice(sorted(cluster.up)), fresh)
+            site = random.choice(sorted(filter(study.includes, cluster.up)))
+            await _recreate_study(cluster, site, fresh)
     for name, state in (await _studies(cluster)).items():
         await _let_sites_decide(cluster, name, lambda: random.random() < 0.7)
         if state.state == "paused" and random.random() < 0.5:
             await submit_request(cluster, controlling_site(cluster, name, random), SetStudyState(name, "resume"))
         cluster.note(f"{name} is {state.state}, and approved by {sorted(_approvers(cluster, state))}")
     await cluster.until(lambda: _all_decided(cluster))  # including the sites that accept all studies
-    runnable = [state.study for state in _runnable_studies(cluster)]
-    for name in [study.name for study in runnable if study.rounds.last is None and study.kind.has_model]:
-        await _wait_for_progress(cluster, name)
-        await submit_request(cluster, controlling_site(cluster, name, random), SetStudyState(name, "stop"))
+    await _stop_endless_studies(cluster, random)
 
     def have_ended() -> bool:
         put_back_analysis_records(cluster)
-        return not _runnable_studies(cluster)
+        return cluster.leader is not None and not _runnable_studies(cluster)
 
     await cluster.until(have_ended, FINISH_TIMEOUT_S)
     await _run_healthy_study(cluster, random)
@@ -137,18 +137,28 @@ async def _run_healthy_study(cluster: Cluster, random: Random) -> None:
 async def _let_sites_decide(cluster: Cluster, study: StudyName, should_approve: Callable[[], bool]) -> None:
     await cluster.until(lambda: all(study in node._core.studies.by_name for node in cluster.up.values()))
     for name, config in cluster.configs.items():
-        if config.studies.accept == "ask":
+        is_included = cluster[name]._core.studies.by_name[study].study.includes(name)
+        if config.studies.accept == "ask" and is_included:
             await set_approval(cluster, name, study, approves=should_approve())
 
 
-async def _wait_for_progress(cluster: Cluster, study: StudyName) -> None:
-    """Wait for two more rounds of a study that has no round limit."""
+async def _stop_endless_studies(cluster: Cluster, random: Random) -> None:
+    """Stop each runnable study without a round limit once it has run two more rounds, in whichever order they run."""
 
-    def rounds() -> int:
+    def rounds(study: StudyName) -> int:
         return sum(model.study == study for model in cluster.lineage)
 
-    wanted = rounds() + 2
-    await cluster.until(lambda: rounds() >= wanted, FINISH_TIMEOUT_S)
+    endless = [state.study.name for state in _runnable_studies(cluster) if state.study.is_endless]
+    wanted = {name: rounds(name) + 2 for name in endless}
+
+    def find_advanced() -> StudyName | None:
+        return next((name for name, count in wanted.items() if rounds(name) >= count), None)
+
+    while wanted:
+        await cluster.until(find_advanced, FINISH_TIMEOUT_S)
+        name = find_advanced()
+        del wanted[name]
+        await submit_request(cluster, controlling_site(cluster, name, random), SetStudyState(name, "stop"))
 
 
 async def _studies(cluster: Cluster) -> dict[StudyName, StudyState]:
@@ -156,9 +166,11 @@ async def _studies(cluster: Cluster) -> dict[StudyName, StudyState]:
 
 
 def _all_decided(cluster: Cluster) -> bool:
-    """Return whether each site has approved or refused each open study."""
-    studies = None if cluster.leader is None else cluster[cluster.leader]._core.studies
-    return studies is not None and all(state.approvals.keys() >= cluster.configs.keys() for state in studies.queue())
+    """Return whether each open study has been approved or refused by all of its sites."""
+    if cluster.leader is None:
+        return False
+    queue = cluster[cluster.leader]._core.studies.queue()
+    return all(state.approvals.keys() >= set(filter(state.study.includes, cluster.configs)) for state in queue)
 
 
 def _runnable_studies(cluster: Cluster) -> list[StudyState]:
@@ -174,4 +186,5 @@ def _runnable_studies(cluster: Cluster) -> list[StudyState]:
 
 
 def _approvers(cluster: Cluster, state: StudyState) -> frozenset[NodeName]:
-    return state.approvers(state.fixed_sites or state.study.training_sites(cluster.configs))
+    """Return the study's training sites that have approved it. Members that accept all studies approve any study."""
+    return state.approvers(state.study.training_sites(state.sites(cluster.configs)))
