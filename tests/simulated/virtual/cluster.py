@@ -25,7 +25,7 @@ from appliance.node.injected_dependencies import Environment
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.node import RunningNode
 from appliance.node.wiring import running_node
-from appliance.protocol.model_metadata import GlobalModel
+from appliance.protocol.model_metadata import GlobalModel, MaskedSum
 from appliance.protocol.settings import Consensus, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.system.sd_notify import Notifier
@@ -340,8 +340,8 @@ class Cluster:
         """The committed results of all studies: one model or final evaluation per round."""
         return self.invariants.lineage
 
-    def has_model(self, name: NodeName, model: GlobalModel) -> bool:
-        """Return whether a model is on a node's disk, even if the node is down."""
+    def has_model(self, name: NodeName, model: GlobalModel | MaskedSum) -> bool:
+        """Return whether a model or masked sum is on a node's disk, even if the node is down."""
         process = self.processes.get(name)
         state = self.state_dirs[name] if process is None else process.config.state
         return os.path.exists(f"{state}/models/{model.digest.removeprefix('sha256:')}.safetensors")

@@ -1,4 +1,4 @@
-"""The runner of seeded histories, and the command line that ``chaos``, ``byzantine`` and ``liveness`` share."""
+"""The runner of seeded histories, and the command line that all kinds of history share."""
 
 import argparse
 import os
@@ -6,9 +6,9 @@ import sys
 import tempfile
 import traceback
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor, as_completed
+from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -19,6 +19,8 @@ from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import START_TIME, run_on_virtual_time
 
 LINK_BYTES_PER_S = (100e3, 300e3, 1e6)
+MIN_HISTORIES_FOR_COVERAGE = 100
+"""A run of at least this many histories fails if none of them has exercised one of the expected features."""
 
 
 @dataclass
@@ -31,6 +33,7 @@ class HistoryResult:
         outcome: the category under which the summary counts it.
         trace: the events and all log lines of the nodes, with timestamps. Identical in each replay.
         failure: the error; empty on success.
+        features: what it has exercised. The summary counts the histories with each feature.
     """
 
     module: str
@@ -41,6 +44,7 @@ class HistoryResult:
     virtual_s: float = 0.0
     trace: tuple[str, ...] = ()
     failure: str = ""
+    features: set[str] = field(default_factory=set)
 
     def __str__(self) -> str:
         """Format the history, its trace and the replay command."""
@@ -58,6 +62,7 @@ def play(result: HistoryResult, scenario: Callable[[Cluster], Awaitable[str | No
 
     async def run(directory: Path) -> None:
         async with running(directory, **settings) as cluster:
+            cluster.invariants.commits.is_enabled = True
             if is_large:
                 cluster.network.large_bytes = 2000
                 cluster.network.bytes_per_s = {name: random.choice(LINK_BYTES_PER_S) for name in cluster.configs}
@@ -89,11 +94,21 @@ def _run_histories(run: Callable[[int], HistoryResult], seeds: range, processes:
         yield from map(run, seeds)
         return
     with ProcessPoolExecutor(processes) as pool:
-        yield from pool.map(run, seeds)
+        for future in as_completed(pool.submit(run, seed) for seed in seeds):
+            yield future.result()
 
 
-def main(module: str, description: str | None, run: Callable[[int], HistoryResult], histories: int = 100) -> None:
-    """Run histories and print a summary. Exit with status 1 if any failed."""
+def main(
+    module: str,
+    description: str | None,
+    run: Callable[[int], HistoryResult],
+    histories: int = 100,
+    features: Sequence[str] = (),
+) -> None:
+    """Run histories and print a summary. Exit with status 1 if any failed, or if one of ``features`` never occurred.
+
+    The traces go to standard output. The progress and each failing seed go to standard error at once.
+    """
     parser = argparse.ArgumentParser(prog=f"python -m {module}", description=description)
     parser.add_argument("--histories", type=int, default=histories, help=f"number of histories (default: {histories})")
     parser.add_argument("--seed", "--first", type=int, default=0, help="first seed")
@@ -106,17 +121,26 @@ def main(module: str, description: str | None, run: Callable[[int], HistoryResul
         os.execve(sys.executable, command, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606 - no shell is needed
     seeds = range(options.seed, options.seed + options.histories)
     outcomes, rounds, virtual_s, startup_s = Counter[str](), 0, 0.0, _processor_s()
+    coverage = Counter[str]()
     for result in _run_histories(run, seeds, min(options.processes, options.histories)):
         outcomes[result.outcome] += 1
         rounds, virtual_s = rounds + result.rounds, virtual_s + result.virtual_s
+        coverage.update(result.features)
+        if result.failure:
+            print(f"seed {result.seed} failed", file=sys.stderr, flush=True)
         if result.failure or options.story:
             print(result, flush=True)
         if outcomes.total() % 100 == 0:
             print(f"{outcomes.total()} of {len(seeds)} run, {outcomes['FAILED']} failed", file=sys.stderr, flush=True)
     failed = outcomes["FAILED"]
     print(*(f"{count:6} {outcome}" for outcome, count in outcomes.most_common()), sep="\n")
+    for feature in features:
+        print(f"{coverage[feature]:6} with {feature}")
     print(f"{len(seeds) - failed} histories passed, {failed} failed; {rounds} rounds in {virtual_s:.0f} virtual s")
     print(f"{(_processor_s() - startup_s) / len(seeds):.2f} processor seconds per history")
+    missing = [feature for feature in features if not coverage[feature]]
+    if missing and len(seeds) >= MIN_HISTORIES_FOR_COVERAGE:
+        sys.exit(f"no history had: {'; '.join(missing)}")
     sys.exit(bool(failed))
 
 

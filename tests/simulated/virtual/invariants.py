@@ -17,6 +17,7 @@ from appliance.node.node import RunningNode
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum, WallTime
 from appliance.protocol.operator_requests import CommittedChange
 from appliance.protocol.versioning import EXACT_ROUNDS_VERSION
+from tests.simulated.virtual.commits import CommitChecker
 from tests.simulated.virtual.request_effects import RequestEffects, hash_studies
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ class Invariants:
         lineage: the committed results of all studies: one model or final evaluation per round.
         lineages: the models of each study that is not deleted.
         effects: the outcome of each operator request.
+        commits: the checks at the moment of each commit.
         leaders: the leader of each term.
         disks_are_intact: False once a test has damaged files on purpose; see ``Cluster.allow_file_loss``.
         lost_models: the models that each node had before a restore.
@@ -50,12 +52,13 @@ class Invariants:
         self.lineage: list[GlobalModel] = []
         self.lineages: dict[StudyKey, list[GlobalModel]] = {}
         self.effects = RequestEffects()
+        self.commits = CommitChecker(cluster)
         self.disks_are_intact = True
         self.lost_models: set[tuple[NodeName, Digest]] = set()
         self._majorities: dict[StudyKey, int] = {}
         self._majority_at_sum: dict[bytes, int] = {}
         """By cohort id: members may join before a masked sum is unmasked, and its quorum is not checked again."""
-        self._sum_members: dict[tuple[NodeName, WallTime, Digest], tuple[NodeName, ...]] = {}
+        self._sum_members: dict[tuple[StudyKey, Digest], tuple[NodeName, ...]] = {}
         self._memberships: dict[Index, Membership] = {}
         self._isolated_since: dict[NodeName, tuple[float, float]] = {}
         """For each leader that is cut off: since when, and its longest congestion grace in that time."""
@@ -126,6 +129,7 @@ class Invariants:
                 self._cluster.bugs.append(AssertionError(text))
             return restore(state, now)
 
+        self.commits.watch(node)
         vars(node._dispatcher.elections)["observe"] = watched
         vars(core).update(_apply_entry=watched_commit, _apply_change=watched_change)
         vars(core).update(restore=watched_restore, on_entries_committed=watched_entries)
@@ -181,13 +185,14 @@ class Invariants:
         before protocol 3, to be removed.
         """
         state, members = studies.by_name[masked_sum.study], self._sites_at(index)
-        sites = self._sum_members.setdefault((state.started_by, state.started_at, masked_sum.base), masked_sum.members)
+        key = masked_sum.study, state.started_by, state.started_at
+        sites = self._sum_members.setdefault((key, masked_sum.base), masked_sum.members)
         if sites is not masked_sum.members and studies.protocol >= EXACT_ROUNDS_VERSION:
             remaining = [site for site in sites if site in members or state.initial_sites]
             sites = tuple(site for site in remaining if state.approvals.get(site) is not False)
         if not state.study.kind.has_model:
             first = tuple(sorted(state.initial_sites or members))
-            sites = self._sum_members.setdefault((state.started_by, state.started_at, ""), first)
+            sites = self._sum_members.setdefault((key, ""), first)
             assert sites == masked_sum.members, f"an analysis of {sites} has a sum over {masked_sum.members}"
         trainers = state.study.training_sites(masked_sum.members)
         assert len(trainers) >= state.study.privacy.min_updates, f"invariant 13: only {trainers} train in a sum"
