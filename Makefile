@@ -242,6 +242,7 @@ nightly: $(FUZZER) setup-flower
 	for each in "--size 4" "--size 5" "--size 7 --byzantine 2" "--size 8 --byzantine 2" "--size 10 --byzantine 3"; do \
 		$(BIN)/python -m tests.simulated.raft.byzantine --seeds 4000 --processes 2 $$each || exit 1; done
 	$(BIN)/python -m tests.simulated.virtual.chaos --histories 5000
+	$(BIN)/python -m tests.simulated.virtual.concurrent_studies --histories 1000
 	$(BIN)/python -m tests.simulated.virtual.byzantine --histories 2000
 	$(BIN)/python -m tests.simulated.virtual.liveness --histories 2000
 	$(BIN)/python -m tests.simulated.virtual.outages --histories 1000

@@ -19,7 +19,7 @@ from appliance.protocol.settings import Aggregation, Consensus, Delivery, Privac
 from appliance.protocol.study import Study
 from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import EVERY_OTHER_MINUTE, Cluster
-from tests.simulated.virtual.faults import FAULTS, NOTHING, REPAIRS, clear_all_faults
+from tests.simulated.virtual.faults import FAULTS, NOTHING, REPAIRS, ChaosAction, clear_all_faults
 from tests.simulated.virtual.histories import HistoryResult, main, play
 from tests.simulated.virtual.operators import require_approval
 from tests.simulated.virtual.restores import can_restore, is_restoring, restore
@@ -123,6 +123,14 @@ def _uneven_training_s(random: Random, _: str) -> float:
 
 
 async def _run_history(history: History, cluster: Cluster) -> str:
+    restored = await inject_faults(history, cluster, {})
+    await clear_faults(cluster, restored)
+    await recover(cluster, Random(history.seed))
+    return "passed with a restore" if restored else "passed"
+
+
+async def inject_faults(history: History, cluster: Cluster, further_actions: dict[str, ChaosAction]) -> set[NodeName]:
+    """Start the nodes, and play a history's events. Return the nodes that were restored from a backup."""
     if history.has_hours:
         cluster.configure_trainer("node1", hours=EVERY_OTHER_MINUTE)
         cluster.skew["node1"] = timedelta(seconds=50)
@@ -145,19 +153,23 @@ async def _run_history(history: History, cluster: Cluster) -> str:
         restored.add(name)
         return f"{name} is restored"
 
+    actions = {**FAULTS, **STUDY_ACTIONS, "back up": back_up, "restore": restore_one, **further_actions}
     await back_up()
     for event in history.events:
         await cluster.run(event.after_s)
-        action = {**FAULTS, **STUDY_ACTIONS, "back up": back_up, "restore": restore_one}[event.action]
-        cluster.note(f"=== {await action(cluster, Random(event.seed))}")
+        description = await actions[event.action](cluster, Random(event.seed))
+        cluster.note(f"=== {description}")
+    return restored
+
+
+async def clear_faults(cluster: Cluster, restored: set[NodeName]) -> None:
+    """Undo all faults, and wait until the restored nodes are voters again."""
     cluster.note("=== all faults cleared")
     await clear_all_faults(cluster)
     await cluster.until(lambda: not any(is_restoring(cluster, name) for name in restored))
-    await _recover(cluster, Random(history.seed))
-    return "passed with a restore" if restored else "passed"
 
 
-async def _recover(cluster: Cluster, random: Random) -> None:
+async def recover(cluster: Cluster, random: Random) -> None:
     """Check that all runnable studies finish, no node reports a fault, and replies to operators match the effects."""
     await finish_all_studies(cluster, random)
     cluster.observer.check_residuals(cluster.lineage, cluster.up)
