@@ -5,11 +5,11 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.queries import round_query
 from appliance.analysis.result import decode_tables
 from appliance.federation.secagg.encoding import estimate_histogram_bytes
+from appliance.protocol.model_metadata import STATISTICS_ROUND
 from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, TaskSettings
 from appliance.protocol.transcript import FLOAT_BYTES, INTEGER_BYTES, Transcript
 from appliance.trainer.privacy.secure_random import SecureRandom
@@ -120,13 +120,15 @@ async def test_sum_of_an_analysis_is_exact_and_spread_from_protocol_4(tmp_path, 
 
 @on_virtual_time
 async def test_statistics_of_a_wide_table_are_spread_over_the_links(tmp_path):
-    column_count = 1100
-    vector_bytes = len(ColumnSums.zeros(column_count).encode())
-    async with running(tmp_path, **PLAN, **table_plan(tmp_path, column_count, rows=30)) as cluster:
+    async with running(tmp_path, **PLAN, **table_plan(tmp_path, 600, rows=30)) as cluster:
         cluster.network.delay_s = (0.1, 0.11)  # so that the round's beginning and end can be observed
         await cluster.until(lambda: cluster.leader and cluster[cluster.leader]._core.aggregator.cohort)
         cluster.network.sent.clear()
         await cluster.until(lambda: cluster[cluster.leader]._core.studies.masked_sum)
+
+        leader = cluster[cluster.leader]
+        assert leader._core.aggregator.plan.kind == STATISTICS_ROUND
+        vector_bytes = len(leader._services.models.get(leader._core.studies.masked_sum.digest))
         assert vector_bytes < max(cluster.network.sent.values()) < MAX_VECTORS * vector_bytes
 
 
