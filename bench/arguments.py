@@ -1,4 +1,4 @@
-"""Command-line options shared by the benchmarks whose sites train nothing."""
+"""Command-line options shared by several benchmarks."""
 
 import argparse
 import math
@@ -37,8 +37,18 @@ def add_run_options(parser: argparse.ArgumentParser, *, megabytes: float, warm_u
     parser.add_argument(
         "--compression", choices=get_args(Encoding), default="float32", help=f"delivery.compression{default}"
     )
-    parser.add_argument("--baseline", type=Path, help="another release's p2pfl-node, in its virtual environment")
+    add_baseline_option(parser)
     parser.add_argument("--rounds", type=at_least(1), default=2, help=f"measured rounds{default}")
     parser.add_argument("--warm-up", type=at_least(1), default=warm_up, help=f"rounds before them{default}")
-    parser.add_argument("--timeout", type=positive, default=900, help=f"the time limit of a run in seconds{default}")
+    add_process_options(parser)
+
+
+def add_baseline_option(parser: argparse.ArgumentParser) -> None:
+    """Add the option that ``select_releases`` reads."""
+    parser.add_argument("--baseline", help="also measure this commit, or this p2pfl-node of a virtual environment")
+
+
+def add_process_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of every benchmark that starts real processes."""
+    parser.add_argument("--timeout", type=positive, default=900, help="a run's limit in seconds (default: %(default)s)")
     parser.add_argument("--logs", type=Path, help="a directory in which to keep the logs of all processes")

@@ -1,42 +1,32 @@
 """Measures what a round costs a node besides training: CPU time, memory, traffic and disk writes.
 
-    python -m bench.round_cost [--mb 100] [--nodes 5] [--keep 2] [--baseline OTHER/bin/p2pfl-node]
+    python -m bench.round_cost [--mb 100] [--nodes 5] [--keep 2] [--baseline COMMIT]
     python -m bench.round_cost --suite      # the cases of docs/reference/results.md
 
 Real nodes with default settings run on the loopback interface, and their NumPy sites train nothing. The sites' own
-cost is not included. The floor is the CPU time of the work that no node can avoid, measured in the same run: one pass
-each of TLS out, TLS in, encoding, decoding and writing, two of SHA-256, and one mask for each node.
+cost is not included.
 
 Prints JSON, by case and release. The round time needs an idle machine; the other figures depend much less on that.
 Exits with 1 if a run is incomplete, except with --suite, where that is a result.
 """
 
 import argparse
-import hashlib
 import json
 import os
 import re
-import statistics
 import sys
-import tempfile
-import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-import numpy as np
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-
 from appliance.common.errors import OperatorError
 from bench import isolation
 from bench.arguments import add_run_options, at_least
-from bench.synthetic_cluster import Release, SyntheticCluster, observe_rounds, temporary_programs
+from bench.releases import Release, select_releases
+from bench.synthetic_cluster import SyntheticCluster, observe_rounds, temporary_programs
 
 SMALL_ROUNDS = 40
 """The minimum number of measured rounds below 1 MB."""
-FLOOR_CHUNK = 1 << 16
-MIN_FLOOR_PARAMETERS = 1 << 22
-"""The floor of a smaller model is too short to time, so it is scaled down from this size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +63,6 @@ class Cost:
     failure: str = ""
     round_s: float | None = None
     cpu_s: float | None = None
-    floor_s: float | None = None
-    cpu_to_floor: float | None = None
     models_sent: float | None = None
     models_written: float | None = None
     peak_mb: float | None = None
@@ -86,33 +74,6 @@ class Counters(NamedTuple):
     cpu_s: float
     sent_bytes: int
     written_bytes: int
-
-
-def measure_floor_s(megabytes: float, nodes: int) -> float:
-    """Return the median CPU seconds of three passes of a node's unavoidable work."""
-    parameters = round(megabytes * 1e6 / 4)
-    timed = max(parameters, MIN_FLOOR_PARAMETERS)
-    return statistics.median(_time_floor(timed, nodes) for _ in range(3)) * parameters / timed
-
-
-def _time_floor(parameters: int, nodes: int) -> float:
-    values, zeros, out = np.ones(FLOOR_CHUNK, np.float32), bytes(4 * FLOOR_CHUNK), bytearray(4 * FLOOR_CHUNK + 16)
-    masks = Cipher(algorithms.AES(bytes(32)), modes.CTR(bytes(16))).encryptor()
-    tls = Cipher(algorithms.AES(bytes(32)), modes.GCM(bytes(12))).encryptor()
-    digest, start = hashlib.sha256(), time.process_time()
-    with tempfile.TemporaryFile() as file:
-        for _ in range(parameters // FLOOR_CHUNK):
-            total = np.rint((values - values) * np.float32(1e6)).astype(np.int32).view(np.uint32)
-            for _ in range(nodes):
-                masks.update_into(zeros, out)
-                total += np.frombuffer(out, "<u4", FLOOR_CHUNK)
-            for _ in range(2):
-                tls.update_into(zeros, out)
-                digest.update(zeros)
-            file.write((values + total.view(np.int32).astype(np.float32) * np.float32(1e-6)).data)
-        file.flush()
-        os.fsync(file.fileno())
-    return time.process_time() - start
 
 
 def read_counters(pids: list[int]) -> Counters:
@@ -147,14 +108,11 @@ def measure(case: Case, release: Release, options: argparse.Namespace, logs: Pat
         peak_bytes = 1024 * max(_read_field(pid, "status", "VmHWM") for pid in cluster.pids)
     before, after, rounds = observed.span
     cpu_s, sent, written = ((end - start) / rounds / case.nodes for start, end in zip(before, after, strict=True))
-    floor_s = measure_floor_s(case.mb, case.nodes)
     return Cost(
         observed.updates,
         elections,
         round_s=round(observed.round_s, 3),
         cpu_s=round(cpu_s, 3),
-        floor_s=round(floor_s, 4),
-        cpu_to_floor=round(cpu_s / floor_s, 2),
         models_sent=round(sent / 1e6 / case.mb, 2),
         models_written=round(written / 1e6 / case.mb, 2),
         peak_mb=round(peak_bytes / 1e6),
@@ -174,9 +132,7 @@ def _parse_arguments() -> argparse.Namespace:
 
 def _run(options: argparse.Namespace) -> bool:
     """Measure all cases and print the results; return whether all runs were complete."""
-    releases = {"current": Release()}
-    if options.baseline is not None:
-        releases["baseline"] = Release.installed_at(options.baseline)
+    releases = select_releases(options.baseline)
     custom = Case(options.mb, options.nodes, options.exchange, options.keep, options.compression)
     output, complete = {}, True
     for name, case in (SUITE if options.suite else {"custom": custom}).items():

@@ -13,7 +13,6 @@ import time
 from pathlib import Path
 
 import lightgbm
-import numpy as np
 import pandas as pd
 
 from appliance.aggregation.trees.forest import parse_forest
@@ -23,10 +22,11 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.sdk.client import NodeApi
 from bench.arguments import at_least
+from bench.invented_table import invent_rows
 from bench.isolation import exit_on_sigterm
 from bench.tabular import generate_study
 
-SITES, COLUMNS, TIMEOUT_S = 3, 30, 3600.0
+SITES, TIMEOUT_S = 3, 3600.0
 
 
 def main():
@@ -40,13 +40,6 @@ def main():
             report[rows] = measure(rows, Path(folder))
         print(rows, report[rows], file=sys.stderr)
     print(json.dumps(report, indent=2))
-
-
-def invent_rows(rows):
-    rng = np.random.default_rng(0)
-    x = rng.normal(size=(rows, COLUMNS)).astype(np.float32)
-    logits = x[:, 0] * x[:, 1] + np.sin(2 * x[:, 2]) + x[:, 3:] @ (1 / np.arange(1, COLUMNS - 2))
-    return x, logits > rng.logistic(size=rows)
 
 
 def measure(rows, folder):

@@ -23,11 +23,13 @@ class Environment:
         name: the name of its directory.
         requirements: pip requirements, in addition to PyTorch.
         check: Python code that must run without error after the installation.
+        has_torch: whether PyTorch is installed.
     """
 
     name: str
     requirements: tuple[str, ...]
     check: str
+    has_torch: bool = True
 
     @property
     def directory(self) -> Path:
@@ -40,7 +42,8 @@ class Environment:
 
     def create(self) -> None:
         """Create the environment unless it is up to date. Raises OperatorError with the tail of pip's output."""
-        spec = "\n".join((TORCH, *self.requirements, sys.version))
+        torch = (TORCH,) if self.has_torch else ()
+        spec = "\n".join((*torch, *self.requirements, sys.version))
         marker = self.directory / ".made-for"
         if marker.is_file() and marker.read_text() == spec:
             return
@@ -48,8 +51,9 @@ class Environment:
         print(f"{self.name}: creating {self.directory}; this takes a few minutes", file=sys.stderr, flush=True)
         self._run(sys.executable, "-m", "venv", "--clear", str(self.directory))
         install = (self.program("python"), "-m", "pip", "install", "--quiet")
-        self._run(*install, TORCH)
-        self._run(*install, TORCH, *self.requirements)
+        if torch:
+            self._run(*install, *torch)
+        self._run(*install, *torch, *self.requirements)
         self._run(self.program("python"), "-c", self.check)
         marker.write_text(spec)
 

@@ -9,6 +9,6 @@ extract from its output. Results are saved in docs/reference/results.json, with 
 table templates, and ``pages`` renders them into the documentation, between ``<!-- measured: NAME -->`` and
 ``<!-- end -->``. The surrounding text is written by hand. The machine should be otherwise idle.
 
-``peers``, ``links``, ``trees``, ``network`` and ``images`` run only if ``--only`` names them: they need other software.
+The benchmarks that ``parts`` marks as ``opt_in`` run only if ``--only`` names them: they need other software.
 DATA can be omitted if no selected benchmark uses it.
 """

@@ -71,6 +71,13 @@ LINK_PEERS = {
 QUANTIZED = {"paper": "the paper's network", "resnet": "pretrained ResNet-18", "lora": "LoRA on a pretrained MiniLM"}
 WIDTHS = ("float32", "int8")
 COSTS = {"100": "100 MB, 5 nodes", "100-int8": "the same with 8 bits", "750": "750 MB, 3 nodes, `keep = 2`"}
+RELEASES = {"current": "0.5", "baseline": "0.4"}
+VIRTUAL_ROUNDS = {"trees": "trees, 30 columns, 5 sites", "20": "400 kB, 20 sites", "40": "400 kB, 40 sites"}
+TREE_STUDIES = {
+    "p2pfl-node": "p2pfl-node 0.5, secure aggregation",
+    "flower": f"Flower {flower.VERSION}, XGBoost bagging",
+    "flower-scaled": "the same with `scaled-lr`",
+}
 
 
 def _table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -162,6 +169,34 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
             for rows in (5000, 250_000, 1_000_000)
         ),
     ),
+    "tree_round": _table(
+        ("Release", "Seconds per round", "MB sent by the busiest site"),
+        (
+            (label, f"{{tree_round[{release} round_s]:.2f}}", f"{{tree_round[{release} busiest_mb]:.1f}}")
+            for release, label in RELEASES.items()
+        ),
+    ),
+    "tree_study": _table(
+        (
+            "",
+            "Rounds",
+            "Seconds",
+            "Seconds to the best model",
+            "MB sent by all sites",
+            "By the busiest",
+            "Validation loss",
+            "Test loss",
+        ),
+        (
+            (
+                label,
+                *(f"{{tree_study[{run} {key}]:.0f}}" for key in ("rounds", "seconds")),
+                *(f"{{tree_study[{run} {key}]:.1f}}" for key in ("best_s", "total_mb", "busiest_mb")),
+                *(f"{{tree_study[{run} {key}]:.4f}}" for key in ("validation_loss", "test_loss")),
+            )
+            for run, label in TREE_STUDIES.items()
+        ),
+    ),
     "fraud": """
 | Training | F1 |
 |---|---|
@@ -202,6 +237,37 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
 | new leader elected | **{failover[leader_s]:.2f}** | {failover[worst leader_s]:.2f} | 20 |
 | next model committed | {failover[model_s]:.2f} | {failover[worst model_s]:.2f} | |
 """,
+    "trial_failover": _table(
+        ("Release", "Seconds to the next leader", "Seconds to the next model"),
+        (
+            (label, f"{{trial_failover[{release} leader_s]:.2f}}", f"{{trial_failover[{release} model_s]:.1f}}")
+            for release, label in RELEASES.items()
+        ),
+    ),
+    "history": _table(
+        ("Finished studies", "CPU ms per second, 0.5", "Ratio to one study", "CPU ms per second, 0.4", "Ratio"),
+        (
+            (
+                f"{studies:,}",
+                *(f"{{history[{studies} {release} {key}]:.1f}}" for release in RELEASES for key in ("cpu_ms", "ratio")),
+            )
+            for studies in (1, 300, 1000)
+        ),
+    ),
+    "virtual_rounds": _table(
+        ("", "Seconds per round, 0.5", "0.4", "Round trips, 0.5", "0.4", "MB sent by the busiest site, 0.5", "0.4"),
+        (
+            (
+                label,
+                *(
+                    f"{{virtual_rounds[{case} {release} {key}]:.1f}}"
+                    for key in ("round_s", "round_trips", "busiest_mb")
+                    for release in RELEASES
+                ),
+            )
+            for case, label in VIRTUAL_ROUNDS.items()
+        ),
+    ),
     "rounds": """
 | Five sites with 12,000 images each | Seconds |
 |---|---|
@@ -240,7 +306,6 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
             "Seconds per round",
             "Bound, one aggregator",
             "Bound, all-reduce",
-            "Ratio to all-reduce",
             "Fewest sites in a round",
             "Elections",
             "TCP, Mbit/s",
@@ -251,12 +316,26 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
                 f"{{links[{case} {run} round_s]:.1f}}",
                 f"{{links[{case} aggregator_bound_s]:.1f}}",
                 f"{{links[{case} all_reduce_bound_s]:.1f}}",
-                f"{{links[{case} {run} to_all_reduce]:.2f}}",
                 f"{{links[{case} {run} sites]:.0f}}",
                 f"{{links[{case} {run} elections]:.0f}}",
                 f"{{links[{case} tcp_mbit]:.1f}}",
             )
             for (case, run), label in LINKS.items()
+        ),
+    ),
+    "plain_tcp": _table(
+        ("Congestion control", "Seconds per round, plain TCP", "0.5", "Ratio", "0.4", "Ratio"),
+        (
+            (
+                control.upper(),
+                f"{{plain_tcp[{control} tcp_round_s]:.2f}}",
+                *(
+                    f"{{plain_tcp[{control} {release} {key}]:.2f}}"
+                    for release in RELEASES
+                    for key in ("round_s", "to_tcp")
+                ),
+            )
+            for control in ("bbr", "cubic")
         ),
     ),
     "link_peers": _table(
@@ -277,7 +356,6 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
             "",
             "Seconds per round",
             "CPU seconds",
-            "Ratio to the floor",
             "Peak memory, MB",
             "Models sent",
             "Models written",
@@ -287,7 +365,6 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
                 label,
                 f"{{cost[{case} round_s]:.1f}}",
                 f"{{cost[{case} cpu_s]:.2f}}",
-                f"{{cost[{case} cpu_to_floor]:.1f}}",
                 f"{{cost[{case} peak_mb]:,.0f}}",
                 f"{{cost[{case} models_sent]:.1f}}",
                 f"{{cost[{case} models_written]:.1f}}",

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from appliance.protocol.model_metadata import Encoding
+from bench.releases import RELEASE_0_4
 
 Results = dict[str, list[float]]
 SKEWED_ROUNDS = (5, 10)
@@ -182,21 +183,39 @@ def _links(output: Any) -> Results:
     for name, case in output.items():
         results |= {f"{name} {key}": [case[key]] for key in ("aggregator_bound_s", "all_reduce_bound_s", "tcp_mbit")}
         for framework, run in case["runs"].items():
-            values = {key: run[key] for key in ("round_s", "to_all_reduce", "elections")}
+            values = {key: run[key] for key in ("round_s", "elections")}
             values["sites"] = min(run["updates"], default=None)
             values["models_sent"] = max(run["models_sent"] or [], default=None)
             results |= {f"{name} {framework} {key}": _optional(value) for key, value in values.items()}
     return results
 
 
+def _plain_tcp(output: Any) -> Results:
+    """Extract plain TCP's round time and each release's, by congestion control. An incomplete run has no time."""
+    results: Results = {}
+    for control, case in output.items():
+        results[f"{control} tcp_round_s"] = [case["tcp_round_s"]]
+        for release, name in (("current", "p2pfl-node"), ("baseline", "baseline")):
+            run = case["runs"][name]
+            for key in ("round_s", "to_tcp"):
+                results[f"{control} {release} {key}"] = [run[key]] if run["all_sites"] else []
+    return results
+
+
 def _cost(output: Any) -> Results:
-    keys = ("round_s", "cpu_s", "cpu_to_floor", "peak_mb", "models_sent", "models_written")
+    keys = ("round_s", "cpu_s", "peak_mb", "models_sent", "models_written")
     return {f"{name} {key}": _optional(case["current"][key]) for name, case in output.items() for key in keys}
 
 
 def _by_case(output: Any) -> Results:
     return {f"{case} {key}": [value] for case, figures in output.items() for key, value in figures.items()}
 
+
+def _by_case_and_release(output: Any) -> Results:
+    return {f"{case} {key}": values for case, runs in output.items() for key, values in _by_case(runs).items()}
+
+
+_BASELINE = f"--baseline {RELEASE_0_4}"
 
 BENCHMARKS: Mapping[str, Benchmark] = {
     "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
@@ -205,15 +224,21 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
     "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
+    "tree_round": Benchmark(f"python -m bench.trees round {_BASELINE}", _by_case, opt_in=True),
+    "tree_study": Benchmark("python -m bench.trees study", _by_case, opt_in=True),
     "images": Benchmark("python -m bench.images", _by_case, opt_in=True),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
     "failover": Benchmark("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
+    "trial_failover": Benchmark(f"python -m bench.trial_failover {_BASELINE}", _by_case),
+    "history": Benchmark(f"python -m bench.virtual history {_BASELINE}", _by_case_and_release),
+    "virtual_rounds": Benchmark(f"python -m bench.virtual rounds {_BASELINE}", _by_case_and_release),
     "rounds": Benchmark("python -m bench.rounds DATA --rounds 6 --blocks 2", _rounds),
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "large": Benchmark("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large_cluster),
     "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
+    "plain_tcp": Benchmark(f"python -m bench.wan --congestion-control bbr cubic {_BASELINE}", _plain_tcp, opt_in=True),
     "cost": Benchmark("python -m bench.round_cost --suite", _cost),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
     "exactness": Benchmark("python -m bench.exactness DATA", _exactness),

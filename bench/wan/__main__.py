@@ -12,7 +12,7 @@ from bench import isolation
 from bench.arguments import add_run_options, positive
 from bench.links.network import Impairment
 from bench.peers import flower
-from bench.synthetic_cluster import Release
+from bench.releases import select_releases
 from bench.wan.cases import SUITE, Case, FlowerVariant, build_links
 from bench.wan.measure import Schedule, measure_case
 
@@ -27,7 +27,7 @@ def main() -> None:
         parser.error(str(error))
     schedule, output = Schedule(options.warm_up, options.rounds, options.timeout), {}
     try:
-        baseline = options.baseline and Release.installed_at(options.baseline)
+        baseline = select_releases(options.baseline).get("baseline")
         if not isolation.is_isolated() and any(case.flower for case in cases.values()):
             flower.ENVIRONMENT.create()
         isolation.enter_namespaces("bench.wan")
@@ -56,7 +56,13 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--loss", type=float, default=0.0, help="the percentage of packets lost in each direction")
     parser.add_argument("--delay-ms", type=float, default=0.0, help="the one-way delay between two sites")
     parser.add_argument("--seed", type=int, default=0, help="the seed of the losses")
-    parser.add_argument("--congestion-control", metavar="NAME", help="such as cubic or bbr (default: this machine's)")
+    parser.add_argument(
+        "--congestion-control",
+        nargs="+",
+        default=[None],
+        metavar="NAME",
+        help="such as cubic or bbr, with one case for each (default: this machine's)",
+    )
     parser.add_argument("--flower", nargs="+", choices=get_args(FlowerVariant), default=[], help="also measure Flower")
     parser.add_argument(
         "--suite",
@@ -76,8 +82,12 @@ def _select_cases(options: argparse.Namespace) -> Mapping[str, Case]:
     links = build_links(options.nodes, options.mbit, options.outbound_only)
     is_impaired = options.loss or options.delay_ms
     impairment = Impairment(options.loss / 100, options.delay_ms / 1000, options.seed) if is_impaired else None
-    network = impairment, options.congestion_control
-    return {"custom": Case(options.mb, links, options.exchange, *network, options.flower, [options.compression])}
+    return {
+        control or "custom": Case(
+            options.mb, links, options.exchange, impairment, control, options.flower, [options.compression]
+        )
+        for control in options.congestion_control
+    }
 
 
 if __name__ == "__main__":

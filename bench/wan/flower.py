@@ -13,7 +13,7 @@ from bench.links.network import SiteNamespace
 from bench.peers import foreign
 from bench.peers.flower import CONNECTION, ENVIRONMENT, PYPROJECT, SUPERLINK_TIMEOUT_S
 from bench.peers.programs import MODELS_FILE, Programs
-from bench.synthetic_cluster import POLL_INTERVAL_S, Commit
+from bench.real_cluster import POLL_INTERVAL_S, Commit
 from bench.wan.cases import FAST_LINK, Case, FlowerVariant
 
 PORT = 8000

@@ -7,10 +7,13 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from bench.links.all_reduce import measure_all_reduce_s
 from bench.links.network import SiteNamespace, limited_network
 from bench.links.throughput import measure_tcp_mbit
 from bench.peers.programs import Programs
-from bench.synthetic_cluster import Commit, Observation, Release, SyntheticCluster, observe_rounds, temporary_programs
+from bench.real_cluster import Commit
+from bench.releases import Release
+from bench.synthetic_cluster import Observation, SyntheticCluster, observe_rounds, temporary_programs
 from bench.wan.cases import FAST_LINK, Case, FlowerVariant
 from bench.wan.flower import FlowerDeployment
 
@@ -37,7 +40,7 @@ class Result:
         updates: the number of updates in each round, including the warm-up.
         all_sites: whether the run is complete, and every round has an update from every site.
         elections: those after the first leader's; None for Flower.
-        to_all_reduce, to_aggregator: the ratios of the round time to the two bounds.
+        to_tcp: the ratio of the round time to that of plain TCP; only for the exact sum.
         models_sent: each site's traffic per round, including headers, in multiples of the model's size.
     """
 
@@ -46,8 +49,7 @@ class Result:
     failure: str = ""
     elections: int | None = None
     round_s: float | None = None
-    to_all_reduce: float | None = None
-    to_aggregator: float | None = None
+    to_tcp: float | None = None
     models_sent: list[float] | None = None
 
 
@@ -64,8 +66,6 @@ def summarize(case: Case, observed: Observation[list[int]]) -> Result:
         observed.updates,
         all_sites=set(observed.updates) == {len(case.links)},
         round_s=round(observed.round_s, 2),
-        to_all_reduce=round(observed.round_s / case.all_reduce_bound_s, 2),
-        to_aggregator=round(observed.round_s / case.aggregator_bound_s, 2),
         models_sent=[
             round((end - start) / rounds / case.mb / 1e6, 2) for start, end in zip(before, after, strict=True)
         ],
@@ -73,15 +73,18 @@ def summarize(case: Case, observed: Observation[list[int]]) -> Result:
 
 
 def measure_case(case: Case, schedule: Schedule, logs: Path | None, baseline: Release | None = None) -> dict[str, Any]:
-    """Return the case with its bounds, plain TCP's throughput on the slowest link, and each framework's result."""
+    """Return the case with its bounds, plain TCP's throughput and round time, and each framework's result."""
     with _network(case) as sites:
         tcp_mbit = _measure_tcp(case, sites)
+    tcp_round_s = _measure_tcp_round(case, schedule)
     ours = {our_name(each): (Release(), each) for each in case.compressions}
     ours |= {} if baseline is None else {"baseline": (baseline, "float32")}
-    runs = {
-        name: _report(name, _measure_ours(case, release, compression, schedule, logs and logs / name))
-        for name, (release, compression) in ours.items()
-    }
+    runs = {}
+    for name, (release, compression) in ours.items():
+        result = _measure_ours(case, release, compression, schedule, logs and logs / name)
+        if compression == "float32" and tcp_round_s and result.round_s:
+            result = replace(result, to_tcp=round(result.round_s / tcp_round_s, 2))
+        runs[name] = _report(name, result)
     for variant in case.flower:
         name = f"flower-{variant}"
         runs[name] = _report(name, _measure_flower(case, variant, schedule, logs and logs / name))
@@ -96,6 +99,7 @@ def measure_case(case: Case, schedule: Schedule, logs: Path | None, baseline: Re
         "aggregator_bound_s": round(case.aggregator_bound_s, 2),
         "all_reduce_bound_s": round(case.all_reduce_bound_s, 2),
         "tcp_mbit": round(tcp_mbit, 2),
+        "tcp_round_s": tcp_round_s and round(tcp_round_s, 2),
         "runs": runs,
     }
 
@@ -109,6 +113,14 @@ def _measure_tcp(case: Case, sites: Sequence[SiteNamespace]) -> float:
     receiver = next(site for site in reversed(by_rate) if not case.links[site.index].outbound_only)
     sender = next(site for site in by_rate if site is not receiver)
     return measure_tcp_mbit(sender, receiver, TCP_S if case.impairment is None else IMPAIRED_TCP_S)
+
+
+def _measure_tcp_round(case: Case, schedule: Schedule) -> float | None:
+    """Return the time of an all-reduce on plain TCP; None if the case's exchange is not an all-reduce of all sites."""
+    if case.exchange != "sum" or any(link.outbound_only for link in case.links):
+        return None
+    with _network(case) as sites:
+        return measure_all_reduce_s(sites, case.mb, **asdict(schedule))
 
 
 def _measure_ours(case: Case, release: Release, compression: str, schedule: Schedule, logs: Path | None) -> Result:

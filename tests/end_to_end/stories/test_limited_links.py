@@ -9,7 +9,8 @@ import pytest
 from appliance.sdk.client import NodeApi
 from bench.links.network import Link, limited_network
 from bench.peers.programs import Programs
-from bench.synthetic_cluster import Release, SyntheticCluster
+from bench.releases import Release
+from bench.synthetic_cluster import SyntheticCluster
 from tests.end_to_end.process.waiting import until
 from tests.unit.bench.test_links import needs_namespaces
 

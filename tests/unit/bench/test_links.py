@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.errors import OperatorError
+from bench.links.all_reduce import measure_all_reduce_s
 from bench.links.network import Impairment, Link, SiteNamespace, limited_network
 from bench.links.throughput import measure_tcp_mbit
 
@@ -114,3 +115,10 @@ def test_cut_connection_is_reset_at_the_other_end() -> None:
 def test_unknown_congestion_control_is_an_error() -> None:
     with pytest.raises(OperatorError, match="failed"), limited_network([Link(1)], congestion_control="none-such"):
         pass
+
+
+def test_all_reduce_on_plain_tcp_is_limited_by_the_links() -> None:
+    with limited_network([Link(20)] * 3) as sites:
+        round_s = measure_all_reduce_s(sites, 1.5, warm_up=1, rounds=1, timeout_s=60)
+    bound_s = 2 * 2 / 3 * 8 * 1.5 / 20
+    assert round_s > 0.8 * bound_s  # the token bucket allows a short burst

@@ -114,7 +114,7 @@ def test_framework_without_recovery_has_no_recovery_time() -> None:
 
 
 def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
-    complete = measure.Result([5, 4], False, "", 0, 4.0, 1.5, 0.3, [1.6, 1.8])
+    complete = measure.Result([5, 4], False, "", 0, 4.0, 1.5, [1.6, 1.8])
     stalled = measure.Result([], False, "only 0 of 3 rounds", 2)
     output = {
         name: {
@@ -131,16 +131,26 @@ def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
     }
     measured = {"links": Measurement("", "", BENCHMARKS["links"].extract(output))}
     table = BLOCKS["links"].format_map(measured)
-    assert table.count("| 4.0 | 9.0 | 9.0 | 1.50 | 4 | 0 | 9.0 |") == len(LINKS) - 1
-    assert "20 Mbit/s | – | 9.0 | 9.0 | – | – | 2 | 9.0 |" in table
+    assert table.count("| 4.0 | 9.0 | 9.0 | 4 | 0 | 9.0 |") == len(LINKS) - 1
+    assert "20 Mbit/s | – | 9.0 | 9.0 | – | 2 | 9.0 |" in table
     assert BLOCKS["link_peers"].format_map(measured).count("| 4.0 | 1.8 |") == 7
 
 
+def test_plain_tcp_table_has_no_time_for_a_run_that_lacks_a_site() -> None:
+    runs = {
+        "p2pfl-node": dataclasses.asdict(measure.Result([5, 5], True, round_s=4.0, to_tcp=1.25)),
+        "baseline": dataclasses.asdict(measure.Result([5, 4], False, round_s=3.0, to_tcp=0.94)),
+    }
+    figures = BENCHMARKS["plain_tcp"].extract({key: {"tcp_round_s": 3.2, "runs": runs} for key in ("bbr", "cubic")})
+    table = BLOCKS["plain_tcp"].format_map({"plain_tcp": Measurement("", "", figures)})
+    assert "| CUBIC | 3.20 | 4.00 | 1.25 | – | – |" in table
+
+
 def test_cost_table_shows_every_case() -> None:
-    cost = dataclasses.asdict(round_cost.Cost([3], 0, "", 5.0, 1.5, 0.5, 3.0, 1.6, 2.0, 200))
+    cost = dataclasses.asdict(round_cost.Cost([3], 0, "", 5.0, 1.5, 1.6, 2.0, 200))
     figures = BENCHMARKS["cost"].extract({name: {"current": cost} for name in round_cost.SUITE})
     table = BLOCKS["cost"].format_map({"cost": Measurement("", "", figures)})
-    assert table.count("| 5.0 | 1.50 | 3.0 | 200 | 1.6 | 2.0 |") == len(COSTS)
+    assert table.count("| 5.0 | 1.50 | 200 | 1.6 | 2.0 |") == len(COSTS)
 
 
 def test_single_value_is_formatted_without_range() -> None:

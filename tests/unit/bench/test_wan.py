@@ -11,7 +11,8 @@ import pytest
 from bench.peers.environments import REPOSITORY
 from bench.peers.foreign.synthetic_model import initial_weights
 from bench.peers.programs import Programs
-from bench.synthetic_cluster import Commit, Observation, observe_rounds
+from bench.real_cluster import Commit
+from bench.synthetic_cluster import Observation, observe_rounds
 from bench.wan.cases import SUITE, build_links
 from bench.wan.measure import summarize
 from tests.unit.bench.test_links import needs_namespaces
@@ -45,7 +46,7 @@ def test_model_has_the_requested_size() -> None:
 def test_summary_times_only_measured_rounds_but_checks_sites_in_all() -> None:
     commits = [Commit(0.0, 0), Commit(60.0, 4), Commit(65.0, 5), Commit(70.24, 5)]
     result = summarize(SUITE["base"], Observation(commits, {1: [7] * 5, 3: [32_000_007] * 5}))
-    assert (result.round_s, result.to_all_reduce, result.to_aggregator) == (5.12, 2.0, 0.4)
+    assert result.round_s == 5.12
     assert (result.models_sent, result.all_sites) == ([1.6] * 5, False)
 
 
@@ -69,6 +70,7 @@ def test_wan_measures_real_nodes_and_keeps_their_logs(tmp_path: Path) -> None:
     run = output["custom"]["runs"]["p2pfl-node"]
     assert run["all_sites"]
     assert run["round_s"] > 0
+    assert run["to_tcp"] > 0
     assert sum(run["models_sent"]) > 0
     assert "version 1" in (tmp_path / "custom/p2pfl-node/node0.log").read_text()
 
@@ -78,5 +80,5 @@ def test_wan_measures_real_nodes_and_keeps_their_logs(tmp_path: Path) -> None:
 def test_round_cost_measures_real_nodes() -> None:
     output = run_benchmark("bench.round_cost", "--keep=2")
     cost = output["custom"]["current"]
-    assert cost["cpu_to_floor"] > 1
+    assert cost["cpu_s"] > 0
     assert cost["peak_mb"] > 10
