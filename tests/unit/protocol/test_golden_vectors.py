@@ -41,7 +41,7 @@ def test_message_matches_golden_vector(family: str, message: Message) -> None:
 
 
 def test_every_message_type_has_golden_vector() -> None:
-    listed = {name for family in VECTORS.values() for name in family if "+" not in name}
+    listed = {name.partition(",")[0] for family in VECTORS.values() for name in family if "+" not in name}
     kinds = {wire_tag(kind) for kind in base.Message.__subclasses__()} - {"Asked"}
     requests = {f"Asked {wire_tag(kind)}" for kind in (*get_args(Request), SignedRequest)}
     committed = {f"Committed {wire_tag(kind)}" for kind in (StartStudy, SetApproval, SetStudyState)}
