@@ -62,7 +62,8 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     data_settings = [DataSettings(file, config) for file, config in zip(files, configs, strict=True)]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
-    from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - imports PyTorch
+    from appliance.trainer.process.auxiliary_process import AuxiliaryProcess  # noqa: PLC0415 - imports PyTorch
+    from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.supervisor import Supervised, SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
 
@@ -86,7 +87,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
             read_datasets=settings.read,
         )
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
-        processes += [SupervisedProcess(setup), DryRunProcess(setup, dry_run)]
+        processes += [SupervisedProcess(setup), AuxiliaryProcess(setup), DryRunProcess(setup, dry_run)]
 
     Supervisor(processes).run()
 

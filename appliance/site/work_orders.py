@@ -190,6 +190,7 @@ class SiteInfo(Struct, frozen=True):
         studies: the state of each study, or None if this node does not currently know them.
         refused: the studies that this site has refused.
         work, work_study: the number of the unfinished work and the digest of its study; None if there is none.
+        has_auxiliary_work: whether the trainer's auxiliary process has work. Only that process sees it in ``work``.
     """
 
     name: str = ""
@@ -197,6 +198,7 @@ class SiteInfo(Struct, frozen=True):
     refused: tuple[StudyName, ...] = ()
     work: int | None = None
     work_study: Digest | None = None
+    has_auxiliary_work: bool = False
 
 
 class FollowedRound(Struct, frozen=True):
@@ -231,6 +233,7 @@ class Assignment:
     """A work order and its future result. A worker thread waits for the result, and the event loop sets it.
 
     Attributes:
+        is_auxiliary: whether the work is for a second process of the trainer, because the first must keep its state.
         fraction_done: the progress, 0 to 1.
         problem: a warning for the operator that does not stop the work, or empty.
         data_report: the state of the data that the work uses; None unless the trainer has reported it.
@@ -244,6 +247,7 @@ class Assignment:
 
     def __init__(self, order: WorkOrder) -> None:
         self.order = order
+        self.is_auxiliary = False
         self.fraction_done = 0.0
         self.problem = ""
         self.data_report: DataReport | None = None

@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 
-from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
@@ -56,10 +55,20 @@ def model_api(config: Config, study: StudyName | None) -> NodeApi:
 
 
 def _warn_of_turns(views: Sequence[StudyView]) -> None:
-    names = [view.name for view in views if view.is_due and view.model is not None and not view.is_analysis]
-    if len(names) > 1:
-        text = f"Warning: {format_names(names)} take turns, so the default study changes. Choose one with --study."
-        click.echo(textwrap.fill(text, width=80), err=True)
+    """Warn if a study is training, and another one has trained since it started."""
+    trainings = [view for view in views if not view.is_analysis and not view.is_preempted]
+    committed_s = {view.name: view.model.committed_s for view in trainings if view.model is not None}
+    for view in views:
+        if not view.is_due or view.name not in committed_s:
+            continue
+        others = [name for name, age_s in committed_s.items() if name != view.name and age_s < view.age_s]
+        if others:
+            text = (
+                f"Warning: the default study is the one that has trained last, and {view.name} has taken turns with "
+                "others. Choose one with --study."
+            )
+            click.echo(textwrap.fill(text, width=80), err=True)
+            return
 
 
 def warn_of_restarted_selection(requested: Version | str, view: StudyView) -> None:

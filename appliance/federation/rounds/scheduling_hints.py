@@ -5,6 +5,9 @@ import math
 from appliance.common.ids import NodeName, StudyName
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.aggregator_view import AggregatorView
+from appliance.federation.rounds.participation import STALL_TIMEOUT_S
+from appliance.federation.rounds.study_scheduler import MAX_DEADLINES
+from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.model_metadata import TRAINING_ROUND
@@ -29,6 +32,20 @@ def due_at(aggregator: AggregatorView, state: StudyState) -> float:
     if plan.kind != TRAINING_ROUND:
         return -math.inf  # training follows the statistics round immediately
     return aggregator.pacer.opened_at() + state.study.interval_s
+
+
+def max_attempt_s(aggregator: AggregatorView, plan: RoundPlan, *, is_overdue: bool) -> float:
+    """Return how long it can take to find that the obstacle to the current round is still there."""
+    membership = aggregator.membership
+    if not plan.can_close_with(membership.live_members, membership.sites):
+        return 0.0  # the leader sees when a node returns
+    if unable_sites(aggregator):
+        return STALL_TIMEOUT_S
+
+    rounds = plan.study.rounds
+    if is_overdue:
+        return MAX_DEADLINES * rounds.deadline_s + STALL_TIMEOUT_S
+    return rounds.grace_period_s + STALL_TIMEOUT_S
 
 
 def study_to_roll_back(aggregator: AggregatorView, studies: Studies) -> StudyName | None:

@@ -26,18 +26,23 @@ class _Demands(NamedTuple):
     """What a study needs of its sites.
 
     Attributes:
+        approvers: the sites that have approved it.
+        sites: these, and the sites that have not decided. One of them may approve in the middle of a round.
         last_round: the latest round in which its sites have worked; -1 if there is none.
         state_holder, state_sites: the code that keeps state in memory between rounds, and the sites that run it.
         servers: what does its work at each site that has reported its programs.
+        budget_sites: the sites at which it may spend a total privacy budget.
         is_plain: whether only built-in trainers do its work, and lose nothing when they switch.
     """
 
     state: StudyState
+    approvers: frozenset[NodeName]
     sites: frozenset[NodeName]
     last_round: Round
     state_holder: str
     state_sites: frozenset[NodeName]
     servers: Mapping[NodeName, _Server]
+    budget_sites: frozenset[NodeName]
     is_plain: bool
 
 
@@ -71,20 +76,26 @@ class TurnConflicts:
         return None
 
     def _demands(self, state: StudyState) -> _Demands:
-        sites = state.approvers(state.sites(self._members))
+        sites = frozenset(site for site in state.sites(self._members) if state.approvals.get(site, True))
         state_holder, state_sites = _find_state_in_memory(state, sites)
         servers = {site: _find_server(state, self._programs[site]) for site in sites if site in self._programs}
+
+        budget_sites: frozenset[NodeName] = frozenset()
+        if state.study.privacy.epsilon is not None:
+            budget_sites = frozenset(site for site in servers if self._programs[site].has_budget)
 
         keeps_state = bool(state_sites) or _has_residual(state) or state.progress.predates_upgrade
         has_only_trainers = all(server == "trainer" for server in servers.values())
         return _Demands(
             state=state,
+            approvers=state.approvers(sites),
             sites=sites,
             last_round=last_worked_round(state),
             state_holder=state_holder,
             state_sites=state_sites,
             servers=servers,
-            is_plain=has_only_trainers and not keeps_state,
+            budget_sites=budget_sites,
+            is_plain=has_only_trainers and not keeps_state and not budget_sites,
         )
 
 
@@ -94,6 +105,12 @@ def last_worked_round(state: StudyState) -> Round:
         if model.version > 0 and model.request is None:
             return model.round
     return -1
+
+
+def sites_with_state(state: StudyState, members: Collection[NodeName]) -> frozenset[NodeName]:
+    """Return the sites at which a study's code keeps state in the trainer's memory between rounds."""
+    _, sites = _find_state_in_memory(state, state.approvers(state.sites(members)))
+    return sites
 
 
 def _find_state_in_memory(state: StudyState, sites: frozenset[NodeName]) -> tuple[str, frozenset[NodeName]]:
@@ -138,7 +155,7 @@ def _has_residual(state: StudyState) -> bool:
 
 def _find_reason(holder: _Demands, candidate: _Demands) -> str:
     """Return why ``candidate`` can't run between two rounds of ``holder``; empty if it can."""
-    if sites := holder.state_sites & candidate.sites:
+    if sites := holder.state_sites & holder.approvers & candidate.sites:
         return f"a turn would end that study's {holder.state_holder} at {format_names(sites)}"
     if not candidate.state.study.kind.has_model:
         return ""  # an analysis is short, and no site's own program takes its work
@@ -148,31 +165,35 @@ def _find_reason(holder: _Demands, candidate: _Demands) -> str:
     if reason := _find_site_reason(holder, candidate):
         return reason
 
-    keeps_sites = candidate.state_sites & holder.sites
-    if keeps_sites and _rounds_left(candidate.state) >= _rounds_left(holder.state):
+    keeps_sites = candidate.state_sites & holder.approvers
+    if keeps_sites and _min_left_s(candidate.state) >= _min_left_s(holder.state):
         return f"its {candidate.state_holder} can't take turns at {format_names(keeps_sites)}"
     return ""
 
 
 def _find_site_reason(holder: _Demands, candidate: _Demands) -> str:
     """Return why a shared site can't do the work of both studies in alternation; empty if all can."""
-    shared = holder.sites & candidate.sites
+    shared = holder.approvers & candidate.sites
     if shared and _has_residual(holder.state) and _has_residual(candidate.state):
         return "both compress sealed updates, and a site keeps one residual"
+
+    if competing := shared & holder.budget_sites & candidate.budget_sites:
+        return f"it could spend the privacy budget that that study needs at {format_names(competing)}"
 
     reporting = shared & candidate.servers.keys()
     mixing = [site for site in reporting if holder.servers[site] == candidate.servers[site] == "unnamed"]
     if mixing:
         return f"the program at {format_names(mixing)} names no study"
 
-    unserved = [site for site in reporting if candidate.servers[site] == "none"]
+    unserved = [site for site in reporting & candidate.approvers if candidate.servers[site] == "none"]
     if unserved:
         return f"no program serves it at {format_names(unserved)}"
     return ""
 
 
-def _rounds_left(state: StudyState) -> float:
-    last = state.study.rounds.last
-    if last is None:
+def _min_left_s(state: StudyState) -> float:
+    """Return the time that a study's remaining rounds take at their interval, or else at one round per second."""
+    rounds = state.study.rounds
+    if rounds.last is None:
         return math.inf
-    return last - state.trained_rounds
+    return (rounds.last - state.trained_rounds) * max(rounds.interval_s, 1.0)

@@ -30,12 +30,14 @@ class Caller:
         pid: its process ID; 0 if it is in another PID namespace.
         token: tells apart programs with the same ``pid``. Empty for clients of release 0.3, and for curl.
         is_trainer: whether it is the built-in trainer, or a bundled program that the trainer has started.
+        is_auxiliary: whether it is the trainer's auxiliary process, or a program that this process has started.
     """
 
     pid: int = 0
     token: str = ""
     user: str = ""
     is_trainer: bool = field(default=False, compare=False)
+    is_auxiliary: bool = field(default=False, compare=False)
     connection: asyncio.BaseTransport | None = field(default=None, compare=False)
 
     def __str__(self) -> str:

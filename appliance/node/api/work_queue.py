@@ -129,9 +129,15 @@ class WorkQueue:
         return ", ".join(sorted(devices))
 
     @property
-    def programs(self) -> SitePrograms:
-        """The programs that take this site's work. One that is connected counts, however long it has been silent."""
+    def programs(self) -> SitePrograms | None:
+        """The programs that take this site's work; None if they may not have polled yet since the node started.
+
+        One that is connected counts, however long it has been silent.
+        """
         present = [each for each in self._holders.values() if each.open_connections or self._is_responsive(each)]
+        if not present and self._is_responsive(self._unknown_program):
+            return None
+
         own_studies = {program.study for program in present if not program.caller.is_trainer}
         own_studies |= {job.declaration.study for job in self.queued_jobs.active()}
         named = tuple(sorted(study for study in own_studies if study is not None))[:MAX_NAMED_PROGRAMS]
@@ -245,7 +251,10 @@ class WorkQueue:
         Raises:
             WorkHeldError: another program holds this work.
         """
-        program = self._register_holder(study, caller)
+        if caller.is_auxiliary:
+            program = Program(caller=caller, study=study, contact_at=self._clock())
+        else:
+            program = self._register_holder(study, caller)
         self._process_failure = ""
         if study is not None:
             self.readiness.on_own_program(study)
@@ -263,7 +272,8 @@ class WorkQueue:
 
         order = self._matching_order(program)
         if order is not None:
-            self._holders[order.study.name] = program
+            if not caller.is_auxiliary:
+                self._holders[order.study.name] = program
             program.assignment = self.current
             self._unclaimed_since = None
             self._claimed_at = self._clock()
@@ -326,7 +336,7 @@ class WorkQueue:
     def _matching_order(self, program: Program) -> WorkOrder | None:
         """Return the current work order if the program polls for its study and no other program holds that study."""
         current = self.current
-        if current is None:
+        if current is None or current.is_auxiliary != program.caller.is_auxiliary:
             return None
 
         order = current.order

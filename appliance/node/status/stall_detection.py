@@ -42,6 +42,8 @@ class StallTimer:
         self._latest_model: object = None
         self._trainable_s = 0.0
         self._transfer_s = 0.0
+        self._idle_s = 0.0
+        """The part of ``_trainable_s`` that an interval explains. The next round may be that of another study."""
 
     def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
         """Update the timer, and return the seconds by which it exceeds ``rounds.interval_s + rounds.deadline_s``."""
@@ -57,12 +59,14 @@ class StallTimer:
             self._latest_model = latest_model
             self._trainable_s = 0.0
             self._transfer_s = 0.0
+            self._idle_s = 0.0
         elif is_transferring(status) and self._transfer_s < max_transfer_s(status, rounds):
             self._transfer_s += elapsed_s
         elif status.leader is not None and _enough_sites_can_train(status):
             self._trainable_s += elapsed_s
 
-        return max(0.0, self._trainable_s - rounds.interval_s - rounds.deadline_s)
+        self._idle_s = max(self._idle_s, min(self._trainable_s, rounds.interval_s))
+        return max(0.0, self._trainable_s - self._idle_s - rounds.deadline_s)
 
 
 def is_transferring(status: Status) -> bool:

@@ -174,6 +174,7 @@ class SupervisedProcess:
         self._heartbeats = -1
         self._last_heartbeat_at = now
         self._kill_at = math.inf
+        self._terminated_at = None
 
         self._pid = fork_child()
         if not self._pid:

@@ -19,15 +19,12 @@ pytestmark = pytest.mark.timeout(300)
 
 FIRST = {"w": np.zeros(1)}
 COUNTING_SCRIPT = """\
-import os, time
 import numpy as np
 from p2pfl_node import Site
 
 trained = 0
 for work in Site().work(first={"w": np.zeros(1)}):
     trained += work.kind == "train"
-    while trained == 4 and not os.path.exists(GATE):
-        time.sleep(0.1)
     work.submit({"w": work.weights["w"] + trained}, samples=20, metrics={"loss": 1.0})
 """
 
@@ -51,18 +48,27 @@ def test_built_in_studies_take_turns_and_wait_for_a_bundled_script(tmp_path):
 
         source = tmp_path / "source"
         source.mkdir()
-        gate = tmp_path / "gate"
-        (source / "train.py").write_text(f"GATE = {str(gate)!r}\n{COUNTING_SCRIPT}")
-        cluster.run("study", "new", "script", "--bundle", source, "--task", "train.py")
-        cluster.run("study", "start", edit(cluster, "script", last=12, patience=100))
-        until(lambda: cluster.view("script").trained_rounds == 3, "three rounds of the script", within_s=120)
+        (source / "train.py").write_text(COUNTING_SCRIPT)
+        for name, last in (("script", 300), ("script2", 1)):
+            cluster.run("study", "new", name, "--bundle", source, "--task", "train.py")
+            edit(cluster, name, last=last, patience=1000, interval_s=1.0)
+        cluster.run("study", "start", "script.toml")
+        until(lambda: cluster.view("script").trained_rounds >= 1, "a round of the script", within_s=120)
 
+        # Creating their initial models must not end the script either.
+        node.start(digits_study("later", 1))
+        cluster.run("study", "start", "script2.toml")
         assert cluster.view("long", "node1").behind == ["script"]
         assert "study pause script" in cluster.run("study", "list", node="node1")
         assert "--study" in cluster.invoke("model", "rollback", "1").stdout
-        gate.touch()
-        cluster.wait_state("script", "finished")
-        assert np.asarray(node.weights("script", "latest")["w"]) == pytest.approx(sum(range(13)))
+
+        rounds = cluster.view("script").trained_rounds + 2
+        until(lambda: cluster.view("script").trained_rounds >= rounds, "further rounds of the script", within_s=60)
+        cluster.run("study", "stop", "script")
+        rounds = cluster.view("script").trained_rounds
+        assert np.asarray(node.weights("script", "latest")["w"]) == pytest.approx(sum(range(rounds + 1)))
+        for name in ("later", "script2"):
+            cluster.wait_state(name, "finished")
 
         trained = cluster.view("long").trained_rounds
         until(lambda: cluster.view("long").trained_rounds > trained, "the long study continues")

@@ -37,9 +37,9 @@ async def wait_until_finished(cluster: Cluster, *studies: StudyName) -> None:
 
 @pytest.mark.release
 @on_virtual_time
-async def test_studies_run_sequentially(tmp_path: Path) -> None:
+async def test_studies_run_sequentially_before_protocol_4(tmp_path: Path) -> None:
     """Each ends by evaluating its last model, and the next one starts training within 5 s."""
-    async with running(tmp_path, rounds=SHORT) as cluster:
+    async with running(tmp_path, rounds=SHORT, protocol=3) as cluster:
         await cluster.wait_for_round(0)
         for number, name in enumerate(("second", "third")):
             await start(cluster, f"node{number}", toy_study(name))
@@ -266,12 +266,13 @@ async def test_lagging_node_restores_all_studies_from_one_snapshot(tmp_path: Pat
             await start(cluster, others[0], toy_study(study))
         await submit_request(cluster, others[1], SetStudyState("second", "pause"))
         await wait_until_finished(cluster, "third")
-        await start(cluster, others[0], toy_study("endless", None))
         if emptied:
             cluster.allow_file_loss()
             shutil.rmtree(cluster.state_dirs[name])
         came_at = cluster.loop.time()
         cluster.start(name)
+        await wait_until_finished(cluster, "third")  # with further entries, the leader could compact its log again
+        await start(cluster, others[0], toy_study("endless", None))
         await cluster.until(lambda: cluster.lineage[-1].updates == len(cluster.configs))
         asked = [line for line in cluster.find_logs("requesting a consensus snapshot", name) if line.at > came_at]
         assert len(asked) == 1

@@ -72,8 +72,8 @@ async def test_trial_completes_its_committed_sum_before_it_gives_way(tmp_path):
 
 @pytest.mark.release
 @on_virtual_time
-async def test_endless_study_without_the_key_keeps_its_turn_and_blocks_the_queue(tmp_path):
-    async with running(tmp_path, nodes=3, rounds=Rounds(interval_s=3.0, deadline_s=60.0)) as cluster:
+async def test_endless_study_without_the_key_blocks_the_queue_before_protocol_4(tmp_path):
+    async with running(tmp_path, nodes=3, protocol=3, rounds=Rounds(interval_s=3.0, deadline_s=60.0)) as cluster:
         await cluster.wait_for_round(1)
         study = toy_study("real", 8)
         await start(cluster, "node0", replace(study, rounds=replace(study.rounds, interval_s=10.0)))

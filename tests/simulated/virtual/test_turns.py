@@ -7,9 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
+from appliance.federation.rounds.participant_state import ParticipantPhase
 from appliance.protocol.messages import SitePrograms
 from appliance.protocol.operator_requests import OTHER_ROUND_IS_OPEN, RollBack, SetStudyState
-from appliance.protocol.settings import Delivery, Privacy, TaskSettings, Training
+from appliance.protocol.settings import Data, Delivery, Privacy, TaskSettings, Training
 from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
@@ -159,7 +160,18 @@ async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_t
         await wait_until_finished(cluster, "stats")
 
         await begin(cluster, summed("loop", 20, MOMENTUM, sites=("node0", "node1")))
-        await start(cluster, "node2", summed("shared", 1, sites=("node1", "node2")))
+        interrupted = []
+        trainer = cluster["node1"]._services.trainer
+        after_batch = trainer.after_batch
+
+        def record_interruption(assignment):
+            after_batch(assignment)
+            if assignment.ending:
+                interrupted.append(assignment.order.study.name)
+
+        trainer.after_batch = record_interruption
+        await cluster.until(lambda: cluster["node1"]._core.participant.phase is ParticipantPhase.TRAINING)
+        await start(cluster, "node1", summed("shared", 1, sites=("node1", "node2")))
         await start(cluster, "node2", replace(analysis(trusted_sites=True, sites=("node1", "node2")), name="count"))
         await start(cluster, "node2", summed("apart", 1, sites=("node2", "node3")))
         await wait_until_finished(cluster, "apart")
@@ -173,6 +185,7 @@ async def test_own_loop_is_not_ended_for_a_turn_and_only_its_sites_are_advised_t
 
         await wait_until_finished(cluster, "loop", "shared", "count")
         assert cluster["node1"]._services.trainer.loads.count("loop") == 1
+        assert interrupted == []
 
 
 @on_virtual_time
@@ -204,6 +217,7 @@ async def test_sealed_studies_with_compression_do_not_alternate(tmp_path):
         assert turns(cluster).count("a") == 1
 
 
+@pytest.mark.release
 @on_virtual_time
 async def test_failing_study_takes_little_time_from_a_healthy_one(tmp_path):
     async with running(tmp_path, nodes=3, training_s=lambda *_: 4.0) as cluster:
@@ -236,3 +250,67 @@ async def test_rollback_names_its_study_and_interrupts_no_other(tmp_path):
         [rollback] = [model for model in cluster.lineage if model.rolled_back_to is not None]
         assert (rollback.study, rollback.rolled_back_to) == ("a", 0)
         assert all(model.updates == 3 for model in lineage(cluster, "b")[1:])
+
+
+@on_virtual_time
+async def test_rollback_does_not_wait_for_a_round_that_lacks_its_sites(tmp_path):
+    async with running(tmp_path, nodes=4) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("a", None, interval_s=1000.0), rounds=1)
+        await begin(cluster, summed("b", None, quorum=4, grace_s=2.0))
+        cluster.kill(next(name for name in cluster.up if name != cluster.leader))
+        await cluster.run(10)
+
+        await submit_request(cluster, cluster.leader, RollBack(0, study="a"))
+        assert lineage(cluster, "a")[-1].rolled_back_to == 0
+
+
+@on_virtual_time
+async def test_private_studies_do_not_compete_for_the_budget_of_a_dataset(tmp_path):
+    async with running(tmp_path, nodes=3, start=False) as cluster:
+        other = {"other": Data("digits", epsilon=10.0)}
+        cluster.configure(["node1"], data={**cluster.configs["node1"].data, **other})
+        cluster.start()
+        await without_first_study(cluster)
+        privacy = Privacy("sum", trusted_sites=True, epsilon=3.0)
+        task = replace(TOY, options={"more": 200})
+
+        await begin(cluster, replace(summed("a", 8, task), privacy=privacy))
+        await start(cluster, "node0", replace(summed("b", 2, task), privacy=privacy))
+        await cluster.until(lambda: not view(cluster, "node2", "b").lacks)
+        assert view(cluster, "node2", "b").behind == ["a"]
+        await wait_until_finished(cluster, "a", "b")
+        assert turns(cluster).count("a") == 1
+
+
+@on_virtual_time
+async def test_study_returns_soon_after_a_long_outage_of_its_trainer(tmp_path):
+    async with running(tmp_path, nodes=4) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("a", None, sites=("node0", "node1"), grace_s=5.0))
+        trainer = cluster["node1"]._services.trainer
+        trainer.gone = True
+        await cluster.run(100)
+        await start(cluster, "node2", summed("b", None, sites=("node2", "node3"), interval_s=100.0))
+        await cluster.until(lambda: len(lineage(cluster, "b")) > 1)
+
+        trainer.gone = False
+        trained = len(lineage(cluster, "a"))
+        await cluster.until(lambda: len(lineage(cluster, "a")) > trained, within_s=80)
+
+
+@on_virtual_time
+async def test_round_after_the_interval_of_another_study_is_not_overdue(tmp_path):
+    async with running(tmp_path, nodes=3, training_s=lambda *_: 8.0) as cluster:
+        await without_first_study(cluster)
+        await begin(cluster, summed("busy", None, deadline_s=20.0), rounds=1)
+        await submit_request(cluster, "node0", SetStudyState("busy", "pause"))
+        await begin(cluster, summed("paced", None, interval_s=1000.0), rounds=1)
+        term = cluster["node0"].status().term
+
+        await cluster.run(70)
+        await submit_request(cluster, "node0", SetStudyState("busy", "resume"))
+        await cluster.run(6)
+        assert [node.status().overdue_s for node in cluster.up.values()] == [0, 0, 0]
+        await cluster.run(10)
+        assert cluster["node0"].status().term == term
