@@ -20,6 +20,8 @@ from tests.simulated.virtual.operators import start, toy_study
 
 SITES = 3
 ROUNDS = 2
+IDLE_S = 10
+"""Long enough that one more periodic check in the measured interval does not matter."""
 COPIES = 30
 """The number of finished studies of each of four kinds."""
 
@@ -88,7 +90,7 @@ async def _count_work(folder, copies):
             await count(kind, console.follow(polls=25))
             counts[f"{kind}, bytes"] = console.received
 
-        await count("idle second", cluster.run(1))
+        await count("idle second", cluster.run(IDLE_S), IDLE_S)
         slot = BackendSlot()
         with slot.attach(leader):
             console = _Console(slot)

@@ -146,7 +146,7 @@ def copy_studies(node: RunningNode, count: int) -> None:
 
 WORKLOADS: dict[str, Callable[..., Any]] = {
     "small_round": training_round,
-    "large_round": functools.partial(training_round, task=LARGE_TOY),
+    "large_round": functools.partial(training_round, warm_up=2, task=LARGE_TOY),
     "sealed_round": functools.partial(
         training_round, privacy=Privacy("sealed", trusted_sites=True), delivery=Delivery(window_s=0.0)
     ),

@@ -56,11 +56,13 @@ class AggregationResult:
     Attributes:
         metrics: the base model's metrics, from the updates' evaluation statistics; None if there were none.
         samples: the total number of training samples in an unmasked sum.
+        sum_bytes: the size of a sharded masked sum; 0 for any other result.
     """
 
     digest: Digest
     metrics: Metrics | None = None
     samples: SampleTotal = 0
+    sum_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +87,7 @@ class RoundState(RoundParticipation):
         base_metrics: the metrics of the round's base model.
         rollback: if set, the updates are discarded and this earlier model becomes the current global model again.
         samples: the total number of training samples in an unmasked sum.
+        sum_bytes: the size of the result if it is a sharded masked sum; otherwise 0.
         trained_at: the time at which the last site reported its update; -inf until a site has.
         delivery_at: the time at which the delivery of updates last began; -inf until it has.
         replicating_at: the time at which the leader had stored the result; -inf until it has.
@@ -99,6 +102,7 @@ class RoundState(RoundParticipation):
     base_metrics: Metrics | None = None
     rollback: RollbackTarget | None = None
     samples: SampleTotal = 0
+    sum_bytes: int = 0
     trained_at: float = -math.inf
     delivery_at: float = -math.inf
     replicating_at: float = -math.inf

@@ -5,6 +5,8 @@ entry that is not signed holds up the log, and finally ends the leader's term. T
 only if it has reason to expect the signatures soon.
 """
 
+from dataclasses import dataclass
+
 from appliance.common.ids import Monotonic, NodeName, StudyName
 from appliance.federation.rounds.aggregator_state import RoundState
 from appliance.federation.rounds.participation import RoundMembers
@@ -13,8 +15,26 @@ from appliance.protocol.versioning import EARLY_PROPOSAL_VERSION
 QUICK_S = 5.0
 """The limit for a quick transfer or commit: a third of the time within which an entry must be committed."""
 
+MAX_GROWTH = 2
+"""A quick sum shows nothing about one that is more than this many times as large."""
+
+SMALL_SUM_BYTES = 4096
+"""Up to this size, a sum takes no longer to send than the other messages of its round."""
+
 _ResultKind = tuple[StudyName, bool]
 """A study, and whether the result is a masked sum rather than a model."""
+
+
+@dataclass(frozen=True, slots=True)
+class _QuickResult:
+    """The members that have quickly stored a result, and its ``RoundState.sum_bytes``."""
+
+    members: frozenset[NodeName]
+    sum_bytes: int
+
+    def covers(self, round_: RoundState) -> bool:
+        """Return whether a round's result is small enough to be quick too."""
+        return round_.sum_bytes <= max(SMALL_SUM_BYTES, MAX_GROWTH * self.sum_bytes)
 
 
 class EarlyProposals:
@@ -26,18 +46,24 @@ class EarlyProposals:
 
     def __init__(self, *, are_entries_validated: bool) -> None:
         self._are_entries_validated = are_entries_validated
-        self._quick_members: dict[_ResultKind, frozenset[NodeName]] = {}
+        self._quick_results: dict[_ResultKind, _QuickResult] = {}
 
     def reset(self) -> None:
         """Forget all results. Call it at the start of a term, since a missing file may have ended the previous one."""
-        self._quick_members = {}
+        self._quick_results = {}
 
     def on_committed(self, round_: RoundState, now: Monotonic) -> None:
         """Record the commit of this leader's result. After a slow one, the next sum and the next model both wait."""
-        if now < round_.replicating_at + QUICK_S:
-            self._quick_members[_result_kind(round_)] = frozenset(round_.stored_by)
-        else:
+        if now >= round_.replicating_at + QUICK_S:
             self.reset()
+            return
+
+        kind = _result_kind(round_)
+        previous = self._quick_results.get(kind)
+        if round_.produces_masked_sum and (previous is None or not previous.covers(round_)):
+            # The study's previous model came from other work, so this sum's model waits too.
+            self._quick_results.pop((round_.plan.study.name, False), None)
+        self._quick_results[kind] = _QuickResult(members=frozenset(round_.stored_by), sum_bytes=round_.sum_bytes)
 
     def allows(self, round_: RoundState, membership: RoundMembers, now: Monotonic) -> bool:
         """Return whether a result that the leader has stored may be proposed before a quorum has acknowledged it."""
@@ -52,8 +78,10 @@ class EarlyProposals:
         if times is None or times.transfer_s >= QUICK_S:
             return False
 
-        quick_members = self._quick_members.get(_result_kind(round_), frozenset())
-        return len(quick_members & membership.live_members) >= membership.quorum
+        previous = self._quick_results.get(_result_kind(round_))
+        if previous is None or not previous.covers(round_):
+            return False
+        return len(previous.members & membership.live_members) >= membership.quorum
 
 
 def _result_kind(round_: RoundState) -> _ResultKind:

@@ -116,11 +116,11 @@ class SecAggAggregatorHandler(Handler):
     def sum_updates(self, action: actions.Aggregate) -> None:
         """Report the masked sum that this node has gathered."""
         self._cohort_id = b""
-        self._on_summed(action, self._shards.masked_sum)
+        self._on_summed(action, self._shards.masked_sum, self._shards.sum_bytes)
 
-    def _on_summed(self, action: actions.Aggregate, digest: Digest) -> None:
+    def _on_summed(self, action: actions.Aggregate, digest: Digest, sum_bytes: int = 0) -> None:
         self._dispatch(self._core.on_model_stored(digest, self._clock()))
-        result = AggregationResult(digest=digest)
+        result = AggregationResult(digest=digest, sum_bytes=sum_bytes)
         self._dispatch(self._core.aggregator.on_aggregated(action.term, action.round, result, self._clock()))
 
     def on_unmask_shares(self, holder: NodeName, message: UnmaskShares) -> None:

@@ -1,19 +1,26 @@
 """The leader appends a sum or its model without waiting for ``Stored``, but nothing commits until a quorum has it."""
 
 import asyncio
+from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import DiskFullError
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.node.handlers.entry_validation import COMMIT_TIMEOUT_S
 from appliance.protocol.messages import SignedStatement
+from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
+from appliance.trainer.trainer import Trainer
 from tests.results.workloads import training_round
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
+from tests.simulated.virtual.operators import start, submit_request
 from tests.simulated.virtual.test_faulty_sums import change_messages
+from tests.simulated.virtual.test_link_load import table_plan
 from tests.simulated.virtual.test_shard_owners import assert_nobody_retrained, followers, intercept
+from tests.simulated.virtual.test_studies import wait_until_finished
 
 PLAN = {"nodes": 4, "privacy": Privacy("sum"), "rounds": Rounds(interval_s=0.0, deadline_s=120.0, grace_s=0.0)}
 
@@ -171,3 +178,54 @@ async def test_links_that_become_slow_after_the_leader_has_the_sum_cost_no_term(
         cluster.network.heal()
         await cluster.wait_for_round(2)
         assert (cluster.lineage[2].updates, len(cluster.invariants.leaders)) == (4, 1)
+
+
+@on_virtual_time
+async def test_link_that_becomes_very_slow_holds_up_the_log_for_a_bounded_time(tmp_path):
+    rounds = Rounds(interval_s=0.0, deadline_s=40.0, grace_s=0.0)
+    async with running(tmp_path, **{**PLAN, "rounds": rounds}) as cluster:
+        await cluster.wait_for_round(1)
+        leader = cluster.leader
+        slow = followers(cluster)[1:]
+
+        async def slow_down(peer, request, blob):
+            if request.kind == "sum" and peer in slow:
+                cluster.network.bytes_per_s[peer] = len(blob) / 1000
+            return blob
+
+        intercept(cluster, leader, slow_down)
+        await until_entry_is_stuck(cluster)
+        consensus = cluster[leader]._services.consensus
+        committed = consensus.status().commit_index
+        limit_s = COMMIT_TIMEOUT_S + rounds.deadline_s / 2
+        await cluster.until(lambda: consensus.status().commit_index > committed, within_s=limit_s)
+        assert cluster[leader]._core.studies.masked_sum is None
+        cluster.network.heal()
+
+
+@on_virtual_time
+async def test_large_sum_after_the_statistics_waits_for_slow_voters_outside_the_study(tmp_path, monkeypatch):
+    monkeypatch.setattr(Trainer, "evaluate", lambda *_: mock.Mock(accuracy=0, loss=0))
+    plan = table_plan(tmp_path, 4, rows=100, hidden=[256, 256])
+    async with running(tmp_path, **plan, privacy=Privacy("sum"), rounds=Rounds(last=1, interval_s=0.0)) as cluster:
+        await cluster.wait_for_round(0)
+        await wait_until_finished(cluster, "tabular")
+        leader = cluster.leader
+        core = cluster[leader]._core
+        slow = followers(cluster)[:2]
+        for name in slow:
+            cluster.network.bytes_per_s[name] = 10_000
+
+        sites = tuple(sorted(cluster.up.keys() - slow))
+        study = replace(core.studies.by_name["tabular"].study, name="next", privacy=Privacy("sum", sites=sites))
+        await start(cluster, leader, study)
+
+        def has_large_sum():
+            current = core.aggregator.current_round
+            return current is not None and current.sum_bytes > 100_000
+
+        await cluster.until(has_large_sum, within_s=120.0)
+        await cluster.run(1.0)
+        assert core.aggregator.phase is AggregatorPhase.REPLICATING
+        await submit_request(cluster, leader, SetStudyState("next", "pause"))
+        cluster.network.heal()

@@ -1,6 +1,7 @@
 """Each condition under which the leader waits for acknowledgements before it appends a result."""
 
 from dataclasses import replace
+from unittest import mock
 
 import msgspec
 import pytest
@@ -59,3 +60,22 @@ def test_other_results_wait(change):
 )
 def test_result_waits_unless_signatures_are_expected_soon(change):
     assert not is_allowed(unmasked_round(), **change)
+
+
+@pytest.mark.parametrize(
+    ("previous_bytes", "sum_bytes", "is_early"),
+    [(20, 4096, True), (20, 4097, False), (10_000, 20_000, True), (10_000, 20_001, False)],
+)
+def test_much_larger_sum_and_its_model_wait(previous_bytes, sum_bytes, is_early):
+    membership = RoundMembers("a", MEMBERS, lambda *_: True)
+    membership.set_live(frozenset("bc"), NOW)
+    proposals = EarlyProposals(are_entries_validated=True)
+    previous_sum = replace(unmasked_round(), collector=mock.Mock(), sum_bytes=previous_bytes)
+    proposals.on_committed(previous_sum, NOW)
+    proposals.on_committed(unmasked_round(), NOW)
+
+    next_sum = replace(previous_sum, sum_bytes=sum_bytes)
+    assert proposals.allows(next_sum, membership, NOW) is is_early
+    proposals.on_committed(next_sum, NOW)
+    assert proposals.allows(unmasked_round(), membership, NOW) is is_early
+    assert proposals.allows(next_sum, membership, NOW)
