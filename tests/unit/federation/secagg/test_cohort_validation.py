@@ -10,7 +10,7 @@ from appliance.common.ids import compute_digest
 from appliance.federation.rounds.actions import LogMessage, SendToLeader, StoreProposal
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
-from appliance.federation.secagg.cohort_validation import LocalView, cohort_errors, validate_cohort
+from appliance.federation.secagg.cohort_validation import UNDECIDED, LocalView, cohort_errors, validate_cohort
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.messages import (
     LeaderKeyAnnouncement,
@@ -85,17 +85,17 @@ def test_invalid_cohort_is_rejected_with_reason(changes: dict[str, object], prob
 def test_cohort_must_have_the_encoding_of_the_protocol(protocol: int, encoding: object) -> None:
     core = trained_member()
     core.studies.protocol = protocol
-    cohort = replace(COHORT, encoding=encoding, owners=FIVE if protocol == 2 else msgspec.UNSET)
+    cohort = replace(COHORT, encoding=encoding, owners=("node1",) if protocol == 2 else msgspec.UNSET)
     assert (validate_cohort(core, cohort) is None) is ((protocol == 2) == (encoding == 2))
 
 
 @pytest.mark.parametrize(
     ("protocol", "owners", "is_valid"),
     [
-        (2, ("node0", "node2"), True),
+        (4, ("node0", "node2"), True),
         (2, ("node1",), True),  # the leader, though it is not a member
-        (2, ("node0", "node4"), False),
-        (2, ("node0", "node0"), False),
+        (4, ("node0", "node4"), False),
+        (4, ("node0", "node0"), False),
         (2, (), False),
         (2, msgspec.UNSET, False),
         (1, ("node1",), False),
@@ -104,9 +104,19 @@ def test_cohort_must_have_the_encoding_of_the_protocol(protocol: int, encoding: 
 def test_shard_owners_must_be_distinct_members_or_the_leader(protocol: int, owners: object, is_valid: bool) -> None:
     core = trained_member()
     core.studies.protocol = protocol
-    encoding = 2 if protocol == 2 else msgspec.UNSET
+    encoding = 2 if protocol >= 2 else msgspec.UNSET
     cohort = replace(COHORT, members=("node0", "node2", "node3"), encoding=encoding, owners=owners)
     assert (validate_cohort(core, cohort) is None) is is_valid
+
+
+@pytest.mark.parametrize(
+    ("protocol", "owners", "result"),
+    [(3, FIVE, UNDECIDED), (4, FIVE, None), (3, ("node1",), None), (4, ("node1",), None)],
+)
+def test_divided_statistics_wait_for_protocol_4(protocol: int, owners: object, result: str | None) -> None:
+    core = trained_member()
+    core.studies.protocol = protocol
+    assert validate_cohort(core, replace(COHORT, encoding=2, owners=owners)) == result
 
 
 REPORTS = {name: SiteReport(100 + number) for number, name in enumerate(FIVE)}
