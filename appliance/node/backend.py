@@ -20,7 +20,6 @@ from appliance.federation.rounds.core import NodeCore
 from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.study_archive import ArchiveItem
 from appliance.federation.studies.ancestry import find_ancestry
-from appliance.federation.studies.index import Memo
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.provenance import qualified_archived_origin, with_sources
 from appliance.federation.studies.state import Origin, StudyState
@@ -32,7 +31,7 @@ from appliance.node.handlers.member_checks import members_view
 from appliance.node.monitor import Monitor
 from appliance.node.proposals.handler import ProposalHandler
 from appliance.node.services import Services
-from appliance.node.status.finished_studies import FinishedStudies, with_current_ages
+from appliance.node.status.finished_studies import FinishedStudies, FinishedView, with_current_ages
 from appliance.node.status.membership import (
     past_changes,
     pending_requests,
@@ -92,7 +91,7 @@ class Backend:
         self._variants = variants
         self._proposals = proposals
         self._monitor = Monitor(config, core, services, dispatcher, study_starter)
-        self._finished_details = Memo[list[StudyDetails]]()
+        self._finished_details: dict[StudyName, tuple[FinishedView, StudyDetails]] = {}
 
     def status(self) -> Status:
         status = self._monitor.status()
@@ -105,6 +104,9 @@ class Backend:
 
     def finished_studies(self) -> FinishedStudies:
         return self._monitor.finished_studies()
+
+    async def prepare_finished_studies(self) -> None:
+        await self._monitor.prepare_finished_studies()
 
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's ``newest`` models (0: all), oldest first. Defaults to the most recently trained study.
@@ -210,18 +212,25 @@ class Backend:
     def studies(self) -> list[StudyDetails]:
         """Return the details of all studies, in scheduling order, and then of this node's proposals."""
         studies = self._core.studies
-        finished = self._monitor.finished_studies()
-        cached = self._finished_details.get(
-            lambda: [self._details(each.view) for each in finished.views.values()], inputs=(finished,)
-        )
-
         at = self._services.wall_clock().timestamp()
-        by_name = {details.view.name: self._refresh_details(details, at) for details in cached}
+        by_name = {details.view.name: self._refresh_details(details, at) for details in self._cached_details()}
         for view in self._monitor.study_views(only=studies.index.unfinished):
             by_name[view.name] = self._details(view)
 
         started = [by_name[name] for name in studies.by_name]
         return [*started, *self._proposals.details()]
+
+    def _cached_details(self) -> list[StudyDetails]:
+        """Return the finished studies' details. They are built again only for a study whose view has changed."""
+        entries = {}
+        for name, finished in self._monitor.finished_studies().views.items():
+            source, details = self._finished_details.get(name, (None, None))
+            if details is None or source is not finished:
+                details = self._details(finished.view)
+            entries[name] = finished, details
+
+        self._finished_details = entries
+        return [details for _, details in entries.values()]
 
     def _refresh_details(self, details: StudyDetails, at: float) -> StudyDetails:
         """Return a finished study's cached details with the parts that change although its view does not."""

@@ -60,6 +60,10 @@ class NodeApi:
                 f"the node at {self.state} runs a different version than this command: restart the node"
             ) from None
 
+    def active_status(self) -> Status:
+        """Fetch the status without most finished studies, for a caller that needs only its other fields."""
+        return self.status(study="")
+
     def get(self, path: str, timeout_s: float = TIMEOUT_S) -> bytes:
         """Send a GET request and return the response body."""
         with self._open("GET", path, timeout_s=timeout_s) as response:

@@ -202,7 +202,7 @@ def _reconcile(file: Path, trainer_folder: Path | None, *, is_confirmed: bool) -
         return
 
     api = NodeApi(config.state)
-    if os.path.exists(config.state / RESTORED_MARKER) or not api.status().ready:
+    if os.path.exists(config.state / RESTORED_MARKER) or not api.active_status().ready:
         raise OperatorError("the node has not rejoined yet, so it may not know all studies; see p2pfl-node status")
     studies = api.studies(archived=True)
     with acting_as_owner(directory.parent):
@@ -224,7 +224,7 @@ def _compare_with_cluster(config: Config, directory: Path) -> None:
     """Charge what a reverted or lost disk has forgotten, as the trainer does before each round."""
     api = NodeApi(config.state)
     try:
-        if not api.status().ready:
+        if not api.active_status().ready:
             raise OperatorError("the node has no leader; see p2pfl-node status")
         studies = ledgers.recorded_studies(config.node, api.studies(archived=True))
     except OperatorError as error:

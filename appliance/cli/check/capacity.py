@@ -35,7 +35,7 @@ MIN_SAVING_S = 15.0
 def observed_network(config: Config) -> NetworkView | None:
     """Return the routes and the transfer rate that the running node has observed; None if it is not running."""
     with contextlib.suppress(OperatorError):
-        return NodeApi(config.state).status().network
+        return NodeApi(config.state).active_status().network
     return None
 
 

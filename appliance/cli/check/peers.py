@@ -98,7 +98,7 @@ class _PeerCheck:
         with contextlib.suppress(OperatorError):
             api = NodeApi(config.state)
             view = api.members()
-            self._routes = api.status().network.routes
+            self._routes = api.active_status().network.routes
             current_members = {**view.voters, **view.learners}
             if current_members:
                 self._members = current_members

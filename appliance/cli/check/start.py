@@ -39,7 +39,7 @@ class StartCheck:
         """Ask the running node. Without one, take the members from the configuration."""
         api = NodeApi(config.state)
         try:
-            status = api.status()
+            status = api.active_status()
             studies = api.studies()
             protocol = status.protocol
             if not studies:

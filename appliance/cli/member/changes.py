@@ -249,7 +249,7 @@ def _add_with_shared_ca(api: NodeApi, request: AddMember) -> None:
             return
         time.sleep(POLL_INTERVAL_S)
 
-    reason = _explain_not_caught_up(api.status(), node)
+    reason = _explain_not_caught_up(api.active_status(), node)
     raise OperatorError(
         f"{node} is not a voter after {CATCH_UP_TIMEOUT_S:.0f} s: {reason}. It becomes one as "
         f"soon as it has caught up; to cancel, run: p2pfl-node member remove {node}"

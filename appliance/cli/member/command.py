@@ -84,7 +84,7 @@ def finalize(file: Path) -> None:
     """
     api = NodeApi(load(file).state)
     api.submit_request(Finalize())
-    click.echo(f"the cluster uses protocol {api.status().protocol}")
+    click.echo(f"the cluster uses protocol {api.active_status().protocol}")
 
 
 @member.command()
@@ -97,7 +97,7 @@ def guard(file: Path) -> None:
     api = NodeApi(load(file).state)
     api.submit_request(EnableBft())
 
-    status = api.status()
+    status = api.active_status()
     members = len(status.voters)
     max_byzantine = status.liars
     spare = members - quorum(members, max_byzantine)

@@ -184,6 +184,7 @@ class EventStreamHandler:
     """Streams a node's events to connected consoles."""
 
     def __init__(self, backend: BackendSlot) -> None:
+        self._backend = backend
         self._feed = EventFeed(backend)
         self._client_count = 0
 
@@ -198,9 +199,12 @@ class EventStreamHandler:
         finally:
             self._client_count -= 1
 
+    async def _poll(self) -> None:
+        await self._backend.node.prepare_finished_studies()
+        self._feed.poll(asyncio.get_running_loop().time())
+
     async def _stream(self, request: web.Request) -> web.StreamResponse:
-        loop = asyncio.get_running_loop()
-        self._feed.poll(loop.time())  # raises HTTP 503 before the stream starts if no node is running
+        await self._poll()  # raises HTTP 503 before the stream starts if no node is running
         response = web.StreamResponse(headers={**_HEADERS, "Content-Type": "text/event-stream"})
         await response.prepare(request)
 
@@ -208,7 +212,7 @@ class EventStreamHandler:
         client = Subscription(with_lineage=query.get("lineage") != "false", revision=query.get("finished"))
         try:
             while True:
-                self._feed.poll(loop.time())
+                await self._poll()
                 if events := self._feed.take_events(client):
                     async with asyncio.timeout(WRITE_TIMEOUT_S):
                         await response.write(events)

@@ -33,6 +33,9 @@ class NodeBackend(Protocol):
     def finished_studies(self) -> FinishedStudies:
         """Return the views of the finished studies. The result is the same object until anything in it changes."""
 
+    async def prepare_finished_studies(self) -> None:
+        """Fill the cache that ``status``, ``studies`` and ``finished_studies`` would otherwise fill in one piece."""
+
     def lineage(self, newest: int = 0, study: StudyName | None = None) -> list[LineageEntry]:
         """Return a study's models, oldest first. The default is the most recently trained study.
 

@@ -54,10 +54,11 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
         archived = request.query.get("archived") == "true"
         if name is not None:
             selected = backend.node.studies_named(name, archived=archived)
-        elif archived:
-            selected = [*backend.node.studies(), *backend.node.archived_studies()]
         else:
+            await backend.node.prepare_finished_studies()
             selected = backend.node.studies()
+            if archived:
+                selected = [*selected, *backend.node.archived_studies()]
         return json_response(msgspec.json.encode(selected))
 
     async def result(request: web.Request) -> web.Response:
@@ -125,7 +126,11 @@ def read_routes(backend: BackendSlot, state: Path, *, is_public: bool = True) ->
 
 async def _status_response(backend: BackendSlot, request: web.Request, *, is_public: bool) -> web.Response:
     study = request.query.get("study")
-    status = backend.node.status() if study is None else backend.node.active_status(study)
+    if study is None:
+        await backend.node.prepare_finished_studies()
+        status = backend.node.status()
+    else:
+        status = backend.node.active_status(study)
     if is_public:
         status = public_status(status)
     return json_response(msgspec.json.encode(status))
@@ -156,6 +161,7 @@ def monitoring_routes(backend: BackendSlot, state: Path) -> list[web.RouteDef]:
         return web.Response(status=http_status, text=status.summary + "\n")
 
     async def metrics(_: web.Request) -> web.Response:
+        await backend.node.prepare_finished_studies()
         return web.Response(body=render_metrics(backend.node, state), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
     return [web.get("/healthz", healthz), web.get("/metrics", metrics)]

@@ -11,6 +11,7 @@ from appliance.sdk.review.builder import build_review, public_findings
 
 async def encode_review(node: NodeBackend, name: str) -> bytes:
     """Return a study's review as JSON, without what only operators may see. Raises OperatorError."""
+    await node.prepare_finished_studies()
     studies = node.studies()
     status = node.active_status(name)
     for details in studies:

@@ -18,6 +18,9 @@ from appliance.node.status.study_views import displayed_origins
 from appliance.protocol.messages import SiteOverlap
 from appliance.sdk.views.studies import StudyView
 
+BATCH_SIZE = 10
+"""The number of views that ``FinishedStudyCache.fill_batch`` builds. Each takes about a millisecond."""
+
 _BuildViews = Callable[[Collection[StudyName]], list[StudyView]]
 
 
@@ -71,13 +74,41 @@ class ViewInputs(NamedTuple):
         return self.cluster, problems, overlaps, records
 
 
+class _Entry(NamedTuple):
+    """A cached view with its key from ``_build_keys``, and the ``ViewInputs.cluster`` in that key."""
+
+    key: object
+    cluster: object
+    view: FinishedView
+
+
 class FinishedStudyCache:
     """Builds a finished study's view again only if its state, its origin or its ``ViewInputs`` have changed."""
 
     def __init__(self) -> None:
         self._memo = Memo[FinishedStudies]()
         self._latest = FinishedStudies(names=(), views={})
-        self._keys: dict[StudyName, object] = {}
+        self._entries: dict[StudyName, _Entry] = {}
+        self._filled_for: object = None
+
+    def fill_batch(self, studies: Studies, inputs: ViewInputs, build: _BuildViews, at: float) -> bool:
+        """Build some views that are missing, or older than a change of the cluster. Return whether more remain."""
+        index = studies.index
+        if self._filled_for == (index, inputs.cluster):
+            return False
+
+        missing = []
+        for state in index.finished:
+            entry = self._entries.get(state.study.name)
+            if entry is None or entry.cluster != inputs.cluster:
+                missing.append(state)
+
+        if missing:
+            self._build_entries(_build_keys(studies, missing[:BATCH_SIZE], inputs), inputs, build, at)
+        if len(missing) > BATCH_SIZE:
+            return True
+        self._filled_for = index, inputs.cluster
+        return False
 
     def get(self, studies: Studies, inputs: ViewInputs, build: _BuildViews, at: float) -> FinishedStudies:
         """Return the current views. ``build`` returns the views of the named studies at the Unix time ``at``."""
@@ -86,23 +117,31 @@ class FinishedStudyCache:
         return self._memo.get(lambda: self._update(studies, inputs, build, at), inputs=(index, source_entries, inputs))
 
     def _update(self, studies: Studies, inputs: ViewInputs, build: _BuildViews, at: float) -> FinishedStudies:
-        keys = _build_keys(studies, inputs)
+        keys = _build_keys(studies, studies.index.finished, inputs)
+        self._entries = {name: entry for name, entry in self._entries.items() if entry.key == keys.get(name)}
+        missing = {name: key for name, key in keys.items() if name not in self._entries}
+        if missing:
+            self._build_entries(missing, inputs, build, at)
+
         names = tuple(studies.by_name)
-        if keys == self._keys and names == self._latest.names:
-            return self._latest
-
-        views = {name: self._latest.views[name] for name, key in keys.items() if key == self._keys.get(name)}
-        for view in build(keys.keys() - views.keys()):
-            views[view.name] = FinishedView(view=view, at=at)
-
-        self._keys = keys
-        self._latest = FinishedStudies(names=names, views=views)
+        views = {name: self._entries[name].view for name in keys}
+        previous = self._latest.views
+        has_same_views = len(views) == len(previous) and all(view is previous.get(name) for name, view in views.items())
+        if names != self._latest.names or not has_same_views:
+            self._latest = FinishedStudies(names=names, views=views)
         return self._latest
 
+    def _build_entries(
+        self, keys: Mapping[StudyName, object], inputs: ViewInputs, build: _BuildViews, at: float
+    ) -> None:
+        for view in build(keys):
+            finished = FinishedView(view=view, at=at)
+            self._entries[view.name] = _Entry(key=keys[view.name], cluster=inputs.cluster, view=finished)
 
-def _build_keys(studies: Studies, inputs: ViewInputs) -> dict[StudyName, object]:
-    """Return, for each finished study, a value that changes whenever its view does."""
-    finished = {state.study.name: state for state in studies.index.finished}
+
+def _build_keys(studies: Studies, states: Sequence[StudyState], inputs: ViewInputs) -> dict[StudyName, object]:
+    """Return, for each of these finished studies, a value that changes whenever its view does."""
+    finished = {state.study.name: state for state in states}
     origins = displayed_origins(studies, finished)
 
     keys: dict[StudyName, object] = {}

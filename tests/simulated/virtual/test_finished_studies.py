@@ -1,6 +1,8 @@
 """The cached views of the finished studies equal freshly built ones, whatever changes."""
 
+import asyncio
 import json
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -9,11 +11,13 @@ from prometheus_client.parser import text_string_to_metric_families
 from appliance.common.ids import start_id
 from appliance.node.api.finished_feed import FinishedFeed
 from appliance.node.api.metrics import render_metrics
+from appliance.node.status.finished_studies import BATCH_SIZE
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import SiteOverlap, SiteProblem
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.site.work_orders import ServerAppOutcome
+from tests.results.workloads import copy_studies
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, set_approval, start, submit_request, toy_study
@@ -22,6 +26,9 @@ ONE_ROUND = Rounds(last=1, interval_s=0.0)
 
 
 def assert_cache_is_current(node):
+    monitor = node._monitor
+    with mock.patch.object(monitor, "_disk_usage", return_value=None):  # other processes change the free space
+        assert monitor.status() == monitor.active_status(also=node._core.studies.by_name)
     assert [details.view for details in node.studies()] == node.status().studies
     for details in node.studies():
         assert [details] == node.studies_named(details.view.name)
@@ -157,3 +164,36 @@ async def test_metrics_have_each_series_of_finished_and_running_studies_once(tmp
         await submit_request(cluster, "node0", SetStudyState("toy", "delete"))
         await cluster.run(1)
         assert [study for study, _ in scrape("p2pfl_study_epsilon")] == ["next"]
+
+
+@on_virtual_time
+async def test_views_are_built_in_batches_and_only_once(tmp_path):
+    count = 3 * BATCH_SIZE + 1
+    async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:
+        await wait_until_finished(cluster, "toy")
+        node = cluster["node0"]
+        copy_studies(node, count)
+        monitor = node._monitor
+
+        async def assert_prepared_in_batches():
+            with mock.patch.object(monitor, "_build_views", wraps=monitor._build_views) as build:
+                preparation = asyncio.create_task(node.prepare_finished_studies())
+                await asyncio.sleep(0)
+                assert build.call_count == 1
+                await preparation
+                assert len(node.status().studies) == count
+                assert [len(call.args[-1]) for call in build.call_args_list] == [BATCH_SIZE] * 3 + [1]
+            assert_cache_is_current(node)
+
+        await assert_prepared_in_batches()
+        node._core.studies.protocol = 3  # like a change of the members, this concerns every view
+        await assert_prepared_in_batches()
+
+        with mock.patch.object(monitor, "_with_notes", wraps=monitor._with_notes) as add_notes:
+            node.status()
+        assert add_notes.call_count <= 2
+
+        _add_problem(node, node._core.studies.by_name["toy"])
+        with mock.patch.object(node, "_details", wraps=node._details) as build_details:
+            node.studies()
+        assert build_details.call_count == 1

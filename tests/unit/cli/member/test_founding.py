@@ -308,7 +308,7 @@ def test_invalid_certificate_is_renewed_under_a_new_intermediate_after_finalizat
     successor = ca.root.create_intermediate("CN=Successor")
     Path("new.pem").write_bytes(pem(successor.issue(Path("a/a.csr").read_bytes()), successor.certificate))
     with monkeypatch.context() as patch:
-        patch.setattr(NodeApi, "status", lambda _: SimpleNamespace(protocol=2))
+        patch.setattr(NodeApi, "active_status", lambda _: SimpleNamespace(protocol=2))
         assert "member create --replace" in rejected("a", "pki install new.pem")
     run("a", "pki install new.pem")
     assert load_identities(load(Path("a/node.toml"))).own

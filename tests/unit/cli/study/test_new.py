@@ -290,7 +290,7 @@ def test_study_is_the_same_while_a_new_cluster_starts(monkeypatch):
     write_table({})
     make_cluster(protocol=3)
     before, _ = new(*CONFIG)
-    monkeypatch.setattr(NodeApi, "status", lambda _: replace(STATUS, protocol=1))
+    monkeypatch.setattr(NodeApi, "status", lambda _, study=None: replace(STATUS, protocol=1))
     monkeypatch.setattr(NodeApi, "studies", lambda _: [])
     assert new("--force", *CONFIG)[0] == before
 

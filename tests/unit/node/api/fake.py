@@ -119,6 +119,9 @@ class FakeNode:
         studies = [view for view in status.studies if view.state != "finished" or view.name in (study, status.study)]
         return msgspec.structs.replace(status, studies=studies)
 
+    async def prepare_finished_studies(self) -> None:
+        pass
+
     def finished_studies(self) -> FinishedStudies:
         status = self.status()
         names = tuple(view.name for view in status.studies if not view.proposal)
