@@ -1,18 +1,34 @@
 """Finds the studies that can't take turns, because a turn would change a result at a site that they share."""
 
 import math
-from collections.abc import Collection, Iterable, Mapping
-from typing import Literal, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Literal, NamedTuple, Protocol
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, Round, StudyName
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.messages import SitePrograms
-from appliance.protocol.settings import FLOWER_TASK, SCRIPT_TASK
+from appliance.protocol.settings import TaskSettings
 
 _Server = Literal["trainer", "named", "unnamed", "none"]
 """What does a study's work at a site: the built-in trainer, a program that names it, one that names no study, or
 nothing."""
+
+
+class TaskTraits(Protocol):
+    """The properties of ``appliance.config.task_types.base.TaskType`` that matter for turns."""
+
+    @property
+    def imports_code(self) -> bool: ...
+    @property
+    def has_server_app(self) -> bool: ...
+    @property
+    def runs_bundled_program(self) -> bool: ...
+    @property
+    def is_started_by_site(self) -> bool: ...
+
+
+FindTaskTraits = Callable[[TaskSettings], TaskTraits]
 
 
 class Conflict(NamedTuple):
@@ -54,8 +70,13 @@ class TurnConflicts:
     """
 
     def __init__(
-        self, studies: Iterable[StudyState], members: Collection[NodeName], programs: Mapping[NodeName, SitePrograms]
+        self,
+        studies: Iterable[StudyState],
+        members: Collection[NodeName],
+        programs: Mapping[NodeName, SitePrograms],
+        task_traits: FindTaskTraits,
     ) -> None:
+        self._task_traits = task_traits
         self._members = members
         self._programs = programs
 
@@ -77,8 +98,9 @@ class TurnConflicts:
 
     def _demands(self, state: StudyState) -> _Demands:
         sites = frozenset(site for site in state.sites(self._members) if state.approvals.get(site, True))
-        state_holder, state_sites = _find_state_in_memory(state, sites)
-        servers = {site: _find_server(state, self._programs[site]) for site in sites if site in self._programs}
+        task = self._task_traits(state.study.task)
+        state_holder, state_sites = find_state_in_memory(state, task, sites)
+        servers = {site: _find_server(state, task, self._programs[site]) for site in sites if site in self._programs}
 
         budget_sites: frozenset[NodeName] = frozenset()
         if state.study.privacy.epsilon is not None:
@@ -107,44 +129,31 @@ def last_worked_round(state: StudyState) -> Round:
     return -1
 
 
-def sites_with_state(state: StudyState, members: Collection[NodeName]) -> frozenset[NodeName]:
-    """Return the sites at which a study's code keeps state in the trainer's memory between rounds."""
-    _, sites = _find_state_in_memory(state, state.approvers(state.sites(members)))
-    return sites
-
-
-def _find_state_in_memory(state: StudyState, sites: frozenset[NodeName]) -> tuple[str, frozenset[NodeName]]:
-    """Return the code that a trainer would end to do another study's work, and the sites that run it."""
-    task = state.study.task
-    if not state.study.kind.has_model or task.is_built_in or _needs_own_program(state):
-        return "", frozenset()
-    if task.name == SCRIPT_TASK:
-        return "script", sites
-    if task.name == FLOWER_TASK and task.bundle:  # each message to a ClientApp runs in a new process anyway
+def find_state_in_memory(
+    state: StudyState, task: TaskTraits, sites: frozenset[NodeName]
+) -> tuple[str, frozenset[NodeName]]:
+    """Return the code that a trainer would end to do another study's work, and which of ``sites`` run it."""
+    if task.has_server_app:  # each message to a ClientApp runs in a new process anyway
         return "ServerApp", sites & {state.started_by}
+    if task.runs_bundled_program:
+        return "script", sites
 
-    if state.initial.has_own_loop is False:
-        return "", frozenset()
-    return "training loop", sites
-
-
-def _needs_own_program(state: StudyState) -> bool:
-    """Return whether each site's operator starts the study's script."""
-    task = state.study.task
-    return task.name == SCRIPT_TASK and not task.bundle
+    may_have_own_loop = task.imports_code and state.initial.has_own_loop is not False
+    if may_have_own_loop and state.study.kind.has_model:
+        return "training loop", sites
+    return "", frozenset()
 
 
-def _find_server(state: StudyState, programs: SitePrograms) -> _Server:
+def _find_server(state: StudyState, task: TaskTraits, programs: SitePrograms) -> _Server:
     if state.study.name in programs.named:
         return "named"
     if programs.general == "program":
         return "unnamed"
 
-    needs_own_program = _needs_own_program(state)
-    if programs.general == "trainer" and not needs_own_program:
+    if task.is_started_by_site:
+        return "none"
+    if programs.general == "trainer" or not programs.named:  # the trainer may not be running at the moment
         return "trainer"
-    if programs.general is None and not programs.named and not needs_own_program:
-        return "trainer"  # it is not running at the moment
     return "none"
 
 

@@ -17,6 +17,7 @@ from appliance.common.clock import wall_clock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Monotonic, Term
 from appliance.config.config import Config
+from appliance.config.task_types.registry import task_type
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds.actions import ArchiveStudy
 from appliance.federation.rounds.core import NodeCore
@@ -169,6 +170,7 @@ def _build_core(config: Config) -> NodeCore:
     return NodeCore(
         create_collector=create_collector,
         create_submitters=create_submitters,
+        task_traits=task_type,
         node=config.node,
         cluster=config.cluster.name,
         members=frozenset(),

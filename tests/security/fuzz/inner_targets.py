@@ -12,6 +12,7 @@ import msgspec
 from appliance.cluster.raft import messages as consensus_messages
 from appliance.common.errors import StateError
 from appliance.common.ids import Monotonic
+from appliance.config.task_types.registry import task_type
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.storage.models import PendingUpdate, Residual, ResidualStore, UpdateStore
@@ -100,6 +101,7 @@ def _check_core(entries: list[bytes], state: bytes | None = None) -> None:
 
 def _new_core() -> NodeCore:
     return NodeCore(
+        task_traits=task_type,
         create_collector=create_collector,
         create_submitters=create_submitters,
         node="node0",

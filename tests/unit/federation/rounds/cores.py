@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from appliance.cluster.raft.messages import Entry
 from appliance.cluster.raft.ready import Role
 from appliance.common.ids import Digest, Monotonic, NodeName, Round
+from appliance.config.task_types.registry import task_type
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds import actions as do
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase
@@ -47,6 +48,7 @@ def new_core(
 ) -> NodeCore:
     """Return a new core for node0. ``study`` is started, and approved by all members."""
     core = NodeCore(
+        task_traits=task_type,
         create_collector=create_collector,
         create_submitters=create_submitters,
         node="node0",

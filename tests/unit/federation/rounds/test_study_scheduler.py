@@ -2,6 +2,7 @@
 
 from appliance.common.ids import Monotonic, StudyName
 from appliance.common.timing import TransferActivity
+from appliance.config.task_types.registry import task_type
 from appliance.federation.rounds.actions import SubmitRequest
 from appliance.federation.rounds.automatic_requests import AutoApprover
 from appliance.federation.rounds.model_prefetch import PREFETCH_INTERVAL_S, ModelPrefetcher
@@ -20,7 +21,7 @@ class Leader:
     """A scheduler together with the plan that it selected last."""
 
     def __init__(self, log: Log) -> None:
-        self.scheduler = StudyScheduler(MEMBERS)
+        self.scheduler = StudyScheduler(MEMBERS, task_type)
         self._log = log
         self._current: RoundPlan | None = None
 
@@ -52,7 +53,7 @@ def test_study_is_scheduled_only_with_enough_approvals() -> None:
 
 
 def test_required_approvals_follow_quorum_and_strategy() -> None:
-    log, scheduler = Log(), StudyScheduler(MEMBERS)
+    log, scheduler = Log(), StudyScheduler(MEMBERS, task_type)
     log.start("a")
     log.start("b", rounds=Rounds(quorum=3))
     log.start("c", aggregation=Aggregation("median"))
@@ -143,7 +144,7 @@ def test_auto_approver_skips_a_refusal_that_only_the_site_has_recorded() -> None
 
 
 def test_prefetcher_rotates_through_initial_models_of_queued_studies() -> None:
-    log, prefetcher, scheduler = Log(), ModelPrefetcher(TransferActivity()), StudyScheduler(MEMBERS)
+    log, prefetcher, scheduler = Log(), ModelPrefetcher(TransferActivity()), StudyScheduler(MEMBERS, task_type)
     for name in ("now", "next", "later"):
         log.start(name, "node1")
     log.start("unwanted")

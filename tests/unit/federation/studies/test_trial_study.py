@@ -1,6 +1,7 @@
 """The replicated rule that pauses a trial study, and its place in the scheduler's order."""
 
 from appliance.common.ids import Monotonic
+from appliance.config.task_types.registry import task_type
 from appliance.federation.rounds.study_scheduler import StudyScheduler
 from appliance.federation.studies.state_machine import Studies
 from tests.unit.federation.rounds.entries import Log
@@ -77,7 +78,7 @@ def test_uncommitted_model_pauses_the_trial_only_in_the_validators_copy() -> Non
 
 
 def test_scheduler_prefers_an_approved_study_to_the_current_trial_unless_it_is_deferred() -> None:
-    log, scheduler = _log_with_trial(), StudyScheduler(MEMBERS)
+    log, scheduler = _log_with_trial(), StudyScheduler(MEMBERS, task_type)
     current = scheduler.next_plan(log.studies, None, NOW)
     log.start("unapproved")
     assert scheduler.next_plan(log.studies, current, NOW) == current
