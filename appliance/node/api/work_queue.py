@@ -277,6 +277,8 @@ class WorkQueue:
             program.assignment = self.current
             self._unclaimed_since = None
             self._claimed_at = self._clock()
+        elif study is None:
+            self._fail_unclaimed_work(OTHER_STUDY_TIMEOUT_S, "has not taken the work: see its log")
         else:
             self._fail_unclaimed_work(
                 OTHER_STUDY_TIMEOUT_S, f"works only for the study {study}: run the new study's program too"
@@ -336,8 +338,12 @@ class WorkQueue:
     def _matching_order(self, program: Program) -> WorkOrder | None:
         """Return the current work order if the program polls for its study and no other program holds that study."""
         current = self.current
-        if current is None or current.is_auxiliary != program.caller.is_auxiliary:
+        if current is None:
             return None
+
+        caller = program.caller
+        if caller.is_trainer and caller.is_auxiliary != current.is_auxiliary:
+            return None  # a site's own programs take both kinds of work
 
         order = current.order
         if program.study not in {None, order.study.name}:
