@@ -83,6 +83,12 @@ async def test_rollback_sends_the_number_of_the_best_version_and_only_for_the_ac
     assert fake.requests == [RollBack(2)] * 2
 
 
+async def test_rollback_of_a_finished_default_study_can_not_hit_one_that_trains_next(config, fake):
+    fake.details = [_details("digits", 2, state="finished")]
+    await _model(config, "rollback", "best")
+    assert fake.requests == [RollBack(2, study="digits")]
+
+
 @pytest.mark.parametrize(
     ("study", "remedy"),
     [
