@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 
 from appliance.node.node import TICK_S, RunningNode
-from appliance.protocol.settings import Consensus, Data, Delivery, Privacy, Rounds, TaskSettings
+from appliance.protocol.settings import Consensus, Delivery, Privacy, Rounds
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.trainer import Trainer
 from tests.results.work_meter import ROUND_TRIP_S, Meter
@@ -21,6 +21,7 @@ from tests.simulated.virtual import threads
 from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import LARGE_TOY, Cluster
 from tests.simulated.virtual.operators import start
+from tests.simulated.virtual.tables import table_plan
 
 ROUNDS = 2
 IDLE_S = 2
@@ -68,25 +69,14 @@ async def training_round(folder: Path, sites: int, warm_up: int = 1, **plan: Any
 
 async def tree_round(folder: Path, sites: int) -> dict[str, float]:
     """One round of boosted trees, once trees of every depth are growing."""
-    rng = np.random.default_rng(0)
-    columns = [f"x{number}" for number in range(TREE_COLUMNS)]
-    tables = []
-    for site in range(sites):
-        features = rng.normal(size=(600, TREE_COLUMNS))
-        labels = features.sum(1) > rng.logistic(size=len(features))
-        path = folder / f"{site}.csv"
-        np.savetxt(path, np.c_[features, labels], "%.4g", ",", header=",".join([*columns, "y"]), comments="")
-        tables.append(Data("table", path))
-
-    options = {"label": "y", "numbers": columns, "classes": ["0", "1"], "model": "trees"}
-    task = TaskSettings("tabular", "table", options=options)
+    plan = table_plan(folder, TREE_COLUMNS, sites=sites, model="trees")
     with (
         # Noise would change the splits, and with them the size of the histograms.
         mock.patch.object(SecureRandom, "normal", lambda _, count: np.zeros(count)),
         # The virtual trainer evaluates each update as a model, which histograms are not.
         mock.patch.object(Trainer, "evaluate", return_value=mock.Mock(accuracy=0, loss=0)),
     ):
-        return await training_round(folder, sites, warm_up=8, task=task, data=tables[0], data_per_node=tuple(tables))
+        return await training_round(folder, sites, warm_up=8, **plan)
 
 
 async def whole_analysis(folder: Path, sites: int) -> dict[str, float]:

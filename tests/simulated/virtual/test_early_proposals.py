@@ -17,8 +17,8 @@ from tests.results.workloads import training_round
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, submit_request
+from tests.simulated.virtual.tables import table_plan
 from tests.simulated.virtual.test_faulty_sums import change_messages
-from tests.simulated.virtual.test_link_load import table_plan
 from tests.simulated.virtual.test_shard_owners import assert_nobody_retrained, followers, intercept
 from tests.simulated.virtual.test_studies import wait_until_finished
 

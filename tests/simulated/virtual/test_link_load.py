@@ -10,7 +10,7 @@ from appliance.aggregation.trees.queries import round_query
 from appliance.analysis.result import decode_tables
 from appliance.federation.secagg.encoding import estimate_histogram_bytes
 from appliance.protocol.model_metadata import STATISTICS_ROUND
-from appliance.protocol.settings import Data, Delivery, Privacy, Rounds, TaskSettings
+from appliance.protocol.settings import Delivery, Privacy, Rounds, TaskSettings
 from appliance.protocol.transcript import FLOAT_BYTES, INTEGER_BYTES, Transcript
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.trainer import Trainer
@@ -18,6 +18,7 @@ from tests.simulated.virtual.analyses import add_tables, analysis
 from tests.simulated.virtual.cluster import LARGE_TOY, TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start
+from tests.simulated.virtual.tables import table_plan
 from tests.simulated.virtual.test_studies import SHORT, lineage, wait_until_finished
 
 SITES = 5
@@ -41,22 +42,6 @@ def newest_model(cluster):
 
 def histogram_bytes(cluster):
     return 4 * round_query(parse_forest(newest_model(cluster))).size
-
-
-def table_plan(folder, column_count, rows=600, **more_options):
-    rng = np.random.default_rng(0)
-    columns = [f"x{number}" for number in range(column_count)]
-    tables = []
-    for site in range(SITES):
-        features = rng.normal(size=(rows, column_count))
-        labels = features.sum(1) > rng.logistic(size=len(features))
-        path = folder / f"{site}.csv"
-        np.savetxt(path, np.c_[features, labels], "%.4g", ",", header=",".join([*columns, "y"]), comments="")
-        tables.append(Data("table", path))
-
-    options = {"label": "y", "numbers": columns, "classes": ["0", "1"], **more_options}
-    task = TaskSettings("tabular", "table", options=options)
-    return {"task": task, "data": tables[0], "data_per_node": tuple(tables)}
 
 
 @on_virtual_time

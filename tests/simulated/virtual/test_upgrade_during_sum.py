@@ -10,7 +10,8 @@ from appliance.protocol.operator_requests import Finalize
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
-from tests.simulated.virtual.test_link_load import PLAN, SITES, table_plan
+from tests.simulated.virtual.tables import table_plan
+from tests.simulated.virtual.test_link_load import PLAN, SITES
 from tests.simulated.virtual.test_shard_owners import followers, intercept
 
 LATE_S = 2.0
