@@ -61,7 +61,7 @@ async def test_request_fails_if_leader_commits_its_own_under_the_same_id(tmp_pat
     execute = RequestProcessor.execute
 
     async def substitute(self, sender, message):
-        if request_ in (STOP, message.request):
+        if request_ == STOP or isinstance(message.request, RollBack):
             sender = cluster.leader
             signed = cluster[sender]._dispatcher.handlers.requests._sign(message.id, RemoveMember(sender, wanted=False))
             message = ForwardedRequest(message.id, signed)
