@@ -84,7 +84,7 @@ class Observer:
         refusals: the reasons for rejected updates.
         finished: each node's latest finished training run, which it must not repeat.
         approvals: the approved studies of each site, except for sites that accept all studies.
-        sums: the cohort whose sum was unmasked, by round.
+        sums: the cohort whose sum was unmasked, by round and base model.
     """
 
     training_s: Callable[[Random, NodeName], float]
@@ -97,7 +97,7 @@ class Observer:
     finished: dict[NodeName, tuple[StudyName, Round, Digest]] = field(default_factory=dict)
     approvals: set[tuple[NodeName, Digest]] = field(default_factory=set)
     deliveries: list[Delivered] = field(default_factory=list)
-    sums: dict[Round, bytes] = field(default_factory=dict)
+    sums: dict[tuple[Round, Digest], bytes] = field(default_factory=dict)
     _unmasked_models: dict[bytes, Digest] = field(default_factory=dict)
     _masked: dict[bytes, dict[NodeName, bytes]] = field(default_factory=dict)
     _envelopes: dict[bytes, NodeName] = field(default_factory=dict)
@@ -287,7 +287,8 @@ class Observer:
             return masked
 
         def watched_open(masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
-            first = self.sums.setdefault(masked_sum.round, masked_sum.roster)
+            # After a study is deleted, the next one reuses the round's number, with another base.
+            first = self.sums.setdefault((masked_sum.round, masked_sum.base), masked_sum.roster)
             self._expect(first == masked_sum.roster, f"invariant 13: two sums of round {masked_sum.round} are unmasked")
             opened = open_(masked_sum, seeds, plan)
             if plan.kind != "judge":

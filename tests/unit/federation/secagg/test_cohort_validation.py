@@ -20,10 +20,11 @@ from appliance.protocol.messages import (
     SealingParameters,
 )
 from appliance.protocol.model_metadata import MaskedSum, Norms, SiteReport
+from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.secagg_messages import Cohort
 from appliance.protocol.settings import Delivery, Privacy
 from appliance.protocol.study import Study
-from tests.unit.federation.rounds.cores import START, STUDY, commit, follow, new_core
+from tests.unit.federation.rounds.cores import START, STUDY, change_entry, commit, follow, new_core
 from tests.unit.federation.rounds.entries import model
 
 FIVE = tuple(f"node{number}" for number in range(5))
@@ -194,6 +195,17 @@ def test_model_is_ignored_without_matching_masked_sum() -> None:
     assert core.studies.next_round == 1, "a model from another cohort's sum is ignored"
     core.on_entries_committed([commit(model(1, roster=COHORT.id))], START)
     assert core.studies.next_round == 2
+
+
+def test_sum_of_a_deleted_study_does_not_contradict_the_next_proposal() -> None:
+    core = trained_member()
+    commit_sum(core)
+    core.participant.on_sum_unmasked(model(1).digest, START)
+    core.on_entries_committed([change_entry(SetStudyState("digits", "delete"))], START)
+
+    proposal = ModelProposal("c", "node1", 1, 1, 1, model(1, "another").digest, "opened")
+    actions = core.on_leader_statement(proposal, START, with_body=False)
+    assert not any(isinstance(action, LogMessage) for action in actions)
 
 
 def test_node_acknowledges_only_model_that_it_unmasked() -> None:
