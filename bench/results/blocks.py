@@ -99,7 +99,9 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
 | Sites for which the global model is worse than their own LightGBM | **{trees[nine worse]:.0f} of \
 {trees[nine sites]:.0f}** | {network[nine worse]:.0f} with a neural network |
 | The paper's MNIST experiment, accuracy | **{table1[aggregated].median:.2f} %** | 96.04 % in the paper |
-| Failover time after the leader is killed | **{failover[leader_s]:.2f} s** | 20 s in the paper |
+| Time to the next leader after the leader is killed | **{failover[leader_s]:.2f} s** | 20 s in the paper |
+| Time to the next model, in the trial study of `init` (`grace_s = 5`) | **{trial_failover[current model_s]:.1f} s** | \
+{trial_failover[baseline model_s]:.0f} s with release 0.4, whose grace period is 120 s |
 """,
     "trees": _table(
         ("Loss above pooled LightGBM, %", "Trees", "Network", "Alone", "Sites worse than alone", "Coverage, %"),
