@@ -253,7 +253,7 @@ class Unmasker(Handler):
             else:
                 self._executor.clear_fault("metrics")
 
-            if masked_sum.round == self._core.studies.next_round:
+            if masked_sum == self._core.studies.masked_sum:
                 self._dispatch(self._core.on_sum_unmasked(result.digest, self._clock()))
             self._dispatch(self._core.on_model_stored(result.digest, self._clock()))
             self._on_unmasked()

@@ -24,6 +24,17 @@ async def commit_masked_sum(cluster: Cluster):
     return leader, lambda: overrides.pop("advance")
 
 
+@on_virtual_time
+async def test_deleting_a_study_while_its_sum_is_unmasked_delays_no_other(tmp_path):
+    async with running(tmp_path, nodes=4, **SETTINGS) as cluster:
+        await cluster.wait_for_round(2)
+        _, unmask = await commit_masked_sum(cluster)
+        await start(cluster, "node0", toy_study("other", 1, exchange="sum"))
+        await submit_request(cluster, "node0", SetStudyState("toy", "delete"))
+        unmask()
+        await cluster.until(lambda: cluster.lineage[-1].study == "other" and cluster.lineage[-1].updates, within_s=5)
+
+
 @pytest.mark.parametrize("command", ["pause", "stop"])
 @on_virtual_time
 async def test_masked_sum_of_a_halted_study_does_not_block_the_next_study(tmp_path, command):
