@@ -108,11 +108,8 @@ class TurnTimer:
         return max(now, due_at) >= turn.began_at + TURN_TO_SWITCH_RATIO * switch_s
 
     def _measure_switch_s(self, turn: _Turn) -> float:
-        if not turn.began_with_training:
-            return turn.first_s
-
         later_rounds_s = self._histories[turn.study].later_rounds_s
-        if not later_rounds_s:
+        if not later_rounds_s or not turn.began_with_training:
             return min(turn.first_s, MAX_UNMEASURED_SWITCH_S)
         return max(0.0, turn.first_s - median(later_rounds_s))
 
