@@ -36,7 +36,7 @@ class CommitChecker:
         """Hook the commit index of a node that has just started."""
         if not self.is_enabled:
             return
-        log = node._services.consensus._raft.log  # type: ignore[attr-defined]
+        log = node._services.consensus._raft.log
         commit_to = log.commit_to
 
         def watched_commit_to(commit: Index) -> None:

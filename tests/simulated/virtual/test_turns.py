@@ -1,6 +1,5 @@
 """Studies take turns between rounds, unless a turn would change a result."""
 
-import asyncio
 import itertools
 
 import pytest
@@ -243,7 +242,8 @@ async def test_rollback_names_its_study_and_interrupts_no_other(tmp_path):
         await cluster.run(3)
         with pytest.raises(OperatorError, match=OTHER_ROUND_IS_OPEN):
             await submit_request(cluster, "node1", RollBack(0, study="a"))
-        await asyncio.sleep(5)
+        trained = len(lineage(cluster, "b"))
+        await cluster.until(lambda: len(lineage(cluster, "b")) >= trained + 2)  # a waiting rollback would come between
         assert not any(model.rolled_back_to is not None for model in cluster.lineage)
 
         await submit_request(cluster, "node1", RollBack(0, study="a"))

@@ -1,4 +1,4 @@
-"""FedXgbBagging with early stopping. The arguments are ``ADDRESS SITES MOST_ROUNDS PATIENCE``."""
+"""FedXgbBagging with early stopping. The arguments are ``ADDRESS SITES MAX_ROUNDS PATIENCE``."""
 
 import json
 import math
@@ -75,9 +75,9 @@ class EarlyStoppingBagging(FedXgbBagging):
 
 def main() -> None:
     """Run the study, and write its best model and its times."""
-    sites, most_rounds, patience = map(int, sys.argv[2:])
+    sites, max_rounds, patience = map(int, sys.argv[2:])
     strategy = EarlyStoppingBagging(sites, patience)
-    start_server(server_address=sys.argv[1], config=ServerConfig(num_rounds=most_rounds), strategy=strategy)
+    start_server(server_address=sys.argv[1], config=ServerConfig(num_rounds=max_rounds), strategy=strategy)
     Path("best.json").write_bytes(strategy.best_model)
     Path("report.json").write_text(json.dumps(strategy.report))
 
