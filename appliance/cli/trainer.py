@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from appliance.trainer.process.analysis_session import AnalysisSession
     from appliance.trainer.process.dataset_watch import DatasetWatch
     from appliance.trainer.process.study_session import Session
-    from appliance.trainer.programs.program import SiteSettings
+    from appliance.trainer.programs.site_settings import SiteSettings
 
 NICENESS = 5
 """Lowers the trainer's CPU priority, so that training and importing PyTorch don't delay the node's heartbeats."""
@@ -101,7 +101,7 @@ def _config_for(file: Path, config: Config, study: Study) -> Config:
 
 
 def _program_settings(file: Path, config: Config, settings: DataSettings, study: Study) -> "SiteSettings":
-    from appliance.trainer.programs.program import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
+    from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
     config = replace(config, data=dict(settings.read()))
     return SiteSettings.of_node(_config_for(file, config, study), study)

@@ -30,7 +30,7 @@ from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.process.analysis_session import AnalysisSession
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
-from appliance.trainer.programs.program import find_missing_packages
+from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.tabular.cohort_values import IdentifierError, RareSelection
 
 _NOT_LOADED = "the trainer has not loaded [data.{name}] as it is in node.toml; run p2pfl-node reload"

@@ -15,7 +15,8 @@ from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import Study
 from appliance.trainer.flower.capture import require_supported_strategy
 from appliance.trainer.flower.plan import Recording
-from appliance.trainer.programs.program import Program, SiteSettings
+from appliance.trainer.programs.program import Program
+from appliance.trainer.programs.site_settings import SiteSettings
 
 _ACTIVITY = "running the ServerApp against synthetic replies"
 _RUNS = ("falling", "rising")

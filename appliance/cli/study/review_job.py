@@ -128,7 +128,7 @@ class ReviewJob(Job[Readiness], frozen=True):
     def _find_missing_packages(self) -> tuple[list[str], list[str]]:
         if self.bundle is None:
             return [], []
-        from appliance.trainer.programs.program import find_missing_packages
+        from appliance.trainer.programs.missing_packages import find_missing_packages
 
         python = ""
         if task_type(self.study.task).runs_program and self.config.trainer.python:

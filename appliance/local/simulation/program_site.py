@@ -22,7 +22,8 @@ from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.work_orders import Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
-from appliance.trainer.programs.program import Program, SiteSettings
+from appliance.trainer.programs.program import Program
+from appliance.trainer.programs.site_settings import SiteSettings
 
 POLL_INTERVAL_S = 0.05
 

@@ -27,8 +27,9 @@ from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import workspace_path
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.descendants import kill_descendants
-from appliance.trainer.programs.program import Program, SiteSettings
+from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
+from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
 POLL_INTERVAL_S = 0.25

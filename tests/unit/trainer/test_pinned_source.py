@@ -6,7 +6,7 @@ import sys
 
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.programs.program import find_missing_packages
+from appliance.trainer.programs.missing_packages import find_missing_packages
 
 PROGRAM = """
 import sys

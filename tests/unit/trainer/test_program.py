@@ -10,7 +10,8 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
 from appliance.trainer.programs import program as program_module
-from appliance.trainer.programs.program import Program, SiteSettings
+from appliance.trainer.programs.program import Program
+from appliance.trainer.programs.site_settings import SiteSettings
 from tests.end_to_end.process.waiting import until
 
 STARTS_DAEMON = """\

@@ -1,0 +1,65 @@
+"""Asks a site's interpreter which packages it lacks for a study."""
+
+import json
+import subprocess
+import sys
+
+import msgspec
+from msgspec import Struct
+
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import TaskSettings
+from appliance.trainer.programs import probe
+from appliance.trainer.programs.environment import inherited_environment
+
+PROBE_TIMEOUT_S = 60.0
+
+
+class MissingPackages(Struct, frozen=True):
+    """What an interpreter lacks.
+
+    Attributes:
+        errors: what the code can't start without.
+        warnings: what the code may not need.
+    """
+
+    errors: list[str]
+    warnings: list[str] = []
+
+
+# Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
+_missing_decoder = msgspec.json.Decoder(MissingPackages)
+
+
+def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> MissingPackages:
+    """Ask an interpreter what it lacks for a task; "" stands for this interpreter. None of the bundle's code runs."""
+    python = python or sys.executable
+    runs_program = task_type(task).runs_program
+    modules = task_type(task).program_imports
+    packages = task.packages if runs_program else {}  # ``task_code`` checks the packages of other tasks
+    request = probe.Request(files=dict(bundle.files), modules=list(modules), packages=packages)
+
+    try:
+        output = subprocess.run(  # noqa: S603 - the operator's own Python
+            [python, probe.__file__],
+            input=json.dumps(request).encode(),
+            env=inherited_environment(),
+            capture_output=True,
+            timeout=PROBE_TIMEOUT_S,
+            check=True,
+        ).stdout
+        _, _, last_line = output.rpartition(b"\n")
+        missing = _missing_decoder.decode(last_line)
+    except (OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
+        if isinstance(error, OSError):
+            reason = error.strerror
+        else:
+            reason = "it is not Python 3.11 or later, or can't parse the code"
+        return MissingPackages(errors=[f"trainer.python: {python} can't be run ({reason})"])
+
+    location = f" in {python}"
+    if runs_program:
+        location += " (trainer.python)"
+    errors = [message + location for message in missing.errors]
+    return MissingPackages(errors=errors, warnings=missing.warnings)
