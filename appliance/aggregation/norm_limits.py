@@ -2,6 +2,7 @@
 
 The aggregator can't clip a masked update, so each node scales down its own, and all nodes check the norm of the sum.
 Unlike in ``aggregation.norm_clipping``, the limit is well above the typical norm, so honest studies remain FedAvg.
+With ``aggregation.attackers = 0``, the limit is above the largest norm, so no update is ever scaled down.
 """
 
 import math

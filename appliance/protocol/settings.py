@@ -211,7 +211,7 @@ class Aggregation(Section, frozen=True):
         strategy: ``mean`` is FedAvg, as in Behera et al. It and the server optimizers (``fedavgm``, ``fedadam``,
             ``fedyogi``) trust every update. The others tolerate up to ``attackers`` poisoned updates.
         attackers: the number of poisoned updates per round to tolerate. The robust strategies use it, and so do
-            the norm limits of ``privacy.site_metrics``.
+            the norm limits of ``privacy.site_metrics``, which 0 disables.
         most_samples: an update that claims more training samples than this is rejected.
         server_learning_rate: the server optimizer's step size; None selects the strategy's default.
         momentum: the decay rate of the server optimizer's first moment (beta 1).
@@ -222,7 +222,7 @@ class Aggregation(Section, frozen=True):
     """
 
     strategy: StrategyName = "mean"
-    attackers: AtLeastOne = 1
+    attackers: AtLeastZero = 1
     most_samples: Annotated[int, Meta(ge=1, le=MAX_SAMPLES)] = MAX_SAMPLES
     server_learning_rate: Positive | None = None
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.9

@@ -110,6 +110,8 @@ def _aggregation_errors(study: Study) -> Iterator[str]:
     aggregation = study.aggregation
     for key in aggregation.unused_keys:
         yield f"aggregation.{key}: has no effect on {aggregation.strategy}: remove it, or change the strategy"
+    if aggregation.spec.is_robust and not aggregation.attackers:
+        yield f"aggregation.attackers: must be at least 1 for {aggregation.strategy}; remove this key"
 
     quorum = study.rounds.quorum
     min_updates = aggregation.min_updates

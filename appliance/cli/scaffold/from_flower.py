@@ -75,7 +75,7 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
     runs = run_job(job, site, digest=choices.digest)
 
     plan = _derive_plan(runs, choices, target.members)
-    report = _report(plan, runs[0])
+    report = _report(plan, runs[0], target)
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
     bundled_files = files | {PLAN_FILE: _format_plan(plan)}
     return with_bundle(Draft(text=text, report=report), bundled_files, folder, omitted)
@@ -155,7 +155,7 @@ def _metric_name(key: str, value: float) -> str:
     return name
 
 
-def _report(plan: Plan, run: Recording) -> list[tuple[str, str]]:
+def _report(plan: Plan, run: Recording, target: Target) -> list[tuple[str, str]]:
     """Return the label and the text of each line that describes the app, and how the study differs from it."""
     if is_fedavg(plan):
         strategy = "FedAvg"
@@ -166,7 +166,7 @@ def _report(plan: Plan, run: Recording) -> list[tuple[str, str]]:
     rounds = len(plan["rounds"]) - 1
     report = [("app", f"{rounds} rounds of {strategy}, weighted {weighting}")]
 
-    for index, difference in enumerate(_differences(plan, run)):
+    for index, difference in enumerate(_differences(plan, run, target)):
         label = "differs" if index == 0 else ""
         sentence = difference[0].upper() + difference[1:] + "."
         report.append((label, sentence))
@@ -182,7 +182,7 @@ def _dropped_metrics(plan: Plan, run: Recording) -> list[str]:
     return sorted(replied - used)
 
 
-def _differences(plan: Plan, run: Recording) -> Iterator[str]:
+def _differences(plan: Plan, run: Recording, target: Target) -> Iterator[str]:
     """Yield each way in which the study differs from running the app with Flower."""
     if ALL_SITES in plan["accepted"]:
         yield "all sites train in each round"
@@ -205,7 +205,8 @@ def _differences(plan: Plan, run: Recording) -> Iterator[str]:
         yield "training metrics stay at the sites"
 
     yield "arrays are exchanged as float32"
-    yield "an update that is far larger than the others is scaled down, and status says so"
+    if _shares_norms(target) and not _disables_norm_limits(target):
+        yield "until the cluster's upgrade is finalized, an update that is far larger than the others is scaled down"
     yield 'the weights are exact only with sealed updates, or privacy.site_metrics = "shared"'
     if run.get("is_initialized_by_client"):
         yield "the initial model, which all members receive, comes from this site's ClientApp"
@@ -242,10 +243,21 @@ def _render(name: str, plan: Plan, min_sites: int, target: Target) -> str:
         text += pair("server_learning_rate", plan["server_learning_rate"])
         text += pair("momentum", plan["momentum"])
     text += pair("most_drop", 1.0, "no automatic rollback, as in Flower")
+    if _disables_norm_limits(target):
+        text += pair("attackers", 0, "no norm limits, as in Flower")
 
     text += "\n[privacy]\n"
     text += render_privacy(target, has_norms=True)
     return text
+
+
+def _disables_norm_limits(target: Target) -> bool:
+    """Return whether the study needs, and its cluster knows, ``aggregation.attackers = 0``."""
+    return _shares_norms(target) and target.has_protocol_4
+
+
+def _shares_norms(target: Target) -> bool:
+    return target.members >= MIN_UPDATES and target.has_protocol_2
 
 
 def _render_rounds(plan: Plan, min_sites: int, members: int) -> str:

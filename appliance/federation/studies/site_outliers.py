@@ -73,7 +73,8 @@ def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Ite
 
     # Faulty sites that agree must not hide each other, as long as they are a minority.
     largest_minority = (len(metrics) - 1) // 2
-    accomplices = min(study.aggregation.attackers, largest_minority) - 1
+    faulty_sites = min(study.aggregation.attackers, largest_minority)
+    accomplices = max(0, faulty_sites - 1)
 
     def find_reason(site: NodeName, own: Metrics, others: Sequence[Metrics]) -> str:
         weight = weights.get(site, 0)

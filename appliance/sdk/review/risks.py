@@ -11,6 +11,8 @@ from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.review.shared_data import sends_update
 from appliance.sdk.views.studies import StudyDetails
 
+_NO_NORM_LIMITS = "The study has no norm limits"
+
 
 def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
     """Yield what others may learn about a site's rows."""
@@ -89,11 +91,17 @@ def result_risks(study: Study) -> Iterator[str]:
     if study.privacy.epsilon is None:
         yield "A site that falsely reports changed data can keep a worse model from being rolled back automatically."
     if study.privacy.exchange != "sum":
+        if not study.aggregation.spec.is_robust:
+            yield f"{_NO_NORM_LIMITS} and no robust strategy, so one faulty site can ruin the model."
         return
 
     if not study.privacy.shares_site_metrics:
-        yield "One faulty site can ruin the model or falsify its metrics."
-    elif not study.kind.sums_histograms:
+        yield f"{_NO_NORM_LIMITS}. One faulty site can ruin the model or falsify its metrics."
+    elif study.kind.sums_histograms:
+        yield f"{_NO_NORM_LIMITS}, because it trains trees."
+    elif not study.aggregation.attackers:
+        yield f"{_NO_NORM_LIMITS} (aggregation.attackers = 0), so one faulty site can ruin the model."
+    else:
         yield "The size of each update is limited, but within that limit a dishonest site can bias the model."
 
     text = "A site that overstates its number of rows gains influence on the model"

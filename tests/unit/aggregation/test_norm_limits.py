@@ -48,6 +48,13 @@ def test_attackers_cannot_raise_the_limit(attackers: int) -> None:
     assert max(each.parameters for each in allowed_norms(claimed, settings).values()) == 1
 
 
+@given(st.lists(st.tuples(st.floats(0, MAX_NORM / 2), st.integers(1, MAX_SAMPLES)), min_size=1, max_size=8))
+def test_no_site_is_limited_without_attackers(sites):
+    norms = [round_up_norm(norm) for norm, _ in sites]
+    claimed = reports(*norms, rows=tuple(rows for _, rows in sites))
+    assert limited_sites(claimed, Aggregation(attackers=0)) == []
+
+
 @pytest.mark.parametrize(("norm", "allowed"), [(16, 16), (32, 8), (128, 2), (256, 1), (1e50, 1)])
 def test_allowed_norm_falls_from_the_limit_to_the_reference_as_the_excess_grows(norm: float, allowed: float) -> None:
     claimed = reports(norm, 1, 1, rows=(round(1600 / PARAMETER_SLACK), 100, 100))

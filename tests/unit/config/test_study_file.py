@@ -1,5 +1,6 @@
 """Parsing and rendering study files: an error is one line with the file, the key and the allowed values."""
 
+import dataclasses
 from pathlib import Path
 from typing import Any
 
@@ -8,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from appliance.common.errors import ConfigurationError
+from appliance.common.errors import ConfigurationError, OperatorError
+from appliance.config.start_rules import ANY_CLUSTER, validate_start
 from appliance.config.study_file import (
     load_study,
     load_study_with_warning,
@@ -91,7 +93,8 @@ watch = "auroc"
             "is longer than 16 KiB",
             id="too-long",
         ),
-        ('name = "s"\n[aggregation]\nattackers = 0', "aggregation.attackers: must be an integer >= 1"),
+        ('name = "s"\n[aggregation]\nattackers = -1', "aggregation.attackers: must be an integer >= 0"),
+        ('name = "s"\n[aggregation]\nattackers = 0\nstrategy = "krum"', "aggregation.attackers: must be at least 1"),
         ('name = "s"\n[aggregation]\nmomentum = 1', "aggregation.momentum: must be a number < 1.0"),
         ('name = "s"\n[aggregation]\ntau = 0', "aggregation.tau: must be a number >= 1e-09"),
         ('name = "s"\n[aggregation]\nmost_drop = 1.5', "aggregation.most_drop: must be a number <= 1.0"),
@@ -303,3 +306,10 @@ def test_study_and_digest_round_trip_through_toml_msgpack_and_json(study: Study)
     ):
         assert decoded == study
         assert decoded.digest == study.digest
+
+
+def test_study_without_norm_limits_needs_protocol_4() -> None:
+    study = Study("s", aggregation=Aggregation(attackers=0))
+    validate_start(study, ANY_CLUSTER)
+    with pytest.raises(OperatorError, match="attackers = 0 needs protocol 4"):
+        validate_start(study, dataclasses.replace(ANY_CLUSTER, protocol=3))

@@ -5,9 +5,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
-from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
+from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk.review.risks import repetition_warning
+from appliance.sdk.review.risks import repetition_warning, result_risks
 from appliance.sdk.review.shared_data import shared_data
 from tests.unit.node.api.entries import details
 
@@ -79,3 +79,18 @@ def test_shared_data_of_an_evaluation_has_the_total_only_if_it_leaves(privacy: P
 def test_repetition_warning_needs_same_data_seed_and_possible_base(changes: dict[str, object], warns: bool) -> None:
     study = replace(FIRST, name="second", **changes)
     assert bool(repetition_warning(study, [FIRST, study])) is warns
+
+
+@pytest.mark.parametrize(
+    ("privacy", "aggregation", "is_unlimited"),
+    [
+        (SHARED, Aggregation(), False),
+        (SHARED, Aggregation(attackers=0), True),
+        (ROUNDED, Aggregation(), True),
+        (Privacy("sealed"), Aggregation(), True),
+        (Privacy("sealed"), Aggregation("median"), False),
+    ],
+)
+def test_review_says_when_nothing_limits_an_update(privacy, aggregation, is_unlimited):
+    study = replace(FIRST, privacy=privacy, aggregation=aggregation)
+    assert any("no norm limits" in risk for risk in result_risks(study)) is is_unlimited

@@ -74,3 +74,11 @@ def test_one_round_suffices_if_the_study_only_evaluates() -> None:
     study = Study(name="study", rounds=Rounds(last=0))
     round_ = reports(Metrics(0.96, 0.1, 300, usual=0.15), RUINED, RUINED)
     assert list(find_outliers(SiteHistory({0: round_}), study)) == ["node0"]
+
+
+def test_study_without_norm_limits_names_the_same_sites() -> None:
+    one_differs = reports(GOOD, RUINED, RUINED, RUINED)
+    two_differ = reports(GOOD, GOOD, RUINED, RUINED, RUINED)
+    for round_ in (one_differs, two_differ):
+        assert outliers(round_, round_, attackers=0) == outliers(round_, round_)
+    assert outliers(one_differs, one_differs, attackers=0) == ["node0"]
