@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from appliance.cli.check.start import StartCheck
 from appliance.cli.data_job import PublishJob
 from appliance.cli.main import main
-from appliance.cli.study import new
+from appliance.cli.study import new_drafter
 from appliance.config.publications import ColumnChoices
 from appliance.config.study_file import load_study
 from appliance.config.variant_rules import compare_settings
@@ -328,7 +328,7 @@ def test_jobs_survive_the_transfer_to_a_worker(cluster, monkeypatch):
         return msgspec.msgpack.decode(msgspec.msgpack.encode(job), type=type(job)).run(None)
 
     expected = {options: cluster.draft(options) for options in ("--label died", STATISTICS)}
-    monkeypatch.setattr(new, "run_job", run_copy)
+    monkeypatch.setattr(new_drafter, "run_job", run_copy)
     assert {options: cluster.draft(options) for options in expected} == expected
 
 

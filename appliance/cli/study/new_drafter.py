@@ -1,0 +1,250 @@
+"""Chooses the draft that the options of ``study new`` ask for."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+
+from appliance.cli.check.start import StartCheck
+from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.jobs.runner import run_job
+from appliance.cli.scaffold.described_sites import DescribedSites
+from appliance.cli.scaffold.draft import Draft
+from appliance.cli.scaffold.draft_job import DraftJob
+from appliance.cli.scaffold.from_code import draft_from_study
+from appliance.cli.scaffold.from_result import draft_evaluation
+from appliance.cli.scaffold.site_choice import choose_sites
+from appliance.cli.scaffold.study_text import Target
+from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.wrapping import wrap
+from appliance.cli.study import data_lookup
+from appliance.cli.study.description_lookup import fetch_descriptions, substitute_descriptions
+from appliance.cli.study.new_options import NewOptions
+from appliance.common.ids import StudyName
+from appliance.protocol.settings import MIN_UPDATES, Data
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Drafter:
+    """Drafts the study that validated options describe. Its methods raise OperatorError.
+
+    Attributes:
+        out: the path that the study file will have.
+        cluster: the cluster that the study must suit; None without a node's configuration.
+        images: the name and the source of this site's dataset of images; None unless the study classifies images.
+    """
+
+    name: StudyName
+    out: Path
+    options: NewOptions
+    site: LocalSite
+    cluster: StartCheck | None
+    images: tuple[str, Data] | None
+
+    def draft(self) -> tuple[Draft, list[Data]]:
+        """Return the draft with its bundle and its sites, and the other sites' data that was considered for it."""
+        options = self.options
+        other_data: list[Data] = []
+        if options.evaluated is not None:
+            draft = draft_evaluation(
+                self.name, options.evaluated, self.cluster, dataset=options.own_data, sites=options.sites
+            )
+            return draft, other_data
+
+        if options.source is not None:
+            draft = self._from_study_file(options.source)
+        elif self.images is not None:
+            dataset, own = self.images
+            draft, other_data = self._from_images(dataset, own)
+        elif options.template == "statistics":
+            draft = self._from_statistics_template()
+        elif options.template == "analysis":
+            draft = self._from_analysis_template()
+        elif options.label is not None:
+            draft, other_data = self._from_table(options.label)
+        else:
+            draft = self._from_code()
+
+        draft = options.code.attach_bundle(draft, self.out, options.source)
+        draft = choose_sites(
+            draft, options.sites, self.out, validation_only=options.validation_only, are_all=options.all_sites
+        )
+        return draft, other_data
+
+    def _from_study_file(self, source: Path) -> Draft:
+        code_dir = self._code_dir or source.absolute().parent
+        return draft_from_study(self.name, source, code_dir)
+
+    def _from_images(self, dataset: str, own: Data) -> tuple[Draft, list[Data]]:
+        """Return the draft of an image classifier, and the other sites' images."""
+        from appliance.cli.scaffold.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
+
+        labels = self.options.labels
+        if labels.tables:
+            paths = [data_lookup.given_path(given, "images") for given in self.options.datasets[1:]]
+            others = [Data(source="images", path=path) for path in paths]
+            own, *others = labels.apply([own, *others])
+            if self.site.config is not None and self.site.config.data.get(dataset) != own:
+                click.echo(
+                    format_warning("training reads labels, columns and values in node.toml: set them."), err=True
+                )
+        else:
+            others = self._find_other_data(dataset, own)
+
+        code_dir = self._code_dir
+        if code_dir is None and self.site.config is None:
+            code_dir = Path()
+
+        options = self.options
+        choices = ImageChoices(
+            classes=options.classes, label=options.label, has_code=options.template is not None, **options.for_images
+        )
+        job = ImageDraftJob(
+            name=self.name, datasets=[own, *others], target=self._target(dataset), choices=choices, code_dir=code_dir
+        )
+        return _run_draft_job(job, self.site), others
+
+    def _from_table(self, label: str) -> tuple[Draft, list[Data]]:
+        """Return the draft of a tabular model, and the other sites' tables."""
+        from appliance.cli.scaffold.feature_choice import FeatureChoices  # noqa: PLC0415 - needs PyArrow
+        from appliance.cli.scaffold.from_descriptions import DescribedTableJob  # noqa: PLC0415
+        from appliance.cli.scaffold.from_table import TableDraftJob  # noqa: PLC0415
+        from appliance.cli.scaffold.split_choice import SplitChoices  # noqa: PLC0415
+        from appliance.cli.scaffold.tabular_plan import TableChoices  # noqa: PLC0415
+
+        choices = TableChoices(
+            label=label,
+            classes=self.options.classes,
+            is_regression=self.options.is_regression,
+            hash_categories=self.options.hash_categories,
+            has_trees=self.options.model == "trees",
+            where=self.options.where,
+            features=FeatureChoices(**self.options.for_features),
+            split=SplitChoices(**self.options.for_split),
+        )
+        job: DraftJob
+        if described := self._find_descriptions():
+            job = DescribedTableJob(
+                name=self.name,
+                datasets=[],
+                target=self._target(described.dataset),
+                sites=described,
+                choices=choices,
+                validation_only=self.options.validation_only,
+            )
+            return _run_draft_job(job, self.site), []
+
+        dataset, table = self._find_own_table()
+        others = self._find_other_data(dataset, table)
+        job = TableDraftJob(name=self.name, datasets=[table, *others], target=self._target(dataset), choices=choices)
+        return _run_draft_job(job, self.site), others
+
+    def _from_statistics_template(self) -> Draft:
+        from appliance.cli.scaffold.analysis_columns import AnalysisChoices  # noqa: PLC0415 - needs PyArrow
+        from appliance.cli.scaffold.analysis_from_descriptions import DescribedStatisticsJob  # noqa: PLC0415
+        from appliance.cli.scaffold.analysis_from_table import StatisticsDraftJob  # noqa: PLC0415
+
+        options = self.options
+        choices = AnalysisChoices(
+            label=options.label,
+            classes=options.classes,
+            is_regression=options.is_regression,
+            where=options.where,
+            **options.for_statistics,
+        )
+        job: DraftJob
+        if described := self._find_descriptions():
+            job = DescribedStatisticsJob(
+                name=self.name,
+                datasets=[],
+                target=self._target(described.dataset),
+                sites=described,
+                choices=choices,
+                asks=options.is_interactive,
+            )
+            return _run_draft_job(job, self.site)
+
+        dataset, table = self._find_own_table()
+        job = StatisticsDraftJob(
+            name=self.name, datasets=[table], target=self._target(dataset), choices=choices, asks=options.is_interactive
+        )
+        return _run_draft_job(job, self.site)
+
+    def _from_analysis_template(self) -> Draft:
+        from appliance.cli.scaffold.analysis_from_table import PluginDraftJob  # noqa: PLC0415 - needs PyArrow
+
+        dataset, table = self._find_own_table()
+        code_dir = self._code_dir or Path()
+        job = PluginDraftJob(name=self.name, datasets=[table], target=self._target(dataset), code_dir=code_dir)
+        return _run_draft_job(job, self.site)
+
+    def _from_code(self) -> Draft:
+        """Return the draft for a Flower app, a training template or an existing task."""
+        options = self.options
+        dataset = data_lookup.find_dataset(self.site.config, self.name, options.own_data, options.task)
+        target = self._target(dataset)
+        return options.code.draft(
+            self.out, self.site, target, template=options.template, task=str(options.task), classes=options.classes
+        )
+
+    @property
+    def _code_dir(self) -> Path | None:
+        """The directory of --bundle, or else the node's ``studies.code``; None if neither is set."""
+        if self.options.code.bundle is not None:
+            return self.options.code.bundle
+        if self.site.config is None:
+            return None
+        return self.site.config.studies.code
+
+    def _target(self, dataset: str) -> Target:
+        """Return the dataset, the number of sites and the protocol version that the study is written for."""
+        cluster = self.cluster
+        if cluster is None:
+            return Target(data=dataset, members=len(self.options.sites) or MIN_UPDATES)
+
+        if cluster.is_node_running:
+            protocol = cluster.protocol
+        else:
+            protocol = cluster.config.cluster.protocol
+        sites = self.options.sites or cluster.members
+        return Target(data=dataset, members=len(sites), protocol=protocol)
+
+    def _find_descriptions(self) -> DescribedSites | None:
+        """Return the descriptions to draft from; None if the draft reads tables."""
+        options = self.options
+        if options.from_descriptions:
+            return fetch_descriptions(self.cluster, self.name, options.own_data, options.sites)
+        if self.cluster is None or options.names_files:
+            return None
+
+        substitute = substitute_descriptions(self.cluster, self.name, options.own_data, options.sites)
+        if substitute is None:
+            return None
+        described, reason = substitute
+        click.echo(
+            wrap(f"{reason}, so the draft uses the sites' published descriptions.", "Note: ", indent=2), err=True
+        )
+        return described
+
+    def _find_own_table(self) -> tuple[str, Data]:
+        """Return the name by which the study refers to its table, and the table with the sheet of --sheet."""
+        dataset, table = data_lookup.find_table(self.site.config, self.name, self.options.own_data)
+        return dataset, data_lookup.with_sheet(table, self.options.sheet)
+
+    def _find_other_data(self, dataset: str, own: Data) -> list[Data]:
+        """Return the data of the other sites that --data names, or whose nodes are on this machine."""
+        other_paths = self.options.datasets[1:]
+        local = data_lookup.local_data(self.site, dataset, own, self.options.sites)
+        return data_lookup.other_data(own, other_paths, local)
+
+
+def _run_draft_job(job: DraftJob, site: LocalSite) -> Draft:
+    """Run a job, and return its draft. A job's result is untrusted, so no path or code is taken from it."""
+    result = run_job(job, site)
+    return Draft(
+        text=result.text,
+        report=result.report,
+        warnings=result.warnings,
+        copied=result.copied,
+        code=job.template_files(),
+    )
