@@ -45,7 +45,7 @@ def collect_files(folder: Path, include: Collection[str], skip: Path) -> tuple[d
         files[name] = _read_text(path)
         size += len(files[name])
         if size > MAX_BYTES:
-            raise OperatorError(f"with {name}, the files of {folder} exceed a bundle's 1 MiB; see task.files")
+            raise OperatorError(f"with {name}, the files of {folder} exceed a bundle's 1 MiB; see --weights")
 
     for pattern in include:
         if not any(fnmatch.fnmatchcase(name, pattern) for name in files):
@@ -90,12 +90,12 @@ def _read_text(path: Path) -> str:
     with state_errors("read", path), path.open("rb") as file:
         content = file.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
-        raise OperatorError(f"{path} exceeds a bundle's 1 MiB; pin large files in task.files")
+        raise OperatorError(f"{path} exceeds a bundle's 1 MiB; pin large files with --weights")
 
     try:
         return content.decode()
     except UnicodeDecodeError:
-        raise OperatorError(f"{path} is not UTF-8 text; convert it, or pin it in task.files") from None
+        raise OperatorError(f"{path} is not UTF-8 text; convert it, or pin it with --weights") from None
 
 
 def write_bundle(bundle: Bundle, folder: Path) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from appliance.cli.check.participation import budget_warning, find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
-from appliance.cli.jobs.job import Caller, Code, Job
+from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.model_options import trainer_dir
@@ -37,6 +37,7 @@ class DryRunJob(Job[DryRun], frozen=True):
 
     Attributes:
         repin_hint: the remedy if the code differs from the code that the study pins.
+        files_dir: the directory with a bundle's pinned files, if the site has no ``studies.code``.
     """
 
     result_type: ClassVar[Any] = DryRun
@@ -46,6 +47,11 @@ class DryRunJob(Job[DryRun], frozen=True):
     bundle: Bundle | None = None
     base: BaseModel | None = None
     repin_hint: str = ""
+    files_dir: Path | None = None
+
+    @property
+    def inputs(self) -> Inputs:
+        return Inputs.of_task(self.study.task, self.files_dir)
 
     @property
     def code(self) -> Code | None:
@@ -65,13 +71,17 @@ class DryRunJob(Job[DryRun], frozen=True):
         return "loading the data, and training on one batch"
 
     def run(self, _: Caller) -> DryRun:
+        config = self.config
+        if self.files_dir is not None:
+            config = replace(config, studies=replace(config.studies, code=self.files_dir))
+
         if self.bundle is not None and task_type(self.study.task).runs_program:
             from appliance.cli.check.program import dry_run_program  # noqa: PLC0415 - only programs need a site API
 
-            return dry_run_program(self.config, self.study, self.bundle, self.base)
+            return dry_run_program(config, self.study, self.bundle, self.base)
 
         try:
-            result = self._run_task()
+            result = self._run_task(config)
         except CodeMismatchError as error:
             if not self.repin_hint:
                 raise
@@ -83,10 +93,10 @@ class DryRunJob(Job[DryRun], frozen=True):
             return replace(result, report="\n".join(lines))
         return result
 
-    def _run_task(self) -> DryRun:
-        with code_folder(self.bundle, self.study.task, self.config.studies.code) as folder:
-            studies = replace(self.config.studies, code=folder)
-            config = replace(self.config, studies=studies)
+    def _run_task(self, config: Config) -> DryRun:
+        with code_folder(self.bundle, self.study.task, config.studies.code) as folder:
+            studies = replace(config.studies, code=folder)
+            config = replace(config, studies=studies)
             if self.study.kind.has_model:
                 producer = None if self.base is None else self.base.producer
                 return dry_run_training(config, self.study, self.base, producer, trainer_dir(config))

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from appliance.common.ids import Digest
 from appliance.protocol.bundle import Bundle
 
 
@@ -15,6 +16,15 @@ def short_path(path: Path) -> Path:
 
 
 @dataclass(frozen=True, slots=True)
+class PinnedFile:
+    """A file of ``--weights``, where its user has it."""
+
+    path: Path
+    digest: Digest
+    size: int
+
+
+@dataclass(frozen=True, slots=True)
 class Draft:
     """A study file's text, and what its author should know.
 
@@ -24,6 +34,8 @@ class Draft:
         code: the source files to write with the study file.
         bundle: the code that the study carries, if any.
         source: the directory that the bundle comes from.
+        omitted: the entries of ``source`` that the bundle lacks.
+        weights: the files that ``--weights`` pins for the study's code, by their names in ``task.files``.
     """
 
     text: str
@@ -33,3 +45,5 @@ class Draft:
     code: dict[Path, str] = field(default_factory=dict)
     bundle: Bundle | None = None
     source: Path | None = None
+    omitted: list[str] = field(default_factory=list)
+    weights: dict[str, PinnedFile] = field(default_factory=dict)

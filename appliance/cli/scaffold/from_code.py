@@ -83,7 +83,7 @@ def _render_options(template: str, classes: Sequence[str]) -> str:
         options = pair("classes", [*class_names], "the classes of all sites, the positive one last")
         return options + pair("hidden", 64, "the task's own settings, passed to make")
 
-    base_model = "a directory beside the task's code, written by save_pretrained of the model and of its tokenizer"
+    base_model = "a directory with a model and its tokenizer; study new --weights DIR sets it"
     return "".join(
         [
             pair("base_model", "bert", base_model, is_active=False),

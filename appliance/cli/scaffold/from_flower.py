@@ -7,12 +7,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
-from appliance.cli.scaffold.draft import Draft
+from appliance.cli.scaffold.draft import Draft, PinnedFile
 from appliance.cli.scaffold.flower_job import RecordingJob
 from appliance.cli.scaffold.from_bundle import with_bundle
 from appliance.cli.scaffold.study_text import Target, comment, pair, render_head, render_privacy
+from appliance.cli.scaffold.weights import find_omitted, find_weights, with_weights
+from appliance.cli.scaffold.weights_copy import linked_weights
 from appliance.common.errors import OperatorError
 from appliance.config.bundle_files import collect_files
 from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
@@ -52,6 +56,7 @@ class FlowerChoices:
     accepted: Sequence[str]
     python: Path | None
     digest: str = ""
+    weights: Sequence[Path] = ()
 
 
 def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: LocalSite, target: Target) -> Draft:
@@ -62,7 +67,11 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
     files, omitted = collect_files(folder, choices.include, out)
     settings = PlanSettings(run_config=choices.run_config, accepted=list(choices.accepted))
     bundle = Bundle(files | {PLAN_FILE: json.dumps(settings)})
-    task = TaskSettings(name=FLOWER_TASK, data=target.data, bundle=bundle.digest)
+    weights: dict[str, PinnedFile] = {}
+    if choices.weights:
+        weights = find_weights(choices.weights, folder, bundle.files)
+    digests = {name: file.digest for name, file in weights.items()}
+    task = TaskSettings(name=FLOWER_TASK, data=target.data, bundle=bundle.digest, files=digests)
     study = Study(name=out.stem, task=task)
     job = RecordingJob(
         config=site.config,
@@ -72,13 +81,33 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
         python=choices.python,
         may_write=FILE_WRITES in choices.accepted,
     )
-    runs = run_job(job, site, digest=choices.digest)
+    with linked_weights(weights) as files_dir:
+        try:
+            runs = run_job(replace(job, files_dir=files_dir), site, digest=choices.digest)
+        except OperatorError as error:
+            error.args = (_add_remedy(str(error), folder, find_omitted(omitted, weights)),)
+            raise
 
     plan = _derive_plan(runs, choices, target.members)
     report = _report(plan, runs[0], target)
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
     bundled_files = files | {PLAN_FILE: _format_plan(plan)}
-    return with_bundle(Draft(text=text, report=report), bundled_files, folder, omitted)
+    draft = with_bundle(Draft(text=text, report=report), bundled_files, folder, omitted)
+    if weights:
+        return with_weights(draft, weights)
+    return draft
+
+
+def _add_remedy(message: str, folder: Path, omitted: Sequence[str]) -> str:
+    """Return the message of a failed recording, with a remedy if it mentions a file that the bundle omits."""
+    for entry in omitted:
+        top_level, _, _ = entry.partition("/")
+        if re.search(rf"""[/'"]{re.escape(top_level)}[/'"]""", message):
+            return (
+                f"{message}\nThe bundle omits {entry}. If the app loads pretrained weights from {folder / top_level}, "
+                "pin them with --weights PATH; to send a text file, add --include PATH"
+            )
+    return message
 
 
 def _derive_plan(runs: Sequence[Recording], choices: FlowerChoices, sites: int) -> Plan:

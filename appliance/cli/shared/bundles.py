@@ -3,7 +3,7 @@
 import re
 import shutil
 import tomllib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,8 @@ import click
 from appliance.cli.shared.disclosure import format_warning
 from appliance.common.errors import OperatorError
 from appliance.config.bundle_files import SUFFIX, changed_source_warning, read_study_bundle
+from appliance.config.config import Config
+from appliance.config.pinned_files import find_files_directory
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 
@@ -36,6 +38,21 @@ def require_local_bundle(study: Study, study_file: Path) -> Bundle | None:
             f"cluster, write it with p2pfl-node study code NAME --out {folder}, and review it"
         )
     return bundle
+
+
+def find_local_files(study: Study, study_file: Path, configs: Sequence[Config]) -> Path | None:
+    """Return the directory beside a study's file with its pinned files, unless one of these sites has its own."""
+    if any(config.studies.code is not None for config in configs):
+        return None
+
+    directory = find_files_directory(study, study_file.parent)
+    if directory is not None and configs:
+        text = (
+            f"this run reads the pinned files from {directory}. A trainer finds them only in studies.code, which "
+            "node.toml does not set: set it, copy them there, and restart the node."
+        )
+        click.echo(format_warning(text), err=True)
+    return directory
 
 
 def _find_python(_: click.Context, __: click.Parameter, value: str | None) -> Path | None:

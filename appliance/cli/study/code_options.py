@@ -13,8 +13,12 @@ from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
 from appliance.cli.scaffold.from_code import draft_from_task, draft_from_template
 from appliance.cli.scaffold.study_text import Target
+from appliance.cli.scaffold.weights import find_weights, with_base_model, with_weights
 from appliance.cli.shared.bundles import parse_flower_config, python_option
 from appliance.cli.shared.options import FILE
+from appliance.common.errors import OperatorError
+from appliance.config.study_file import parse_study
+from appliance.config.task_types.registry import task_type
 
 _OPTIONS = (
     click.option(
@@ -37,7 +41,7 @@ def code_options(command: Callable[..., None]) -> Callable[..., None]:
 
 @dataclass(frozen=True, slots=True)
 class CodeOptions:
-    """The values of ``code_options``. Methods raise OperatorError."""
+    """The values of ``code_options``, and of ``--weights``. Methods raise OperatorError."""
 
     bundle: Path | None
     flower: Path | None
@@ -46,6 +50,7 @@ class CodeOptions:
     accept: tuple[str, ...]
     python: Path | None
     digest: str
+    weights: tuple[Path, ...]
 
     @classmethod
     def parse(cls, values: Mapping[str, Any], *, has_code: bool) -> "CodeOptions":
@@ -62,6 +67,7 @@ class CodeOptions:
             accept=values["accept"],
             python=values["python"],
             digest=values["digest"],
+            weights=values["weights"],
         )
 
         has_flower_option = any((code.run_config, code.accept, code.python, code.digest))
@@ -95,6 +101,7 @@ class CodeOptions:
                 accepted=self.accept,
                 python=self.python,
                 digest=self.digest,
+                weights=self.weights,
             )
             return draft_from_flower(out, self.flower, choices, site, target)
 
@@ -121,3 +128,20 @@ class CodeOptions:
         if source is not None:
             return inherit_bundle(draft, out, source)
         return draft
+
+    def attach_weights(self, draft: Draft, out: Path, code_dir: Path | None) -> Draft:
+        """Pin the files of ``--weights`` in a draft that has its bundle. ``code_dir`` has the code of any other."""
+        if not self.weights or self.flower is not None:  # an app's recording has needed them already
+            return draft
+
+        task = parse_study(draft.text, out).task
+        if not task.bundle and not task_type(task).imports_code:
+            raise OperatorError("--weights with --from needs a study with a bundle, or with a task MODULE:FACTORY")
+
+        bundled: Mapping[str, str] = {}
+        if draft.bundle is not None:
+            code_dir = draft.source
+            bundled = draft.bundle.files
+        weights = find_weights(self.weights, code_dir, bundled)
+        draft = with_weights(draft, weights)
+        return with_base_model(draft, self.weights, code_dir)

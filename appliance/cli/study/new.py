@@ -86,7 +86,13 @@ from appliance.config.config import Config, load
 @click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
 @label_options
 @click.option("--architecture", metavar="MODEL", help="Images: one of torchvision's classifiers.  [default: resnet18]")
-@click.option("--weights", metavar="FILE", type=FILE, help="Images: pretrained weights (safetensors) in studies.code.")
+@click.option(
+    "--weights",
+    metavar="PATH",
+    type=FILE,
+    multiple=True,
+    help="Pin a file or a directory that the code loads; repeat for each. Images: a safetensors file in studies.code.",
+)
 @click.option("--freeze", is_flag=True, help="Images: train only the last layer.")
 @click.option(
     "--size",
@@ -119,7 +125,8 @@ def new(*, file: Path, name: str, **values: Any) -> None:
     running node provides the settings, and no rows are read. --data may name another dataset.
 
     With --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, of which NAME.bundle gets a
-    copy. --flower runs the app at this site, to record what its ServerApp sends.
+    copy. --flower runs the app at this site, to record what its ServerApp sends. The files of --weights are not
+    sent: this site's studies.code gets a copy, and NAME.files has them for the other sites.
 
     --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
     too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.

@@ -66,6 +66,8 @@ class Drafter:
             draft = self._from_code()
 
         draft = options.code.attach_bundle(draft, self.out, options.source)
+        if self.images is None:  # a classifier's draft has pinned its own weights
+            draft = options.code.attach_weights(draft, self.out, self._code_dir)
         draft = choose_sites(
             draft, options.sites, self.out, validation_only=options.validation_only, are_all=options.all_sites
         )

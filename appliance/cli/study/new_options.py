@@ -70,6 +70,8 @@ class NewOptions:
         has_code_template = values["template"] not in (None, "statistics")
         has_code = any((values["source"], values["task"], has_code_template))
         distinct_sites = tuple(dict.fromkeys(values["sites"]))
+        for_images = {key: values[key] for key in _IMAGE_OPTIONS}
+        for_images["weights"] = values["weights"][-1] if values["weights"] else None  # a classifier has one file
 
         return cls(
             label=values["label"],
@@ -92,7 +94,7 @@ class NewOptions:
             code=CodeOptions.parse(values, has_code=has_code),
             labels=LabelOptions.parse(values),
             for_statistics={key: values[key] for key in _STATISTICS_OPTIONS},
-            for_images={key: values[key] for key in _IMAGE_OPTIONS},
+            for_images=for_images,
             for_features={key: values[key] for key in _FEATURE_OPTIONS},
             for_split={key: values[key] for key in _SPLIT_OPTIONS},
             is_interactive=not values["yes"] and sys.stdin.isatty(),
@@ -143,7 +145,7 @@ def validate_options(options: NewOptions, *, has_images: bool) -> None:
     _validate_statistics_options(options)
     if not has_images:
         _require_one_source(options)
-    _validate_task_options(options)
+    _validate_task_options(options, has_images=has_images)
 
 
 def _validate_evaluation_options(options: NewOptions) -> None:
@@ -212,12 +214,16 @@ def _validate_options_without_images(options: NewOptions) -> None:
     if is_given("classes") and not takes_classes:
         raise click.UsageError("--class needs --label, images, or --template pytorch")
 
-    only_for_images = [option for option in _IMAGE_OPTIONS if option not in _SPLIT_OPTIONS]
-    if options.task == IMAGE_TASK or _is_any_given(only_for_images):
+    if options.task == IMAGE_TASK or _is_any_given(("architecture", "freeze", "size")):
         raise click.UsageError(
-            f"--task {IMAGE_TASK}, --architecture, --weights, --freeze and --size are for a new study of "
+            f"--task {IMAGE_TASK}, --architecture, --freeze and --size are for a new study of "
             "images: give --data images:DIR, or the --config of a node that has images"
         )
+
+    code = options.code
+    takes_weights = any((code.bundle, code.flower, options.source, options.template == "lora"))
+    if code.weights and not takes_weights:
+        raise click.UsageError("--weights needs --bundle, --flower, --from, --template lora, or --data images:DIR")
 
 
 def _require_one_source(options: NewOptions) -> None:
@@ -233,7 +239,7 @@ def _require_one_source(options: NewOptions) -> None:
         )
 
 
-def _validate_task_options(options: NewOptions) -> None:
+def _validate_task_options(options: NewOptions, *, has_images: bool) -> None:
     if options.task == "tabular":
         raise click.UsageError("for the task tabular, give --label COLUMN instead of --task")
     if options.label is None and _is_any_given(_TABLE_OPTIONS):
@@ -244,7 +250,7 @@ def _validate_task_options(options: NewOptions) -> None:
 
     if is_given("classes") and options.is_regression:
         raise click.UsageError("regression has no classes; remove --class or --regression")
-    if is_given("template") and _is_any_given(_NETWORK_OPTIONS):
+    if has_images and is_given("template") and _is_any_given(_NETWORK_OPTIONS):
         raise click.UsageError("a template's code defines its network; remove --architecture, --weights and --freeze")
     if options.source and options.own_data:
         raise click.UsageError("--from keeps the study's dataset; remove --data")

@@ -13,6 +13,8 @@ from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.earlier_splits import split_warnings
 from appliance.cli.scaffold.from_bundle import write_copy
+from appliance.cli.scaffold.weights import find_omitted
+from appliance.cli.scaffold.weights_copy import install_weights, require_replaceable, write_files_directory
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import config_argument, is_given, program_command
 from appliance.cli.shared.wrapping import wrap
@@ -22,6 +24,8 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.approvals import APPROVALS_DIR, is_automatic
 from appliance.config.config import Config
+from appliance.config.pinned_files import SUFFIX as FILES_SUFFIX
+from appliance.config.pinned_files import find_files_directory
 from appliance.config.study_file import parse_valid_study
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import MIN_UPDATES
@@ -29,6 +33,7 @@ from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 
 _MAX_SHOWN_VALUES = 20
+_MAX_SHOWN_OMITTED = 12
 
 
 def review_and_write(
@@ -43,16 +48,21 @@ def review_and_write(
 ) -> None:
     study = parse_valid_study(draft.text, out)
     _require_no_other_code(draft.code)
+    if draft.weights:
+        require_replaceable(out.with_suffix(FILES_SUFFIX), draft.weights)
 
     setup_warnings = _setup_warnings(study, site.config, site.file)
     if is_given("label"):
         setup_warnings += split_warnings(study, out)
     setup_warnings += site_warnings(study, cluster)
-    _print_report(draft, [*draft.warnings, *setup_warnings])
+    _print_report(draft, study, [*draft.warnings, *setup_warnings])
     origin, remedy = _describe_copied_values(study, has_images=has_images, has_other_data=has_other_data)
     _confirm_copy(out, draft.copied, origin, remedy, is_interactive=is_interactive)
 
     _write_draft(draft, study, out, is_interactive=is_interactive)
+    if draft.weights:
+        _write_weights(draft, study, out, site)
+    _print_files_advice(draft, study, out)
     _print_next_steps(study, out, site)
 
 
@@ -68,6 +78,37 @@ def _write_draft(draft: Draft, study: Study, out: Path, *, is_interactive: bool)
     files = {**draft.code, out: draft.text}
     for path, content in files.items():
         _write(path, content)
+
+
+def _write_weights(draft: Draft, study: Study, out: Path, site: LocalSite) -> None:
+    """Give this site's ``studies.code`` the pinned files if that is possible, and collect them for the other sites."""
+    code_dir = site.config.studies.code if site.config else None
+    if code_dir is None and not study.task.bundle:
+        code_dir = Path()  # the task's module is here too
+
+    installed = None
+    if code_dir is not None:
+        try:
+            install_weights(draft.weights, code_dir)
+        except OperatorError as error:
+            text = f"this site can't train until {code_dir} has the pinned files: {error}."
+            click.echo(format_warning(escape_unprintable(text)), err=True)
+        else:
+            installed = code_dir
+            click.echo(f"This site has the pinned files in {code_dir.resolve()}.")
+    write_files_directory(out.with_suffix(FILES_SUFFIX), draft.weights, installed)
+
+
+def _print_files_advice(draft: Draft, study: Study, out: Path) -> None:
+    """Say where the other sites must put the files that the study's code loads."""
+    directory = find_files_directory(study, out.parent)
+    if draft.weights:
+        directory = out.with_suffix(FILES_SUFFIX)
+    if directory is None:
+        return
+
+    click.echo("Each other site needs the pinned files in the directory studies.code of its node.toml:")
+    click.echo(f"  cp -RL {shlex.quote(directory.name)}/* DIRECTORY  # or scp -r, or rsync -rL")
 
 
 def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str]:
@@ -87,6 +128,12 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
         warnings.append(
             f'to find the code, each node.toml needs code = "{Path.cwd()}" under [studies], and a restart. '
             "init --task-folder sets it."
+        )
+
+    if task.bundle and task.files and config.studies.code is None:
+        warnings.append(
+            f'to find the pinned files, {file} needs code = "DIRECTORY" under [studies], and a restart. '
+            "Copy them into that directory."
         )
 
     if study.privacy.exchange != "sum":
@@ -115,9 +162,19 @@ def _wrap(heading: str, text: str) -> str:
     return wrap(escape_unprintable(text), prefix, indent=12)
 
 
-def _print_report(draft: Draft, warnings: list[str]) -> None:
+def _describe_omitted(omitted: list[str]) -> str:
+    shown = ", ".join(omitted[:_MAX_SHOWN_OMITTED])
+    num_hidden = len(omitted) - _MAX_SHOWN_OMITTED
+    if num_hidden > 0:
+        shown += f" and {num_hidden} more"
+    return f"{shown}; to send a text file, add --include PATH; to pin pretrained weights, add --weights PATH"
+
+
+def _print_report(draft: Draft, study: Study, warnings: list[str]) -> None:
     for heading, text in draft.report:
         click.echo(_wrap(heading, text))
+    if omitted := find_omitted(draft.omitted, study.task.files):
+        click.echo(_wrap("omitted", _describe_omitted(omitted)))
     for warning in warnings:
         click.echo(format_warning(escape_unprintable(warning)), err=True)
 

@@ -17,10 +17,12 @@ import msgspec
 from msgspec import Struct
 
 from appliance.common.errors import OperatorError
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.system.files import state_errors, write_fully
 from appliance.trainer.loading.bundle_folder import unpack
+from appliance.trainer.loading.working_copies import add_working_copies, remove_working_copies
 from appliance.trainer.loading.workspace import add_file, add_link, make_directories
 
 SCRATCH_DIR = "unpacked-bundles"
@@ -58,6 +60,9 @@ class ScratchDirectory:
 
     def __init__(self, bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Path) -> None:
         self._manifest: _Manifest | None = None
+        self._workspace: Path | None = None
+        # Only a program has the workspace as its working directory.
+        self._working_copies = list(task.files) if task_type(task).runs_program else []
         with state_errors("write", parent):
             parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.path = Path(tempfile.mkdtemp(prefix="run-", dir=parent)).resolve()
@@ -73,7 +78,7 @@ class ScratchDirectory:
             raise
 
     def set_workspace(self, workspace: Path) -> None:
-        """Record where the code's output belongs. Call this once, before the code runs."""
+        """Record where the output belongs, and give a program its pinned files. Call this once, before it runs."""
         with state_errors("write", self.path):
             relative_workspace = os.path.relpath(workspace.resolve(), self.path)
             files = {str(path.relative_to(self.code)): _fingerprint(path) for path in _walk(self.code)}
@@ -81,6 +86,10 @@ class ScratchDirectory:
 
             write_fully(self._manifest_file.fileno(), msgspec.json.encode(self._manifest))
             os.fsync(self._manifest_file)
+
+        self._workspace = workspace
+        with state_errors("write", workspace):
+            add_working_copies(self._working_copies, self.code, workspace)
 
     def save_output(self) -> bool:
         """Add the new and the changed files to the workspace; return whether that succeeded. A failure is logged."""
@@ -93,6 +102,8 @@ class ScratchDirectory:
         if self._manifest_file.closed:
             return
         with self._manifest_file:
+            if self._workspace is not None:
+                remove_working_copies(self._working_copies, self.code, self._workspace)
             is_saved = self.save_output()
             if is_saved:
                 shutil.rmtree(self.path, ignore_errors=True)

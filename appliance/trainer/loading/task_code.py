@@ -34,6 +34,7 @@ BUILT_IN = {
     "tabular": "appliance.trainer.tabular.task:tabular",
     IMAGE_TASK: "appliance.trainer.images.task:ImageClassification",
 }
+_MAX_SHOWN_FILES = 3
 
 
 class CodeMismatchError(OperatorError):
@@ -186,21 +187,42 @@ def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[Operator
 
 
 def find_file_mismatches(task: TaskSettings, code_dir: Path | None) -> Iterator[str]:
-    """Yield a message for each file of ``task.files`` that ``code_dir`` lacks, or has with another digest."""
-    for name, digest in task.files.items():
-        if code_dir is None:
-            yield f"task.files: the study needs {name}, but its directory, studies.code, is not set in node.toml"
-            continue
+    """Yield messages about the files of ``task.files`` that ``code_dir`` lacks, or has with another digest."""
+    if code_dir is None:
+        if task.files:
+            yield (
+                f"task.files: the study needs {_format_files(list(task.files))}, but their directory is not set: "
+                "give node.toml a studies.code that has them, or give simulate --code DIR"
+            )
+        return
 
+    missing = []
+    for name, digest in task.files.items():
         path = code_dir / name
         try:
             with path.open("rb") as file:
                 actual = "sha256:" + hashlib.file_digest(file, "sha256").hexdigest()
+        except FileNotFoundError:
+            missing.append(name)
+            continue
         except OSError as error:
             yield f"task.files: {path} can't be read ({error.strerror})"
             continue
         if actual != digest:
             yield f"task.files: the study needs {name} with {digest}, but {path} has {actual}"
+
+    if missing:
+        yield (
+            f"task.files: {code_dir.absolute()} lacks {_format_files(missing)}; get the files from the study's "
+            "author, and copy them there under these names"
+        )
+
+
+def _format_files(names: list[str]) -> str:
+    shown = ", ".join(names[:_MAX_SHOWN_FILES])
+    if len(names) > _MAX_SHOWN_FILES:
+        return f"{shown} and {len(names) - _MAX_SHOWN_FILES} more"
+    return shown
 
 
 def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:

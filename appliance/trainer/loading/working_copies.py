@@ -1,0 +1,57 @@
+"""Provides the files of ``task.files`` in a program's working directory while it runs.
+
+They are copies and not links, because a program often saves its model under the name from which it has loaded it.
+A copy has its original's modification time, which shows whether the program has changed it, also after a crash.
+"""
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Collection
+from pathlib import Path
+
+from appliance.common.errors import OperatorError
+
+
+def add_working_copies(names: Collection[str], code: Path, workspace: Path) -> None:
+    """Copy these files of ``code``, except those that the workspace has. Raises OSError and OperatorError."""
+    for name in names:
+        target = workspace / name
+        if os.path.lexists(target):
+            continue
+        if link := _find_linked_parent(workspace, name):
+            raise OperatorError(f"task.files: the working directory can't have {name}, because {link} is a link")
+
+        workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        original = (code / name).stat()
+        with tempfile.TemporaryDirectory(prefix=".", dir=target.parent) as staging:
+            copy = Path(staging, target.name)
+            shutil.copyfile(code / name, copy)
+            os.utime(copy, ns=(original.st_atime_ns, original.st_mtime_ns))
+            copy.rename(target)
+
+
+def remove_working_copies(names: Collection[str], code: Path, workspace: Path) -> None:
+    """Remove the copies that the program has not changed, so that the workspace and its backups hold only output."""
+    for name in names:
+        if _find_linked_parent(workspace, name):
+            continue
+
+        with contextlib.suppress(OSError):  # the program has removed the file, or its directory has other files
+            original = (code / name).stat()
+            copy = (workspace / name).lstat()
+            if (copy.st_size, copy.st_mtime_ns) == (original.st_size, original.st_mtime_ns):
+                (workspace / name).unlink()
+                for directory in _parents(workspace, name):
+                    directory.rmdir()
+
+
+def _parents(workspace: Path, name: str) -> list[Path]:
+    """Return the directories between a file and the workspace, innermost first."""
+    return [workspace / parent for parent in Path(name).parents[:-1]]
+
+
+def _find_linked_parent(workspace: Path, name: str) -> Path | None:
+    return next((parent for parent in _parents(workspace, name) if parent.is_symlink()), None)

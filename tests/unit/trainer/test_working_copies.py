@@ -1,0 +1,45 @@
+"""A program's working directory has the pinned files while it runs, and keeps only what the program has written."""
+
+import pytest
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import TaskSettings
+from appliance.trainer.loading.scratch_directory import ScratchDirectory
+
+BUNDLE = Bundle({"train.py": ""})
+NAMES = ("model.pt", "base/deep/weights.pt")
+
+
+@pytest.fixture
+def unpack(tmp_path):
+    for name in NAMES:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("pinned")
+    files = dict.fromkeys(NAMES, compute_digest(b"pinned"))
+    task = TaskSettings("script", options={"script": "train.py"}, bundle=BUNDLE.digest, files=files)
+    return lambda: ScratchDirectory(BUNDLE, task, tmp_path, tmp_path / "scratch")
+
+
+def test_file_that_the_program_overwrites_is_its_output_and_the_other_copies_are_removed(unpack, tmp_path):
+    workspace = tmp_path / "workspace"
+    for expected in ("pinned", "trained"):
+        scratch = unpack()
+        scratch.set_workspace(workspace)
+        assert [(workspace / name).read_text() for name in NAMES] == [expected, "pinned"]
+        (workspace / "model.pt").write_text("trained")
+        scratch.close()
+        assert [path.name for path in workspace.iterdir()] == ["model.pt"]
+    assert (tmp_path / "model.pt").read_text() == "pinned"
+
+
+def test_nothing_is_copied_into_a_linked_directory(unpack, tmp_path):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "workspace").mkdir()
+    (tmp_path / "workspace" / "base").symlink_to(tmp_path / "data")
+    scratch = unpack()
+    with pytest.raises(OperatorError, match="is a link"):
+        scratch.set_workspace(tmp_path / "workspace")
+    scratch.close()
+    assert not list((tmp_path / "data").iterdir())
