@@ -1,6 +1,7 @@
 """The part of ``p2pfl-node study new --flower`` that runs the app."""
 
 import contextlib
+import dataclasses
 import json
 import tempfile
 from pathlib import Path
@@ -29,6 +30,7 @@ class RecordingJob(Job[list[Recording]], frozen=True):
     Attributes:
         python: the value of ``--python``.
         may_write: whether the app may change the site's files.
+        files_dir: the directory with the files that the study pins, which the site may not have yet.
     """
 
     # Not ``Recording``: msgspec would then validate and convert values that come from the app.
@@ -40,6 +42,7 @@ class RecordingJob(Job[list[Recording]], frozen=True):
     sites: int
     python: Path | None
     may_write: bool
+    files_dir: Path | None = None
 
     @property
     def code(self) -> Code | None:
@@ -51,7 +54,8 @@ class RecordingJob(Job[list[Recording]], frozen=True):
 
     @property
     def inputs(self) -> Inputs:
-        return Inputs(python=self.python)
+        pinned = Inputs.of_task(self.study.task, self.files_dir)
+        return Inputs(paths=pinned.paths, python=self.python)
 
     @property
     def is_read_only(self) -> bool:
@@ -65,6 +69,7 @@ class RecordingJob(Job[list[Recording]], frozen=True):
             python = site.machine.python or trainer_python(self.config)
             site = site.with_python(python)
         site = site.with_python(self.python)
+        site = dataclasses.replace(site, code_dir=self.files_dir)
 
         recordings = []
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.flower.") as scratch:

@@ -28,7 +28,6 @@ from appliance.protocol.bundle import LISTING_FILE, Bundle
 from appliance.protocol.settings import SCRIPT_TASK, Training
 from appliance.system.files import state_errors
 
-_MAX_SHOWN_OMITTED = 12
 _CODE_KEY_COMMENT = re.compile(r"(?m)^# Remove the key code .*\n")
 _PIN_LINE = re.compile(r"(?m)^(?P<prefix>(?:task\.)?)(code|bundle) *=.*\n?")
 _TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
@@ -87,14 +86,8 @@ def with_bundle(draft: Draft, files: Mapping[str, str], source: Path | None, omi
     report = [*draft.report, ("bundle", f"these {len(files)} files ({size_kb:,.1f} kB) go to all members:")]
     report += [("", path) for path in bundle.paths]
 
-    if omitted:
-        shown = ", ".join(omitted[:_MAX_SHOWN_OMITTED])
-        num_hidden = len(omitted) - _MAX_SHOWN_OMITTED
-        if num_hidden > 0:
-            shown += f" and {num_hidden} more"
-        report.append(("omitted", f"{shown}; to send a file, add --include PATH"))
-
-    return dataclasses.replace(draft, text=_pin(draft.text, bundle), report=report, bundle=bundle, source=source)
+    text = _pin(draft.text, bundle)
+    return dataclasses.replace(draft, text=text, report=report, bundle=bundle, source=source, omitted=omitted)
 
 
 def _pin(text: str, bundle: Bundle) -> str:

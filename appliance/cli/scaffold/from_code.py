@@ -46,6 +46,8 @@ def draft_from_template(name: str, template: str, code_dir: Path, target: Target
 
     training = _LORA_TRAINING if template == "lora" else _TRAINING
     report = [("code", f"{short_path(file)}: it trains on generated data until you replace read_data")]
+    if template == "lora":
+        report.append(("", "Its base model is untrained, unless --weights DIR pins a pretrained one."))
     text = render(name, task, training, watch="loss", target=target)
     return Draft(text=text, report=report, code={file: source})
 

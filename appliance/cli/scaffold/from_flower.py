@@ -104,8 +104,8 @@ def _add_remedy(message: str, folder: Path, omitted: Sequence[str]) -> str:
         top_level, _, _ = entry.partition("/")
         if re.search(rf"""[/'"]{re.escape(top_level)}[/'"]""", message):
             return (
-                f"{message}\nThe bundle omits {entry}. If the app loads pretrained weights from {folder / top_level}, "
-                "pin them with --weights PATH; to send a text file, add --include PATH"
+                f"{message}; the bundle omits {folder / entry}: to send a text file, add --include PATH; to pin "
+                "pretrained weights, add --weights PATH"
             )
     return message
 

@@ -17,12 +17,11 @@ import msgspec
 from msgspec import Struct
 
 from appliance.common.errors import OperatorError
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.system.files import state_errors, write_fully
 from appliance.trainer.loading.bundle_folder import unpack
-from appliance.trainer.loading.working_copies import add_working_copies, remove_working_copies
+from appliance.trainer.loading.working_copies import add_working_copies, remove_working_copies, select_working_copies
 from appliance.trainer.loading.workspace import add_file, add_link, make_directories
 
 SCRATCH_DIR = "unpacked-bundles"
@@ -33,17 +32,19 @@ _MANIFEST_FILE = ".p2pfl-node.json"
 log = logging.getLogger(__name__)
 
 
-class _Manifest(Struct, frozen=True, forbid_unknown_fields=True):
+class _Manifest(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """What the trainer has unpacked into a scratch directory, and where the code's output belongs.
 
     Attributes:
         code, workspace: relative to the scratch directory, because the state directory may be moved.
         files: the fingerprint of each unpacked file, by its path in ``code``.
+        working_copies: the files of ``code`` that the workspace has while the code runs.
     """
 
     code: str
     workspace: str
     files: dict[str, str]
+    working_copies: list[str] = []
 
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
@@ -60,9 +61,7 @@ class ScratchDirectory:
 
     def __init__(self, bundle: Bundle, task: TaskSettings, code_dir: Path | None, parent: Path) -> None:
         self._manifest: _Manifest | None = None
-        self._workspace: Path | None = None
-        # Only a program has the workspace as its working directory.
-        self._working_copies = list(task.files) if task_type(task).runs_program else []
+        self._working_copies = select_working_copies(task, bundle)
         with state_errors("write", parent):
             parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.path = Path(tempfile.mkdtemp(prefix="run-", dir=parent)).resolve()
@@ -82,12 +81,13 @@ class ScratchDirectory:
         with state_errors("write", self.path):
             relative_workspace = os.path.relpath(workspace.resolve(), self.path)
             files = {str(path.relative_to(self.code)): _fingerprint(path) for path in _walk(self.code)}
-            self._manifest = _Manifest(code=self.code.name, workspace=relative_workspace, files=files)
+            self._manifest = _Manifest(
+                code=self.code.name, workspace=relative_workspace, files=files, working_copies=self._working_copies
+            )
 
             write_fully(self._manifest_file.fileno(), msgspec.json.encode(self._manifest))
             os.fsync(self._manifest_file)
 
-        self._workspace = workspace
         with state_errors("write", workspace):
             add_working_copies(self._working_copies, self.code, workspace)
 
@@ -102,8 +102,8 @@ class ScratchDirectory:
         if self._manifest_file.closed:
             return
         with self._manifest_file:
-            if self._workspace is not None:
-                remove_working_copies(self._working_copies, self.code, self._workspace)
+            if self._manifest is not None:
+                _remove_working_copies(self.path, self._manifest)
             is_saved = self.save_output()
             if is_saved:
                 shutil.rmtree(self.path, ignore_errors=True)
@@ -116,11 +116,17 @@ def remove_abandoned(parent: Path) -> None:
             with path.open("r+b") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 manifest = _manifest_decoder.decode(file.read())
+                _remove_working_copies(path.parent, manifest)
                 is_saved = _save_output(path.parent, manifest)
                 if is_saved:
                     shutil.rmtree(path.parent, ignore_errors=True)
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
             log.debug("%s is in use, or has no valid manifest: %s", path.parent, error)
+
+
+def _remove_working_copies(scratch: Path, manifest: _Manifest) -> None:
+    workspace = (scratch / manifest.workspace).resolve()
+    remove_working_copies(manifest.working_copies, scratch / manifest.code, workspace)
 
 
 def _save_output(scratch: Path, manifest: _Manifest) -> bool:

@@ -12,6 +12,19 @@ from collections.abc import Collection
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
+from appliance.config.task_types.registry import task_type
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import TaskSettings
+
+
+def select_working_copies(task: TaskSettings, bundle: Bundle) -> list[str]:
+    """Return the pinned files, and the bundle's files in the same subdirectories, such as a model's config.yaml."""
+    if not task_type(task).runs_program:  # only a program has the workspace as its working directory
+        return []
+
+    directories = {Path(name).parent for name in task.files if "/" in name}
+    neighbours = [name for name in bundle.paths if Path(name).parent in directories]
+    return [*task.files, *neighbours]
 
 
 def add_working_copies(names: Collection[str], code: Path, workspace: Path) -> None:

@@ -6,9 +6,9 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
-from appliance.trainer.loading.scratch_directory import ScratchDirectory
+from appliance.trainer.loading.scratch_directory import ScratchDirectory, remove_abandoned
 
-BUNDLE = Bundle({"train.py": ""})
+BUNDLE = Bundle({"train.py": "", "base/deep/config.yaml": "bundled"})
 NAMES = ("model.pt", "base/deep/weights.pt")
 
 
@@ -28,10 +28,19 @@ def test_file_that_the_program_overwrites_is_its_output_and_the_other_copies_are
         scratch = unpack()
         scratch.set_workspace(workspace)
         assert [(workspace / name).read_text() for name in NAMES] == [expected, "pinned"]
+        assert (workspace / "base/deep/config.yaml").read_text() == "bundled"
         (workspace / "model.pt").write_text("trained")
         scratch.close()
         assert [path.name for path in workspace.iterdir()] == ["model.pt"]
     assert (tmp_path / "model.pt").read_text() == "pinned"
+
+
+def test_copies_of_a_killed_trainer_are_removed(unpack, tmp_path):
+    scratch = unpack()
+    scratch.set_workspace(tmp_path / "workspace")
+    scratch._manifest_file.close()  # as the end of its process does
+    remove_abandoned(tmp_path / "scratch")
+    assert not list((tmp_path / "workspace").iterdir())
 
 
 def test_nothing_is_copied_into_a_linked_directory(unpack, tmp_path):

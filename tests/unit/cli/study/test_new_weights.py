@@ -13,6 +13,7 @@ from appliance.cli.main import main
 from appliance.common.ids import compute_digest
 from appliance.config.study_file import load_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.trainer.vision import declare_operators
 
 CONFIG = ("--config", "c/node0/node.toml")
 BUNDLE = ("--bundle", "src", "--task", "train.py")
@@ -169,6 +170,7 @@ def test_study_without_code_takes_no_weights():
 
 @pytest.mark.parametrize("options", [("--bundle", "lora"), ()], ids=["bundle", "installed"])
 def test_lora_template_trains_on_a_pinned_snapshot(options, request):
+    declare_operators()  # transformers imports torchvision
     transformers = importlib.import_module("transformers")
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "staff", "was", "good"]
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
