@@ -3,11 +3,13 @@
 import contextlib
 import fnmatch
 import os
+import shlex
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import LISTING_FILE, MAX_BYTES, Bundle, validate_paths
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
@@ -124,7 +126,8 @@ def read_bundle(folder: Path, digest: Digest) -> Bundle:
     if changed_lines:
         edited = folder / _listed_path(min(changed_lines))
         raise OperatorError(
-            f"task.bundle: {edited} was edited; edit the source directory instead, and run p2pfl-node study new again"
+            f"task.bundle: {edited} was edited; undo that, and edit the source directory instead; "
+            "p2pfl-node check then prints the command that updates the copy"
         )
     return bundle
 
@@ -157,8 +160,14 @@ def read_study_bundle(study: Study, base_dir: Path) -> Bundle | None:
     return read_bundle(folder, study.task.bundle or "")
 
 
-def changed_source_warning(study: Study, base_dir: Path) -> str:
-    """Return a warning if a file has changed since it was copied into the study's bundle; otherwise ""."""
+def changed_source_warning(study: Study, base_dir: Path, file_name: str = "") -> str:
+    """Return a warning if a file has changed since it was copied into the study's bundle; otherwise "".
+
+    The last line of the warning is the command that updates the copy.
+
+    Args:
+        file_name: the study file in ``base_dir``; by default the one that ``study new`` writes.
+    """
     folder = find_bundle_folder(study, base_dir)
     if folder is None:
         return ""
@@ -168,5 +177,22 @@ def changed_source_warning(study: Study, base_dir: Path) -> str:
         source = folder / SOURCE_LINK / name
         with contextlib.suppress(OperatorError):
             if _read_text(source) != text:
-                return f"{source.resolve()} has changed, and the study runs the copy in {folder}; run study new again."
+                remedy = _describe_renewal(study, folder, file_name or f"{study.name}.toml")
+                return f"{source.resolve()} has changed, and the study runs the copy in {folder}. {remedy}"
     return ""
+
+
+def _describe_renewal(study: Study, folder: Path, file_name: str) -> str:
+    """Return how to give the study the present files of its source directory."""
+    text = "To update it"
+    directory = folder.parent
+    if directory.resolve() != Path.cwd():  # ``study new`` writes into the working directory
+        text += f", in {directory}"
+
+    if task_type(study.task).has_server_app:  # ``--from`` would keep the recorded code
+        source = os.path.relpath((folder / SOURCE_LINK).resolve(), directory.resolve())
+        text += ", with the options that you gave before"
+        option = f"--flower {shlex.quote(source)}"
+    else:
+        option = f"--from {shlex.quote(file_name)}"
+    return f"{text}:\np2pfl-node study new {study.name} {option} --force"

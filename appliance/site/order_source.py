@@ -49,6 +49,11 @@ class OrderSource:
         self._has_seen_study = False
         self._absent_since: float | None = None
 
+    @property
+    def is_bundled(self) -> bool:
+        """Whether the trainer has started this program, and reports its failure."""
+        return bool(self._bundle_study_digest)
+
     def wait(self) -> dict[str, Any]:
         """Return the next order for training work, or an empty dict once the study has ended.
 

@@ -182,7 +182,9 @@ class WorkLoop:
                     work = work.as_judge_work()
                     yield work
         except GeneratorExit:
-            work.fail("the training program ended while it evaluated the initial model; see its output")
+            # A generator can't see the exception that ends its loop. The trainer can, and only the first report counts.
+            if not self._orders.is_bundled:
+                work.fail("the training program ended while it evaluated the initial model; see its output")
             raise
         finally:
             self.node.local_models = {}
@@ -220,6 +222,11 @@ class WorkLoop:
 
     def _serve_new_study(self, node: Connection, done: threading.Event) -> None:
         """Poll once, and submit an initial model if the node requests it while the program is still busy."""
+        if self._orders.is_bundled:
+            states = node.site_info()["studies"] or {}
+            if states.get(self._orders.study) == "finished":
+                return  # a poll would take the site's work from the trainer
+
         order = self._orders.poll(node)
         if not order or order["kind"] != INITIAL_MODEL:
             return

@@ -19,6 +19,7 @@ from appliance.protocol.study import Study
 from appliance.site.connection import Ending, FailureKind
 
 WorkKind = Literal["first"] | RoundKind
+ScriptState = Literal["running", "finishing", "ended", "failed"]
 EXPORT_WAIT = "the trainer waits for a complete export of the data"
 """Begins the ``Assignment.problem`` of a trainer whose files are being written."""
 UNKNOWN_ORIGIN = "unknown"
@@ -227,6 +228,18 @@ class ServerAppOutcome(Struct, frozen=True, forbid_unknown_fields=True):
     id: str
     kind: Literal["agreed", "stopped", "failed"]
     text: Annotated[str, Meta(max_length=5000)]
+
+
+class ScriptReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """The state of a bundle's script. It stays at this site.
+
+    Attributes:
+        state: ``finishing`` if the script outlasts its study, and takes no more work.
+        text: for ``failed``, what has happened to the script, as the predicate of a sentence.
+    """
+
+    state: ScriptState
+    text: Annotated[str, Meta(max_length=5000)] = ""
 
 
 class Assignment:

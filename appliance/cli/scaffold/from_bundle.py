@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from appliance.cli.scaffold.draft import Draft, short_path
-from appliance.cli.scaffold.study_text import Target, pair, render
+from appliance.cli.scaffold.study_text import Target, pair, render, render_script_arguments
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.bundle_files import (
@@ -39,6 +39,7 @@ def draft_from_entry(name: str, entry: str, target: Target) -> Draft:
     if entry.endswith(".py"):
         script = pair("script", os.path.normpath(entry), "each site's trainer starts it")
         task = f"{pair('name', SCRIPT_TASK)}\n[task.options]\n{script}"
+        task += render_script_arguments(target)
 
     training = Training(epochs=2, batch_size=32)
     text = render(name, task, training, watch="loss", target=target)

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from appliance.cli.scaffold.draft import Draft, short_path
-from appliance.cli.scaffold.study_text import Target, comment, pair, render
+from appliance.cli.scaffold.study_text import Target, comment, pair, render, render_script_arguments
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
 from appliance.config.study_file import load_study, parse_study
@@ -30,7 +30,9 @@ _TRIAL_KEY_WITH_COMMENTS = re.compile(r"(?m)(^#.*\n)*^trial *=.*\n")
 _GRACE_KEY_WITH_COMMENTS = re.compile(r"(?m)(^#.*\n)*^grace_s *=.*\n?")
 
 
-def draft_from_template(name: str, template: str, code_dir: Path, target: Target, classes: Sequence[str] = ()) -> Draft:
+def draft_from_template(
+    name: str, template: str, code_dir: Path, target: Target, classes: Sequence[str] = (), *, is_bundled: bool = False
+) -> Draft:
     """Draft a study together with its code, which belongs into ``code_dir``."""
     if template == "script":
         file, source = _render_code(name, template, code_dir, suffix="train")
@@ -39,6 +41,8 @@ def draft_from_template(name: str, template: str, code_dir: Path, target: Target
         task += _render_pin(name, digest)
         task += comment("Remove the key code if the sites' scripts differ.")
         options = pair("script", file.name, "the file with the program")
+        if is_bundled:
+            options += render_script_arguments(target)
     else:
         file, source, task = render_plugin(name, template, code_dir)
         options = _render_options(template, classes)

@@ -15,6 +15,7 @@ from appliance.protocol.versioning import (
     DATASET_RULES_VERSION,
     PROTOCOL_VERSION,
     SCHEMA_VERSION,
+    SCRIPT_ARGUMENTS_VERSION,
     TABULAR_MODELS_VERSION,
 )
 
@@ -58,6 +59,13 @@ def comment(text: str) -> str:
     """Render any text as comment lines."""
     lines = textwrap.wrap(escape_unprintable(text), _WIDTH - 2, break_long_words=False, break_on_hyphens=False)
     return "".join(f"# {line}\n" for line in lines)
+
+
+def render_script_arguments(target: Target) -> str:
+    """Return the key ``arguments`` of a bundle's script; empty if a member's trainer might ignore it."""
+    if target.protocol < SCRIPT_ARGUMENTS_VERSION:
+        return ""
+    return pair("arguments", [], 'its command line, such as ["--epochs", "3"]')
 
 
 def pair(key: str, value: Value, note: str = "", *, is_active: bool = True) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.options import config_argument
 from appliance.common.errors import OperatorError
 from appliance.config.bundle_files import SUFFIX, changed_source_warning, read_study_bundle
 from appliance.config.config import Config
@@ -23,8 +24,10 @@ _CONFIG_TOKEN = re.compile(r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S*)|\S+""")
 
 def find_local_bundle(study: Study, study_file: Path) -> Bundle | None:
     """Return the study's bundle if it is beside its file, and warn if it is outdated. Raises OperatorError."""
-    if warning := changed_source_warning(study, study_file.parent):
-        click.echo(format_warning(warning), err=True)
+    if warning := changed_source_warning(study, study_file.parent, study_file.name):
+        text, _, command = warning.rpartition("\n")
+        click.echo(format_warning(text), err=True)
+        click.echo(f"  {command}{config_argument()}", err=True)  # unwrapped, so that it can be copied
     return read_study_bundle(study, study_file.parent)
 
 

@@ -108,7 +108,9 @@ class CodeOptions:
         code_dir = site.config.studies.code if site.config else None
         if template is not None:
             directory = self._template_directory(template, code_dir)
-            return draft_from_template(out.stem, template, directory, target, classes)
+            return draft_from_template(
+                out.stem, template, directory, target, classes, is_bundled=self.bundle is not None
+            )
         if self.bundle is not None:
             return draft_from_entry(out.stem, task, target)
         return draft_from_task(out.stem, task, code_dir or Path.cwd(), target)

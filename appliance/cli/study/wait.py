@@ -322,8 +322,10 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
 
 
 def _is_over(status: Status, view: StudyView) -> bool:
-    """Return whether a study is finished, and no ServerApp remains to be waited for."""
+    """Return whether a study is finished, and no ServerApp or script remains to be waited for."""
     if view.state != "finished":
+        return False
+    if view.is_script_running:  # the trainer limits its time
         return False
     if view.server_app != "running":
         return True
@@ -424,7 +426,8 @@ def _describe_grace(view: StudyView) -> str:
 
 def _update_bar(progress: ProgressReporter, view: StudyView) -> None:
     if view.state == "finished":
-        progress.update("waiting for the ServerApp")
+        program = "the code after the script's loop" if view.is_script_running else "the ServerApp"
+        progress.update(f"waiting for {program}")
         return
     if view.state != "training" or not view.kind.has_model:
         progress.update(view.step or with_privacy(view.phrase, view.privacy))

@@ -67,6 +67,11 @@ class TaskType:
         return self.task.name
 
     @property
+    def script_arguments(self) -> list[str] | None:
+        """The command line that the study gives its bundle's script; None if it gives no valid one."""
+        return None
+
+    @property
     def scaffold_arguments(self) -> list[str]:
         """The arguments with which ``study new`` writes a study for this task."""
         return ["--task", self.task.name]

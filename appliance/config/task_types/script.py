@@ -1,9 +1,13 @@
 """Training scripts that use the site API."""
 
+import shlex
+
 from appliance.common.errors import OperatorError
 from appliance.config.study_keys import KeyRule, KeyRules
 from appliance.config.task_types.program import Program
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+from appliance.protocol.versioning import SCRIPT_ARGUMENTS_VERSION
 
 _NEEDS_READING = KeyRule(text="applies only if the script reads it", is_warning=False)
 _NEEDS_PENALTY = KeyRule(text="applies only if the script adds the penalty itself; otherwise this is not FedProx")
@@ -32,8 +36,34 @@ class Script(Program):
         return rules
 
     @property
+    def script_arguments(self) -> list[str] | None:
+        arguments = self.task.options.get("arguments")
+        if not self.task.bundle or not isinstance(arguments, list | tuple):
+            return None
+        if all(isinstance(argument, str) and "\0" not in argument for argument in arguments):
+            return list(arguments)
+        return None
+
+    def validate(self, study: Study) -> None:
+        super().validate(study)
+        arguments = self.task.options.get("arguments")
+        is_own_option = isinstance(arguments, dict)  # a table is no command line, so the script reads it itself
+        if arguments is None or is_own_option or not self.task.bundle:
+            return
+        if self.script_arguments is None:
+            raise OperatorError('task.options.arguments: must be a list of texts, such as ["--epochs", "3"]')
+
+    def protocol_features(self) -> dict[str, int]:
+        if self.script_arguments is None:
+            return {}
+        return {"task.options.arguments": SCRIPT_ARGUMENTS_VERSION}
+
+    @property
     def entry_point(self) -> str:
-        return f"the script {self.task.options.get('script')}"
+        text = f"the script {self.task.options.get('script')}"
+        if arguments := self.script_arguments:
+            text += f" with the arguments {shlex.join(arguments)}"
+        return text
 
     def _validate_entry_point(self, bundle: Bundle) -> None:
         script = str(self.task.options.get("script"))

@@ -10,6 +10,7 @@ from appliance.cluster.crypto.envelope.keys import PrivateKey
 from appliance.common.ids import Digest, StudyName
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.readiness import Readiness
+from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import SiteProblem, SitePrograms
 from appliance.site.work_orders import Assignment, FollowedStudy, IdlePolicy, ServerAppOutcome, SiteInfo, WorkResult
@@ -44,6 +45,7 @@ class SiteTrainer(Protocol):
     round_study: StudyName | None
     problems: tuple[SiteProblem, ...]
     readiness: Readiness
+    scripts: ScriptReports
 
     @property
     def device(self) -> str: ...

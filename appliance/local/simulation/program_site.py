@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import queue
+import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ from pathlib import Path
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
+from appliance.common.text_sanitizing import escape_lines
 from appliance.config.privacy_limit import find_budget_conflict
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
@@ -26,6 +28,8 @@ from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
 
 POLL_INTERVAL_S = 0.05
+FAILURE_EXIT_TIMEOUT_S = 1.0
+"""A program that has reported a failure itself may be about to print its traceback."""
 
 
 class ProgramSite:
@@ -105,8 +109,12 @@ class ProgramSite:
         assignment = Assignment(order)
         waiter = threading.Thread(target=self._enqueue, args=(assignment,), daemon=True)
         waiter.start()
-        self._run_program(assignment)
-        result = assignment.wait()
+        try:
+            self._run_program(assignment)
+            result = assignment.wait()
+        except OperatorError:
+            self._print_output()
+            raise
         if result is None:
             raise OperatorError("the program was stopped")
 
@@ -133,6 +141,15 @@ class ProgramSite:
             program = self._launcher_thread.submit(self._start_program).result()
             is_newly_started = True
 
+    def _print_output(self) -> None:
+        """Print the end of the program's log, which is deleted with the workspace. An error has only one line."""
+        if self._program is None:
+            return
+        self._program.wait(FAILURE_EXIT_TIMEOUT_S)
+        if tail := self._program.output_tail():
+            sys.stderr.write(escape_lines(f"The end of the program's output at {self._name}:\n{tail}\n"))
+            sys.stderr.flush()
+
     def _close_program(self) -> None:
         if self._program is not None:
             self._program.close()
@@ -143,6 +160,5 @@ class ProgramSite:
 
     def _start_program(self) -> Program:
         self._program = Program(self._study, self._bundle, self.settings, self._folder)
-        with (self._folder / "log").open("ab") as log:
-            self._program.start_training(self._folder / "workspace", self._folder / SOCKET, log)
+        self._program.start_training(self._folder / "workspace", self._folder / SOCKET, echoes=False)
         return self._program

@@ -14,6 +14,7 @@ from appliance.federation.rounds.actions import WaitReason
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.runtime.readiness import Readiness
+from appliance.federation.runtime.script_reports import ScriptReports
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.node.api.programs import Caller, Program, QueuedJobs
 from appliance.protocol.data_reports import DataReport
@@ -21,7 +22,15 @@ from appliance.protocol.messages import MAX_NAMED_PROGRAMS, MAX_SITE_PROBLEMS, C
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Ending, FailureKind, WorkHeldError
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
-from appliance.site.work_orders import Assignment, IdlePolicy, SiteInfo, ValidationMetrics, WorkOrder, WorkResult
+from appliance.site.work_orders import (
+    Assignment,
+    IdlePolicy,
+    ScriptReport,
+    SiteInfo,
+    ValidationMetrics,
+    WorkOrder,
+    WorkResult,
+)
 
 IDLE_TRAINER_TIMEOUT_S = 20.0
 """Time without contact after which an idle trainer is reported as missing. A restart takes less."""
@@ -59,6 +68,7 @@ class WorkQueue:
         problems: what all sites may know of this site's problems. A failure remains until a retry makes progress.
         readiness: whether this site can run each study that it has approved.
         program_data: the trainer's report on the data of the script or app that it runs, by the study's digest.
+        scripts: the trainer's reports on the bundles' scripts.
     """
 
     def __init__(self, clock: Clock, evaluations: EvaluationStore, queued_jobs: QueuedJobs | None = None) -> None:
@@ -89,6 +99,7 @@ class WorkQueue:
         self.problems: tuple[SiteProblem, ...] = ()
         self.readiness = Readiness()
         self.program_data: dict[Digest, DataReport] = {}
+        self.scripts = ScriptReports(clock)
 
     # --- called by the node ------------------------------------------------------------------------------------------
 
@@ -357,6 +368,13 @@ class WorkQueue:
         for program in self._holders.values():
             if program.assignment is assignment:
                 program.device = name
+
+    def on_script_report(self, study: Digest, report: ScriptReport) -> None:
+        """Record a script's state. Once it outlasts its study, a new process of the trainer may take the work."""
+        has_changed = self.scripts.put(study, report)
+        if has_changed and report.state == "finishing":
+            self._holders = {name: holder for name, holder in self._holders.items() if not holder.caller.is_trainer}
+            self._unknown_program.contact_at = self._clock()
 
     def on_validation_metrics(self, number: int, metrics: ValidationMetrics) -> None:
         """Record the validation metrics of the most recently submitted weights."""

@@ -8,8 +8,9 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from appliance.protocol.bundle import LISTING_FILE
 from appliance.protocol.study import Study
-from appliance.system.files import fsync_directory
+from appliance.system.files import fsync_directory, write_atomically
 
 WORKSPACES_DIR = "programs"
 SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
@@ -19,6 +20,23 @@ SAVED_OUTPUT_FILE = ".p2pfl-node-saved"
 def workspace_path(trainer_dir: Path, study: Study) -> Path:
     short_digest = study.digest.removeprefix("sha256:")[:12]
     return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{short_digest}"
+
+
+def copy_missing(code: Path, workspace: Path) -> None:
+    """Copy the unpacked files that the workspace lacks, and renew the links to pinned files. Raises OSError."""
+    for source in code.iterdir():
+        target = workspace / source.name
+        if source.is_symlink():
+            if target.is_symlink():
+                target.unlink()
+            if not target.exists():
+                target.symlink_to(source.readlink())
+        elif source.is_dir():
+            if _can_be_directory(target):  # a link may lead to the site's data
+                target.mkdir(exist_ok=True)
+                copy_missing(source, target)
+        elif source.name != LISTING_FILE and not os.path.lexists(target):
+            write_atomically(target, source.read_bytes())
 
 
 def add_file(workspace: Path, name: Path, source: Path) -> Path:

@@ -113,6 +113,8 @@ class SupervisedProcess:
         self._setup = setup
         self._status = SharedStatus.create()
         self._pid: int | None = None
+        self._predecessors: set[int] = set()
+        """The earlier task processes that still wait for a finished study's script."""
         self._kill_at = 0.0
         self._last_heartbeat_at = 0.0
         self._heartbeats = -1
@@ -122,7 +124,27 @@ class SupervisedProcess:
         self._backoff = Backoff(initial_s=1.0, max_s=60.0)
 
     def poll(self, now: Monotonic, *, stopping: bool) -> bool:
-        """Start, stop or restart the process as needed; return whether it is running."""
+        """Start, stop or restart the process as needed; return whether it or a predecessor is running."""
+        if self._pid is not None and self._status.has_handed_over:
+            self._predecessors.add(self._pid)
+            self._pid = None
+            self._status = SharedStatus.create()  # the predecessor still writes to its own
+            self._backoff.reset()
+
+        self._poll_predecessors(stopping=stopping)
+        is_running = self._poll_current(now, stopping=stopping)
+        return is_running or bool(self._predecessors)
+
+    def _poll_predecessors(self, *, stopping: bool) -> None:
+        for pid in list(self._predecessors):
+            exited_pid, _ = os.waitpid(pid, os.WNOHANG)
+            if exited_pid:
+                self._predecessors.remove(pid)
+                clean_up_child(pid)
+            elif stopping:
+                os.kill(pid, signal.SIGTERM)
+
+    def _poll_current(self, now: Monotonic, *, stopping: bool) -> bool:
         with contextlib.suppress(OperatorError):  # the task process reports it
             datasets = self._setup.read_datasets()  # a later task process inherits what was reloaded
             follow_writes(datasets.values())

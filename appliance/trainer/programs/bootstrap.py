@@ -3,12 +3,16 @@
 python -m appliance.trainer.programs.bootstrap SCRIPT|MODULE [ARGUMENT...]
 """
 
+import builtins
 import json
 import os
 import runpy
 import sys
+import threading
 import traceback
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import ModuleType
 from typing import NoReturn, TypedDict
 
 from appliance.trainer.programs.descendants import exit_with_parent, fork_under_subreaper
@@ -16,6 +20,8 @@ from appliance.trainer.programs.failures import Failure, locate_failure
 from appliance.trainer.programs.module_names import describe_shadowed_modules
 
 SETUP_VARIABLE = "P2PFL_PROGRAM"
+CLEANUP_TIMEOUT_S = 10.0
+"""The time for a failed script's threads and exit handlers. The failure is reported only once the process has ended."""
 
 
 class Setup(TypedDict):
@@ -57,15 +63,27 @@ def exit_now(status: int) -> NoReturn:
 
 def fail(cause: BaseException | str) -> NoReturn:
     """Record why the program ends, and exit."""
+    _record_failure(cause)
+    exit_now(1)
+
+
+def _record_failure(cause: BaseException | str) -> None:
     setup = read_setup()
     if isinstance(cause, str):
         failure = Failure(text=cause)
     else:
-        traceback.print_exception(cause)
+        _print_traceback(cause)
         failure = locate_failure(cause, Path(setup["code"]))
 
     failure_path(setup["scratch"]).write_text(json.dumps(failure))
-    exit_now(1)
+
+
+def _print_traceback(error: BaseException) -> None:
+    """Print an exception without the frames that have started the program."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename == __file__:
+        frames = frames.tb_next
+    traceback.print_exception(type(error), error, frames)
 
 
 def _run_script(name: str) -> None:
@@ -77,7 +95,46 @@ def _run_script(name: str) -> None:
 
     if problem := describe_shadowed_modules(code, script=script):
         fail(problem)
-    runpy.run_path(str(script), run_name="__main__")
+
+    pid = os.getpid()
+    try:
+        _execute_as_main(script)
+    except BaseException as error:  # a bundle's code may raise anything
+        is_success = isinstance(error, SystemExit) and not error.code
+        is_forked = os.getpid() != pid
+        if is_success or is_forked:
+            raise
+        _record_failure(error)
+
+        # A normal exit runs the exit handlers, and flushes the files that are still open.
+        timer = threading.Timer(CLEANUP_TIMEOUT_S, exit_now, args=(1,))
+        timer.daemon = True
+        timer.start()
+        sys.exit(1)
+
+
+def _execute_as_main(script: Path) -> None:
+    """Unlike with ``runpy``, the script stays ``__main__`` for the threads and exit handlers that outlast its end."""
+    path = str(script)
+    module = ModuleType("__main__")
+    module.__file__ = path
+    module.__loader__ = SourceFileLoader("__main__", path)
+    vars(module).update(__builtins__=builtins, __cached__=None)
+    sys.modules["__main__"] = module
+    sys.argv[0] = path
+
+    code = compile(script.read_bytes(), path, "exec", dont_inherit=True)
+    exec(code, vars(module))  # noqa: S102 - approved code
+
+
+def _run_module(name: str) -> None:
+    try:
+        runpy.run_module(name, run_name="__main__")
+    except SystemExit as error:
+        if error.code:
+            fail(error)
+    except BaseException as error:  # a bundle's code may raise anything
+        fail(error)
 
 
 def main() -> None:
@@ -87,16 +144,10 @@ def main() -> None:
         exit_with_parent(os.getppid())
 
     del sys.argv[0]  # the script or module sees itself as the command
-    try:
-        if sys.argv[0].endswith(".py"):
-            _run_script(sys.argv[0])
-        else:
-            runpy.run_module(sys.argv[0], run_name="__main__")
-    except SystemExit as error:
-        if error.code:
-            fail(error)
-    except BaseException as error:  # a bundle's code may raise anything
-        fail(error)
+    if sys.argv[0].endswith(".py"):
+        _run_script(sys.argv[0])
+    else:
+        _run_module(sys.argv[0])
 
 
 if __name__ == "__main__":

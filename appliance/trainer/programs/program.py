@@ -16,11 +16,13 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
+from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.missing_packages import find_missing_packages
+from appliance.trainer.programs.output_log import OutputLog
 from appliance.trainer.programs.site_settings import SiteSettings
 
 TERMINATION_TIMEOUT_S = 5.0
@@ -40,6 +42,7 @@ class Program:
         self.study = study
         self._site = site
         self._process: subprocess.Popen[bytes] | None = None
+        self._log: OutputLog | None = None
         self._directory = ScratchDirectory(bundle, study.task, site.code_dir, parent)
         self._code = self._directory.code
         self.scratch = self._directory.temporary
@@ -49,13 +52,23 @@ class Program:
         """The ID of the subreaper from which all of the program's processes descend, once it has started."""
         return None if self._process is None else self._process.pid
 
-    def start_training(self, workspace: Path, socket: Path, output: IO[bytes] | None = None) -> None:
-        """Start the program that does the study's work."""
+    def start_training(self, workspace: Path, socket: Path, *, echoes: bool = True) -> None:
+        """Start the program that does the study's work. Its output goes to a log in ``workspace``.
+
+        Args:
+            echoes: whether the output also goes to this process's standard error.
+        """
         task = self.study.task
-        if runner := task_type(task).runner_module:
-            self.start([runner], workspace, socket, output, python=sys.executable)
-        else:
-            self.start([task.options["script"], self.study.name], workspace, socket, output)
+        self._log = OutputLog(workspace, echoes=echoes)
+        with self._log.pipe as output:
+            if runner := task_type(task).runner_module:
+                self.start([runner], workspace, socket, output, python=sys.executable)
+                return
+
+            arguments = task_type(task).script_arguments
+            if arguments is None:
+                arguments = [self.study.name]
+            self.start([task.options["script"], *arguments], workspace, socket, output)
 
     def start(
         self, arguments: list[object], workspace: Path, socket: Path, output: IO[bytes] | None, *, python: str = ""
@@ -68,6 +81,8 @@ class Program:
 
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if task_type(self.study.task).script_arguments is not None:
+                copy_missing(self._code, workspace)  # for relative paths, as in ``--config train.yaml``
             self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python
                 command,
                 cwd=workspace,
@@ -106,6 +121,14 @@ class Program:
         status = self.wait(timeout_s=0) or 0
         return Failure(text=describe_exit(status))
 
+    def output_tail(self) -> str:
+        """Return the end of what ``start_training``'s program has printed, with paths relative to its bundle."""
+        if self._log is None:
+            return ""
+        if self.wait(timeout_s=0) is not None:
+            self._log.drain()
+        return self._log.tail().replace(f"{self._code}/", "")
+
     def save_output(self) -> None:
         """Add the files that the program has written into its code directory to its workspace."""
         self._directory.save_output()
@@ -118,6 +141,8 @@ class Program:
             self.wait(TERMINATION_TIMEOUT_S)
             self._signal_group(self._process.pid, signal.SIGKILL)  # in case the subreaper itself was killed
         self._process = None
+        if self._log is not None:
+            self._log.drain()
         self._directory.close()
 
     def _signal_group(self, group: int, signum: int) -> None:

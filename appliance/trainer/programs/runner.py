@@ -6,6 +6,7 @@ import math
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.common.ids import DataName
 from appliance.config.approvals import Approvals
+from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
@@ -27,8 +29,10 @@ from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import workspace_path
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.programs.descendants import kill_descendants
+from appliance.trainer.programs.output_log import LOG_FILE
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.program_data import ProgramData
+from appliance.trainer.programs.script_end import finish_script, report_script
 from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.programs.study_state import LocalStudyState, fetch_study_state, info_decoder
 
@@ -37,16 +41,26 @@ SERVER_APP_POLL_INTERVAL_S = 1.0
 INITIAL_MODEL_TIMEOUT_S = 540.0
 """No other study trains at this site meanwhile, and ``study start`` waits for ten minutes."""
 EXIT_GRACE_S = 10.0
-"""The time for a program to exit by itself once its study is no longer open."""
+"""The time for a program to exit by itself once its study is no longer open. A finished study's script gets more."""
 SWITCH_GRACE_S = 2.0
 """The time for a program to exit by itself once another study has work. The node may not have said yet that the
 program's study has finished."""
+HAND_OVER_DELAY_S = 3.0
+"""The time for a finished study's script to exit, before another process takes over the site's work."""
 _MAX_ERROR_LENGTH = 1000
+_ENDED_EARLY = "was ended while the study had no work for it, so any code after its loop has not run to its end"
 
 # Created at import time, because msgspec crashes if two threads use a type for the first time concurrently.
 followed_decoder = msgspec.json.Decoder(list[FollowedStudy])
 
 log = logging.getLogger(__name__)
+
+
+class _Outcome(Enum):
+    """Why the wait for a program that still runs has ended."""
+
+    UNNEEDED = auto()
+    OUTLASTS_STUDY = auto()
 
 
 class _ServerApp(NamedTuple):
@@ -63,6 +77,7 @@ class ProgramRunner:
     Attributes:
         settings_for: returns this site's settings for a study. Raises OperatorError if they exclude it.
         directory: the trainer's state directory.
+        hand_over: makes another process do the site's work. This one must exit once ``run`` has returned.
     """
 
     approvals: Approvals
@@ -70,11 +85,13 @@ class ProgramRunner:
     read_datasets: Callable[[], Mapping[DataName, Data]]
     socket: Path
     directory: Path
+    hand_over: Callable[[], None]
 
     def __post_init__(self) -> None:
         self._retried_work: int | None = None
         self._server_apps: dict[str, _ServerApp] = {}
         self._server_apps_lock = threading.Lock()
+        self._has_handed_over = threading.Event()
 
     def _prepare(self, site: Site, study: Study) -> tuple[Program, Bundle]:
         self.approvals.require(study)
@@ -101,6 +118,8 @@ class ProgramRunner:
         """Run a study's program until it exits or must end. The program gets the same order from the node."""
         study = order.study
         workspace = workspace_path(self.directory, study)
+        log_hint = f"its output is in {workspace / LOG_FILE}"
+        problem = ""
         try:
             with site:  # closing its connection lets the program take the work
                 data = self._wait_for_data(site, order)
@@ -109,9 +128,15 @@ class ProgramRunner:
                 log.info("study %s (%s): starting its program in %s", study.name, study.digest, workspace)
                 program.start_training(workspace, self.socket)
                 status = self._wait(site, order, program, data)
-                if status is None:
+                if status is _Outcome.OUTLASTS_STUDY:
+                    problem = finish_script(site, program, self.approvals, self._hand_over)
+                elif status is _Outcome.UNNEEDED:
+                    problem = _ENDED_EARLY
+                if isinstance(status, _Outcome):
                     return
                 failure = program.failure()
+                if status:
+                    problem = f"failed: {failure}"
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
         except (NodeGoneError, RoundOverError):
             raise
@@ -121,9 +146,7 @@ class ProgramRunner:
             return
         finally:
             self._kill_orphans()
-
-        if status:
-            log.warning("study %s: %s", study.name, failure)
+            _report_end(site, study, problem, log_hint)  # after ``close`` has saved the program's files
 
         pending_work = info.work
         if pending_work is None or info.work_study != study.digest:
@@ -137,7 +160,15 @@ class ProgramRunner:
             return
 
         report_code_failure(site, pending_work, bundle, failure)
-        site.fail(str(failure), pending_work)
+        site.fail(f"{failure}; {log_hint}", pending_work)
+
+    def _hand_over(self) -> None:
+        """Leave the site's work and its ServerApps to another process."""
+        with self._server_apps_lock:
+            self._has_handed_over.set()
+            for start_id in list(self._server_apps):
+                self._close_server_app(start_id)
+        self.hand_over()
 
     def _kill_orphans(self) -> None:
         """Kill the processes that this process has adopted because a program's subreaper was killed."""
@@ -145,9 +176,10 @@ class ProgramRunner:
             server_app_pids = [program.pid for program, _ in self._server_apps.values() if program.pid]
             kill_descendants(exclude=server_app_pids)
 
-    def _wait(self, site: Site, order: WorkOrder, program: Program, data: ProgramData) -> int | None:
-        """Return the exit status, or None if the program must be ended."""
+    def _wait(self, site: Site, order: WorkOrder, program: Program, data: ProgramData) -> int | _Outcome:
+        """Return the exit status, or why the program that still runs gets no more work."""
         study = order.study
+        is_script = _is_script(study)
         unneeded_since = math.inf
         deadline = system_clock() + INITIAL_MODEL_TIMEOUT_S
         while True:
@@ -157,6 +189,8 @@ class ProgramRunner:
 
             self.approvals.require(study)  # the operator may revoke the approval at any time
             data.report(site)
+            if is_script:
+                report_script(site, study, "running")
             with contextlib.suppress(NodeGoneError):
                 info = info_decoder.decode(site.ask("GET", "/v1/site"))
                 awaits_initial_model = order.kind == INITIAL_MODEL and info.work == order.number
@@ -172,9 +206,12 @@ class ProgramRunner:
                 else:
                     unneeded_since = min(unneeded_since, system_clock())
 
+                unneeded_s = system_clock() - unneeded_since
+                if is_script and state is LocalStudyState.FINISHED and unneeded_s > HAND_OVER_DELAY_S:
+                    return _Outcome.OUTLASTS_STUDY
                 grace_s = SWITCH_GRACE_S if is_open else EXIT_GRACE_S
-                if state is LocalStudyState.REFUSED or system_clock() > unneeded_since + grace_s:
-                    return None
+                if state is LocalStudyState.REFUSED or unneeded_s > grace_s:
+                    return _Outcome.UNNEEDED
 
     def start_server_apps(self) -> None:
         """Start the thread that runs the ServerApp of each Flower study that this site has started."""
@@ -182,11 +219,11 @@ class ProgramRunner:
 
     def _serve(self) -> None:
         with Site(self.socket) as site:
-            while True:
-                threading.Event().wait(SERVER_APP_POLL_INTERVAL_S)  # nothing sets the event, so this only sleeps
+            while not self._has_handed_over.wait(SERVER_APP_POLL_INTERVAL_S):
                 try:
                     with self._server_apps_lock:
-                        self._poll_server_apps(site)
+                        if not self._has_handed_over.is_set():
+                            self._poll_server_apps(site)
                 except ApplianceError as error:  # such as a node that is down, or of release 0.3
                     log.debug("can't follow the Flower studies: %s", error)
 
@@ -253,3 +290,22 @@ class ProgramRunner:
     def _close_server_app(self, start_id: str) -> None:
         server_app = self._server_apps.pop(start_id)
         server_app.program.close()
+
+
+def _is_script(study: Study) -> bool:
+    """Return whether the bundle's own code has the loop, so that more code may follow it."""
+    return task_type(study.task).runner_module is None
+
+
+def _report_end(site: Site, study: Study, problem: str, log_hint: str) -> None:
+    if problem == _ENDED_EARLY:  # it starts again for the next work
+        log.info("study %s: its program was ended, because it has no work", study.name)
+    elif problem:
+        log.warning("study %s: its program %s; %s", study.name, problem, log_hint)
+    if not _is_script(study):
+        return
+
+    if problem:
+        report_script(site, study, "failed", f"{problem}; {log_hint}")
+    else:
+        report_script(site, study, "ended")

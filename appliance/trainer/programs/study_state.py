@@ -19,7 +19,8 @@ class LocalStudyState(Enum):
     ACTIVE = auto()
     """The study is open or has work, or the node can't tell."""
     INACTIVE = auto()
-    """The study is paused or finished, for example."""
+    """The study is paused, for example."""
+    FINISHED = auto()
     ABSENT = auto()
     """The study was deleted, or its start is not committed yet."""
     REFUSED = auto()
@@ -54,4 +55,6 @@ def _listed_state(study: Study, info: SiteInfo, policy: IdlePolicy) -> LocalStud
         return LocalStudyState.ABSENT
     if info.studies[study.name] == "open":
         return LocalStudyState.ACTIVE
+    if info.studies[study.name] == "finished":
+        return LocalStudyState.FINISHED
     return LocalStudyState.INACTIVE

@@ -53,6 +53,7 @@ INPUTS = {
     "PUT /v1/work/*/device": "appliance.node.api.site_server:_DeviceReport",
     "PUT /v1/queued-job": "appliance.node.api.site_server:JobDeclaration",
     "PUT /v1/studies/*/residuals": "appliance.node.api.site_server:Residuals",
+    "PUT /v1/programs/*/state": "appliance.site.work_orders:ScriptReport",
     "POST /v1/server-apps": "appliance.site.work_orders:ServerAppOutcome",
 }
 """Inputs that users write."""

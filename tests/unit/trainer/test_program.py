@@ -2,6 +2,8 @@
 
 import contextlib
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
+from appliance.trainer.programs import output_log
 from appliance.trainer.programs import program as program_module
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
@@ -23,9 +26,9 @@ os.system("setsid sleep 60 & echo $! >pid.new; mv pid.new pid")
 
 
 @contextlib.contextmanager
-def running(folder, files, script="train.py"):
+def running(folder, files, script="train.py", **options):
     bundle = Bundle(files)
-    study = Study("mine", task=TaskSettings("script", options={"script": script}, bundle=bundle.digest))
+    study = Study("mine", task=TaskSettings("script", options={"script": script, **options}, bundle=bundle.digest))
     with contextlib.closing(Program(study, bundle, SiteSettings(Data(), Machine()), folder / "scratch")) as program:
         program.start_training(folder, folder / "no-socket")
         yield program
@@ -69,3 +72,76 @@ def test_script_imports_its_helper_and_may_have_directories_that_are_no_packages
     files = {"code/signal.py": script, "statistics.py": "IS_OURS = True", "json/convert.py": "", "__main__.py": ""}
     with running(tmp_path, files, "code/signal.py") as program:
         assert program.wait(30) == 0
+
+
+ORDINARY_SCRIPT = """\
+import argparse, atexit, multiprocessing, pathlib, pickle, sys, threading
+
+class Row:
+    value = 3
+
+def square(row):
+    return row.value**2
+
+def save(name):
+    pathlib.Path(name).write_bytes(pickle.dumps(Row()))
+
+def save_later():
+    threading.main_thread().join()
+    save("thread.out")
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--config")
+    config = pathlib.Path(parser.parse_args().config).read_text()
+    unclosed = open("unclosed.out", "w")
+    print(config, parser.prog, pathlib.Path(sys.argv[0]).samefile(__file__), __spec__, __package__, file=unclosed)
+    with multiprocessing.get_context("spawn").Pool(1) as pool:
+        print(pool.map(square, [Row()]), file=unclosed)
+    atexit.register(save, "atexit.out")
+    threading.Thread(target=save_later).start()
+"""
+
+
+@pytest.mark.parametrize("ending", ["pass", "sys.exit(0)", "raise KeyError('W')"])
+def test_script_leaves_the_same_files_as_with_python_alone(tmp_path, ending):
+    files = {"train.py": f"{ORDINARY_SCRIPT}    {ending}\n", "conf/a b.yaml": "rate: 1"}
+    arguments = ["--config", "conf/a b.yaml"]
+    home = tmp_path / "home"
+    (home / "conf").mkdir(parents=True)
+    for name, text in files.items():
+        (home / name).write_text(text)
+    expected = subprocess.run([sys.executable, "train.py", *arguments], cwd=home, capture_output=True, check=False)
+
+    with running(tmp_path, files, arguments=arguments) as program:
+        assert program.wait(60) == expected.returncode
+        assert program.output_tail() == expected.stderr.decode().replace(f"{home}/", "").rstrip()
+    for name in ("unclosed.out", "atexit.out", "thread.out"):
+        assert (tmp_path / name).read_bytes() == (home / name).read_bytes() != b""
+
+
+@pytest.mark.parametrize(("options", "printed"), [({}, "['mine']"), ({"arguments": []}, "[]")])
+def test_script_gets_the_name_of_its_study_only_without_arguments(tmp_path, options, printed):
+    with running(tmp_path, {"train.py": "import sys; print(sys.argv[1:])"}, **options) as program:
+        assert program.wait(30) == 0
+        assert program.output_tail() == printed
+
+
+def test_copy_of_the_bundle_replaces_no_file_and_follows_no_link(tmp_path):
+    (tmp_path / "rows").mkdir()
+    (tmp_path / "data").symlink_to("rows")
+    (tmp_path / "state.yaml").write_text("round: 7")
+    with running(tmp_path, {"train.py": "", "data/a.yaml": "", "state.yaml": "round: 0"}, arguments=[]) as program:
+        assert program.wait(30) == 0
+    assert (tmp_path / "state.yaml").read_text() == "round: 7"
+    assert not [*(tmp_path / "rows").iterdir()]
+
+
+def test_log_is_bounded_and_the_trainer_prints_all_of_it(tmp_path, monkeypatch, capfd):
+    monkeypatch.setattr(output_log, "MAX_LOG_BYTES", 1000)
+    with running(tmp_path, {"train.py": "for row in range(5000): print(row, 'x' * 99)"}) as program:
+        assert program.wait(30) == 0
+    kept = "".join(path.read_text() for path in sorted(tmp_path.glob("program-output*.log")))
+    assert len(kept) < 70_000
+    assert kept.splitlines()[-1].startswith("4999 ")
+    assert capfd.readouterr().err.count("x" * 99) == 5000
