@@ -38,7 +38,11 @@ _RECORD_TYPES = {"ArrayRecord": ArrayRecord, "ConfigRecord": ConfigRecord, "Metr
 
 
 class App:
-    """The app in this process's bundle."""
+    """The app in this process's bundle.
+
+    Attributes:
+        has_dropped_arrays: whether the latest reply was to an evaluation, and had arrays.
+    """
 
     def __init__(self, overrides: Mapping[str, Any]) -> None:
         code = Path(read_setup()["code"])
@@ -54,6 +58,7 @@ class App:
         if unknown := overrides.keys() - defaults.keys():
             fail(f"--run-config: [tool.flwr.app.config] of pyproject.toml has no key {min(unknown)}")
         self._run_config = defaults | overrides
+        self.has_dropped_arrays = False
 
         sys.path.insert(0, str(code))
         modules = [str(reference).partition(":")[0] for reference in components.values()]
@@ -93,7 +98,13 @@ class App:
                 if record["code"] == Code.EVALUATE_NOT_IMPLEMENTED.value:
                     fail("the client has no evaluate method; add one, or give the strategy fraction_evaluate=0")
                 raise RuntimeError(f"the ClientApp replied with an error: {record['message']}")
-        return reply.content
+
+        # Flower's strategies ignore the arrays of an evaluation, and they never leave the site.
+        dropped = []
+        if plan.message_step(message) == "evaluate":
+            dropped = list(reply.content.array_records)
+        self.has_dropped_arrays = bool(dropped)
+        return RecordDict({name: record for name, record in reply.content.items() if name not in dropped})
 
     def run_server(self, grid: "LocalGrid") -> None:
         server_app = self._component("serverapp")
@@ -296,6 +307,15 @@ def with_dtypes(arrays: Arrays, dtypes: Mapping[str, str]) -> Arrays:
             values = np.rint(values)
         converted[name] = np.asarray(values).astype(dtype)
     return converted
+
+
+def with_zeroed_integers(arrays: Arrays) -> Arrays:
+    """Return what Flower's in-place mean makes of an update: it rounds an integer array's weight down to 0."""
+    zeroed = dict(arrays)
+    for name, values in arrays.items():
+        if values.dtype.kind in "iu":
+            zeroed[name] = np.zeros_like(values)
+    return zeroed
 
 
 def flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

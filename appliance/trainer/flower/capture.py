@@ -50,14 +50,21 @@ def identify_aggregation(runs: Sequence[Recording]) -> tuple[str, float, float]:
     if not rounds:
         raise OperatorError("the ServerApp never sends an aggregated model, so its strategy is unknown; run two rounds")
 
+    # An attempt in which the ServerApp has failed may be the only one with updates large enough to be clipped.
+    attempts = list(runs)
+    for run in runs:
+        attempts.extend(run.get("unfinished", []))
+    ignores_zeros = zeroes_integers(runs)
+
     for weight_key in rounds[0]["means"]:
         blocks: list[NDArray[np.float64]] = []
-        for run in runs:
-            blocks.extend(_scaled_steps(run, weight_key, first_run["epsilon"]))
+        for attempt in attempts:
+            blocks.extend(_scaled_steps(attempt, weight_key, first_run["epsilon"], ignores_zeros=ignores_zeros))
         rows = np.vstack(blocks)
         if not np.isfinite(rows).all():
-            break
+            continue
         if server_step := _fit_server_step(rows):
+            _require_identifiable_weight(weight_key, attempts)
             rate, momentum = server_step
             return weight_key, rate, momentum
 
@@ -67,6 +74,39 @@ def identify_aggregation(runs: Sequence[Recording]) -> tuple[str, float, float]:
         f"{name} computes neither FedAvg nor FedAvgM of all updates, weighted by an integer metric: it may filter, "
         "reweight or clip them, or add noise, which a study would drop"
     )
+
+
+def _require_identifiable_weight(weight_key: str, attempts: Sequence[Recording]) -> None:
+    """Raise OperatorError if the metric was the same in all replies, so that equal weights fit just as well."""
+    with_results = [attempt for attempt in attempts if _rounds_with_results(attempt)]
+    if all(weight_key in attempt.get("kept_integers", []) for attempt in with_results):
+        raise OperatorError(
+            f"with --accept {weight_key}, all replies have the same {weight_key}, so it is unknown whether that "
+            "weights the updates; let the ServerApp run with any value of it"
+        )
+
+
+def zeroes_integers(runs: Sequence[Recording]) -> bool:
+    """Return whether the ServerApp sets integer arrays to 0, as the in-place mean of ``flwr.server`` does."""
+    return all(run.get("zeroes_integers") for run in runs)
+
+
+def recording_notes(runs: Sequence[Recording]) -> Iterator[str]:
+    """Yield a sentence for each surprise in the recordings that the study's author should know."""
+    if zeroes_integers(runs):
+        yield (
+            "Flower's in-place mean sets integer arrays, such as BatchNorm's counters, to 0, and so does the study. "
+            "FedAvg(inplace=False) averages them."
+        )
+
+    first_run, rising_run = runs
+    if any(reply["has_dropped_arrays"] for reply in first_run["real"].values()):
+        yield "The arrays in evaluation replies stay at the sites, and the ServerApp does not get them."
+
+    attempts = [rising_run, *rising_run.get("unfinished", [])]
+    with_large_steps = [attempt for attempt in attempts if not attempt.get("has_relative_steps")]
+    if not any(_rounds_with_results(attempt) for attempt in with_large_steps):
+        yield "The ServerApp fails on large synthetic updates. Check that it does not clip them: the study would not."
 
 
 def _rounds_with_results(run: Recording) -> list[RecordedRound]:
@@ -90,11 +130,14 @@ def _fit_server_step(rows: NDArray[np.float64]) -> tuple[float, float] | None:
     return None
 
 
-def _scaled_steps(run: Recording, weight_key: str, epsilon: Sequence[float]) -> Iterator[NDArray[np.float64]]:
+def _scaled_steps(
+    run: Recording, weight_key: str, epsilon: Sequence[float], *, ignores_zeros: bool
+) -> Iterator[NDArray[np.float64]]:
     """Yield an array [sampled values, 3] for each aggregated model, in units of each value's rounding error.
 
     The columns are the mean change of the updates, the ServerApp's previous step, and its step to this model.
-    ``epsilon`` is the relative precision of each sampled value, and 0 for an integer.
+    ``epsilon`` is the relative precision of each sampled value, and 0 for an integer. With ``ignores_zeros``, an
+    integer that the ServerApp has set to 0 fits any step.
     """
     precision = np.array(epsilon)
     truncation_error = np.where(precision == 0, 1.0, 0.0)  # integers may be truncated
@@ -108,6 +151,8 @@ def _scaled_steps(run: Recording, weight_key: str, epsilon: Sequence[float]) -> 
         roundings = round_["recipients"]["train"] + 8  # one for each update, and a margin
         relative_error = roundings * np.maximum(precision, 1e-7)
         error = relative_error * magnitude + truncation_error
+        if ignores_zeros:
+            error[(precision == 0) & ~results.any(axis=0)] = np.inf
 
         mean = np.array(round_["means"].get(weight_key, np.nan))
         previous_step = np.broadcast_to(previous_step, base.shape)

@@ -5,9 +5,10 @@
 
 import json
 from pathlib import Path
-from typing import Any, NotRequired, Required, TypedDict
+from typing import Any, NamedTuple, NotRequired, Required, TypedDict
 
 PLAN_FILE = "flower-plan.json"
+FAILED_ATTEMPT_FILE = "failed-attempt.json"
 FILE_WRITES = "file-writes"
 """The value of ``--accept`` that lets a recording change any file."""
 ALL_SITES = "all-sites"
@@ -32,11 +33,13 @@ class RealReply(TypedDict):
         records: the reply without its arrays.
         dtypes: the dtype of each array in the reply; for an evaluation, in the message.
         changed: the names of the arrays that training has changed.
+        has_dropped_arrays: whether the reply is to an evaluation, and had arrays.
     """
 
     records: Records
     dtypes: dict[str, str]
     changed: list[str]
+    has_dropped_arrays: bool
 
 
 class RecordedRound(TypedDict, total=False):
@@ -71,8 +74,10 @@ class AppFacts(TypedDict):
         min_sites: the largest minimum number of training nodes that a strategy has; 0 if unknown.
         by_site: the config keys whose values differ between the sites.
         is_initialized_by_client: present if the ServerApp asks a ClientApp for the initial model.
-        epsilon: the relative precision of each sampled value; 0 for an integer. Only a run in which the ClientApp
-            has trained has this key.
+        epsilon: the relative precision of each sampled value; 0 for an integer. Present after the first update.
+        zeroes_integers: whether the ServerApp's mean has set all integer arrays to 0, as Flower's in-place mean does.
+        kept_integers: the integer metrics that had this site's real value in all replies.
+        has_relative_steps: as in ``Attempt``.
     """
 
     dtypes: list[dict[str, str]]
@@ -81,6 +86,9 @@ class AppFacts(TypedDict):
     by_site: list[str]
     is_initialized_by_client: NotRequired[bool]
     epsilon: NotRequired[list[float]]
+    zeroes_integers: NotRequired[bool]
+    kept_integers: NotRequired[list[str]]
+    has_relative_steps: NotRequired[bool]
 
 
 class Recording(AppFacts):
@@ -89,10 +97,37 @@ class Recording(AppFacts):
     Attributes:
         rounds: all rounds, from round 0.
         real: the ClientApp's real reply to each type of message.
+        unfinished: the earlier attempts at this run, up to the ServerApp's failure.
     """
 
     rounds: list[RecordedRound]
     real: dict[str, RealReply]
+    unfinished: NotRequired[list["Recording"]]
+
+
+class Attempt(NamedTuple):
+    """How realistic a run's synthetic replies are. The defaults show the most about a strategy.
+
+    Attributes:
+        has_relative_steps: whether an update changes only the trained values, each by a small fraction.
+        first_index: if not None, integer metrics number the sites from this value, instead of being random counts.
+    """
+
+    has_relative_steps: bool = False
+    first_index: int | None = None
+
+
+class FailedAttempt(TypedDict):
+    """The content of ``FAILED_ATTEMPT_FILE``, which a run leaves if its synthetic values may have caused a failure.
+
+    Attributes:
+        has_integers: whether the replies have integer metrics that may be indices.
+        is_lookup_error: whether the ServerApp has raised an IndexError or a KeyError.
+    """
+
+    recording: Recording
+    has_integers: bool
+    is_lookup_error: bool
 
 
 class PlanSettings(TypedDict):
@@ -117,6 +152,7 @@ class Plan(PlanSettings):
         metrics: the study's name for each of the app's evaluation metrics.
         dtypes: the arrays' names in their order, with their dtypes. Flower's mean turns integers into floats.
         rounds: the ``train`` and ``evaluate`` messages of each round. Round 0 has at most an evaluation.
+        zeroes_integers: present if the ServerApp's mean sets integer arrays to 0. Sites then submit zeros for them.
     """
 
     sites: int
@@ -127,6 +163,7 @@ class Plan(PlanSettings):
     metrics: dict[str, str]
     dtypes: list[dict[str, str]]
     rounds: list[dict[str, Message]]
+    zeroes_integers: NotRequired[bool]
 
 
 def read_plan(code: Path) -> Plan:

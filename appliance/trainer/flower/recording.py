@@ -1,11 +1,10 @@
 """Runs a ServerApp against synthetic replies, and records what it sends. ``capture`` interprets the recordings.
 
-The replies have the structure of one real reply of this site's ClientApp. The run ``falling`` has small updates and
-counts and falling metrics, and ``rising`` the opposite. No value of the real reply reaches the ServerApp, which might
-put it into a message, and so into the bundle, except for a text that the user accepts. The run ``initial`` only
+``recorder`` starts the runs ``falling`` and ``rising``, whose replies ``synthetic`` draws. The run ``initial`` only
 writes the ServerApp's initial model.
 """
 
+import json
 import os
 import sys
 import threading
@@ -14,7 +13,7 @@ import traceback
 from collections.abc import Collection
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,7 +24,6 @@ from appliance.trainer.flower.app import (
     App,
     LocalGrid,
     arrays_in,
-    copy_content,
     decode,
     encode,
     observe_aggregation,
@@ -33,21 +31,22 @@ from appliance.trainer.flower.app import (
 )
 from appliance.trainer.flower.exchange_files import Arrays, read_json, write_arrays, write_json
 from appliance.trainer.flower.plan import (
+    FAILED_ATTEMPT_FILE,
     FILE_WRITES,
     AppFacts,
+    Attempt,
+    FailedAttempt,
     Message,
     PlanSettings,
     RealReply,
     RecordedRound,
     Recording,
-    Records,
-    config_values,
     differing_keys,
     message_step,
-    metric_items,
     read_plan,
     scalar_metrics,
 )
+from appliance.trainer.flower.synthetic import SyntheticReplies
 from appliance.trainer.flower.write_protection import ADVICE, may_be_denied_write, protect_files
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 from appliance.trainer.programs.failures import locate_failure
@@ -60,6 +59,7 @@ _MIN_POLL_INTERVAL_S = 0.05
 """Requests for the nodes that follow each other faster than this count as one."""
 _REAL_DTYPE_KINDS = frozenset("fiub")
 """NumPy's kinds of floats, signed and unsigned integers, and booleans."""
+_REAL_REPLIES_FILE = "real.json"
 _LOCAL_HOSTS = (None, "", "localhost", "127.0.0.1", "::1")
 
 
@@ -67,9 +67,9 @@ def sample(arrays: Arrays) -> NDArray[np.float64]:
     """Return a vector with some evenly spaced values of each array, so that a long run needs little memory."""
     parts = [np.zeros(0)]  # np.concatenate needs at least one array
     for name in sorted(arrays):
-        values = arrays[name].reshape(-1)
+        values = arrays[name]
         stride = values.size // VALUES_PER_ARRAY + 1
-        parts.append(values[::stride])
+        parts.append(values.flat[::stride])
     return np.concatenate(parts, dtype=np.float64)
 
 
@@ -77,35 +77,36 @@ class RecordingGrid(LocalGrid):
     """Answers the ServerApp's messages with synthetic replies, and records the messages.
 
     Attributes:
-        replaced_texts: the keys of the metrics whose text or bytes were replaced with random ones.
         real: the ClientApp's real reply to each type of message.
     """
 
-    def __init__(self, app: App, run: str, sites: int, accepted: Collection[str]) -> None:
+    def __init__(self, app: App, run: str, sites: int, attempt: Attempt, accepted: Collection[str]) -> None:
         super().__init__(sites)
         self._accepted = accepted
         self._app = app
         self._run = run
-        self._is_rising = run == "rising"
+        self._attempt = attempt
         self._setup = read_setup()
         self._context = app.context(FIRST_NODE_ID, self._setup["node_config"])
-        seed = 1 if self._is_rising else 0
-        self._random = np.random.default_rng(seed)
-        self._folder = Path.cwd().parent  # the app may change the working directory
+        self.folder = Path.cwd().parent  # the app may change the working directory
 
         self._shapes: dict[str, tuple[int, ...]] = {}
         self._polls = 0
         self._polled_at = 0.0
         self._updates: list[tuple[NDArray[np.float64], dict[str, float]]] = []
         self._aggregated: NDArray[np.float64] | None = None
+        self._first_training: tuple[Message, Arrays] | None = None
+        self._real_update: Arrays = {}
+        self._nonzero_integers: set[str] = set()
+        self._keeps_integers = False
 
-        self.replaced_texts: set[str] = set()
+        self.synthetic = SyntheticReplies(run, sites, attempt, accepted)
         self.rounds = [RecordedRound(results=[])]
         self.facts = AppFacts(dtypes=[], strategies=[], min_sites=0, by_site=[])
         self.real: dict[str, RealReply] = {}
-        if self._is_rising:  # the second run reuses the real replies, which take a round of local training
-            first_run: Recording = read_json(self._folder / "falling.json")
-            self.real = first_run["real"]
+        real_path = self.folder / _REAL_REPLIES_FILE
+        if run != "initial" and real_path.exists():  # they take a round of local training
+            self.real = read_json(real_path)
 
     def get_node_ids(self) -> list[int]:
         if threading.current_thread() is not threading.main_thread():  # flwr.server polls every 5 s
@@ -132,7 +133,7 @@ class RecordingGrid(LocalGrid):
         arrays = self._validate(message, content)
         model = sample(arrays)
         round_key = (message["group"], model.tobytes())
-        self.enter(site, step, round_key, on_new_round=lambda: self._begin_round(model))
+        self.enter(site, step, round_key, on_new_round=lambda: self._begin_round(model, arrays))
 
         current = self.rounds[-1]
         if step == "train":
@@ -141,21 +142,37 @@ class RecordingGrid(LocalGrid):
             first_message = current.setdefault("evaluate", message)
         self._record_message(message, arrays, first_message)
 
-        if message["type"] not in self.real:
-            self.real[message["type"]] = self._call_client(message, content, arrays)
-        real = self.real[message["type"]]
-        records = self._synthesize(site, real["records"])
+        real = self._real_reply(message, arrays)
 
         if step == "evaluate":
+            self._note_integers(arrays)
             result = model.tolist()
             if result not in current["results"]:
                 current["results"].append(result)
-            return decode(records, with_dtypes(arrays, real["dtypes"]))
+            return decode(self.synthetic.records(site, self.round, real))
 
-        update = {name: self._synthetic_update(name, array, real) for name, array in arrays.items()}
-        update = with_dtypes(update, real["dtypes"])
-        self._updates.append((sample(update), scalar_metrics(records)))
+        update = self.synthetic.update(arrays, real)
+        records = self.synthetic.records(site, self.round, real)
+        self._record_update(arrays, update, scalar_metrics(records))
         return decode(records, update)
+
+    def _record_update(self, base: Arrays, update: Arrays, metrics: dict[str, float]) -> None:
+        self._updates.append((sample(update), metrics))
+        for name, array in update.items():
+            if array.dtype.kind in "iu" and array.any():
+                self._nonzero_integers.add(name)
+
+        if "epsilon" not in self.facts:
+            precision = {}
+            for name, array in update.items():
+                precision[name] = np.broadcast_to(_epsilon(array, base[name]), array.shape)
+            self.facts["epsilon"] = sample(precision).tolist()
+
+    def _note_integers(self, aggregated: Arrays) -> None:
+        """Note whether the integer arrays of the updates have left a trace in an aggregated model."""
+        for name in self._nonzero_integers & aggregated.keys():
+            if aggregated[name].any():
+                self._keeps_integers = True
 
     def _validate(self, message: Message, content: Any) -> Arrays:
         """Return a message's model, or fail if a study can't reproduce the message. The run ``initial`` ends here."""
@@ -196,7 +213,7 @@ class RecordingGrid(LocalGrid):
             while _is_strategy(strategy):
                 self._record_strategy(strategy)
                 strategy = _wrapped_strategy(strategy)
-        write_json(self._folder / "strategies.json", self.facts["strategies"])
+        write_json(self.folder / "strategies.json", self.facts["strategies"])
 
     def _record_strategy(self, strategy: object) -> None:
         """Record a strategy's classes and its minimum number of nodes, and observe the models that it aggregates."""
@@ -206,14 +223,17 @@ class RecordingGrid(LocalGrid):
         minimum = getattr(strategy, "min_train_nodes", legacy_minimum)
         self.facts["min_sites"] = max(self.facts["min_sites"], int(minimum))
 
+        self.synthetic.count_keys.add(getattr(strategy, "weighted_by_key", ""))
         if _is_flower(strategy):
             observe_aggregation(type(strategy), self._on_aggregated)
 
     def _on_aggregated(self, arrays: Arrays) -> None:
         self._aggregated = sample(arrays)
+        self._note_integers(arrays)
 
-    def _begin_round(self, model: NDArray[np.float64]) -> None:
+    def _begin_round(self, model: NDArray[np.float64], arrays: Arrays) -> None:
         """Record a sampled model as the result of the current round, and as the base of a new round."""
+        self._note_integers(arrays)
         self._end_round()
         self._aggregated = None
         if self.round == MAX_ROUNDS:
@@ -222,15 +242,18 @@ class RecordingGrid(LocalGrid):
         self.rounds[-1]["results"].append(model.tolist())
         self.rounds.append(RecordedRound(base=model.tolist(), results=[]))
 
-    def save(self) -> None:
-        """End the last round, and write the recording."""
+    def finish(self) -> Recording:
+        """End the last round, and return the recording."""
         results = self.rounds[-1]["results"]
         if not results and self._aggregated is not None:  # no message has the last model
             results.append(self._aggregated.tolist())
         self._end_round()
 
-        recording = Recording(**self.facts, rounds=self.rounds, real=self.real)
-        write_json(self._folder / f"{self._run}.json", recording)
+        self.facts["zeroes_integers"] = bool(self._nonzero_integers) and not self._keeps_integers
+        self.facts["has_relative_steps"] = self._attempt.has_relative_steps
+        if self._attempt.first_index is not None:
+            self.facts["kept_integers"] = [key for key in self.synthetic.replaced_integers if key in self._accepted]
+        return Recording(**self.facts, rounds=self.rounds, real=self.real)
 
     def _end_round(self) -> None:
         """Record the mean of the updates under each metric that could weight them."""
@@ -249,7 +272,8 @@ class RecordingGrid(LocalGrid):
         means = {}
         for key in weight_keys:
             weights = [metrics.get(key, 1) for _, metrics in updates]
-            means[key] = np.average(models, axis=0, weights=weights).tolist()
+            if sum(weights):
+                means[key] = np.average(models, axis=0, weights=weights).tolist()
         current["means"] = means
         current["magnitude"] = abs(models).max(axis=0).tolist()
 
@@ -275,88 +299,50 @@ class RecordingGrid(LocalGrid):
         recorded.append(dtypes)
         return len(recorded) - 1
 
-    def _call_client(self, message: Message, content: Any, sent: Arrays) -> RealReply:
-        """Give the ClientApp a copy of a message with the model ``sent``, and describe its reply."""
-        reply = self._app.call_client(message, copy_content(content), self._context)
-        is_training = message["type"].startswith("train")
-        arrays = arrays_in(reply) if is_training else sent
-        expected_records = 1 if is_training else 0
-        if _shapes_of(arrays) != self._shapes or len(reply.array_records) != expected_records:
-            fail("the ClientApp replies with other arrays than the model, which a study can't average; use an analysis")
+    def _real_reply(self, message: Message, arrays: Arrays) -> RealReply:
+        """Return the ClientApp's reply to the first message of this type. ``arrays`` are the message's model."""
+        is_training = message_step(message) == "train"
+        if is_training and self._first_training is None:
+            self._first_training = (message, arrays)
+        if message["type"] in self.real:
+            return self.real[message["type"]]
 
-        if is_training:
-            precision = {}
-            for name, array in arrays.items():
-                precision[name] = np.full(array.shape, _epsilon(array, sent[name]))
-            self.facts["epsilon"] = sample(precision).tolist()
+        if self._first_training is not None:
+            # The ClientApp may fail on a synthetic model, so it gets the initial model, or its own update.
+            first_message, initial = self._first_training
+            if is_training:
+                model = initial
+            else:
+                if not self._real_update:  # an earlier attempt has trained, but its ``context.state`` is gone
+                    self._call_client(first_message, initial)
+                model = self._real_update
+            arrays = with_dtypes(model, _dtypes_of(arrays))
 
-        changed = [name for name, array in arrays.items() if not np.array_equal(array, sent[name])]
-        return RealReply(records=encode(reply), dtypes=_dtypes_of(arrays), changed=changed)
+        self.real[message["type"]] = self._call_client(message, arrays)
+        write_json(self.folder / _REAL_REPLIES_FILE, self.real)
+        return self.real[message["type"]]
 
-    def _synthetic_update(self, name: str, values: NDArray[Any], real: RealReply) -> NDArray[Any]:
-        """Return an array after a synthetic step. Indices stay valid, and variances positive."""
-        if np.dtype(real["dtypes"][name]).kind != "f":
-            increments = self._random.integers(50, size=values.shape)
-            if name not in real["changed"]:
-                increments = np.zeros_like(increments)
-            moved: NDArray[Any] = values + increments
-            return moved
+    def _call_client(self, message: Message, sent: Arrays) -> RealReply:
+        """Give the ClientApp a message with the model ``sent``, and describe its reply."""
+        reply = self._app.call_client(message, decode(message["records"], sent), self._context)
+        arrays = sent
+        changed = []
+        if message_step(message) == "train":
+            arrays = arrays_in(reply)
+            if _shapes_of(arrays) != self._shapes or len(reply.array_records) != 1:
+                fail(
+                    "the ClientApp replies with other arrays than the model, which a study can't average; "
+                    "use an analysis"
+                )
+            changed = [name for name, array in arrays.items() if not np.array_equal(array, sent[name])]
+            self._real_update = arrays
 
-        width = 30 if self._is_rising else 0.03
-        step = (self._random.random(values.shape, np.float32) - 0.5) * width
-        moved = values + step
-        if (values >= 0).all():
-            return abs(moved)
-        return moved
-
-    @property
-    def _has_float16(self) -> bool:
-        return any("float16" in real["dtypes"].values() for real in self.real.values())
-
-    def _synthesize(self, site: int, records: Records) -> Records:
-        """Return a copy of a real reply's records, with synthetic values for a site."""
-        metric_keys = {key for _, key in metric_items(records)}
-        copy = {name: (kind, dict(items)) for name, (kind, items) in records.items()}
-        for (name, key), value in config_values(records).items():
-            is_status_code = "res.status" in name and key == "code"
-            if not is_status_code:
-                _, items = copy[name]
-                items[key] = self._synthetic_value(site, key, value, metric_keys)
-        return copy
-
-    def _synthetic_value(self, site: int, key: str, value: object, metric_keys: Collection[str]) -> object:
-        """Return a site's replacement for one encoded value of the real reply."""
-        if isinstance(value, bool):  # site 0 differs from the other sites, and the runs differ from each other
-            if site == 0:
-                return self._is_rising
-            return not self._is_rising
-        if isinstance(value, list):
-            return [self._synthetic_value(site, key, item, metric_keys) for item in value]
-        if isinstance(value, int):
-            return self._synthetic_count(site)
-        if isinstance(value, float):
-            if "examples" in key:
-                return self._synthetic_count(site)
-            falling = self._random.uniform(0.7, 1) / (self.round + 1) ** 3
-            return 1 - falling if self._is_rising else falling
-
-        # The value is text or bytes.
-        if key in self._accepted:
-            return value
-        if key in metric_keys:
-            self.replaced_texts.add(key)
-        text = self._random.bytes(4).hex()
-        return text if isinstance(value, str) else {"bytes": text}
-
-    def _synthetic_count(self, site: int) -> int:
-        # Flower multiplies arrays by counts, so float16 would overflow.
-        if self._is_rising and not self._has_float16:
-            scale = 10**5
-        elif site == 0:
-            scale = 1
-        else:
-            scale = 30
-        return int(self._random.integers(2, 10)) * scale
+        return RealReply(
+            records=encode(reply),
+            dtypes=_dtypes_of(arrays),
+            changed=changed,
+            has_dropped_arrays=self._app.has_dropped_arrays,
+        )
 
 
 def _shapes_of(arrays: Arrays) -> dict[str, tuple[int, ...]]:
@@ -412,8 +398,41 @@ def _deny_network(event: str, arguments: tuple[Any, ...]) -> None:
         raise OSError(f"the app connects to {address[0]}, but a site's trainer has no network")
 
 
-def main(run: str, sites: str) -> None:
-    os.environ.update(HF_HUB_OFFLINE="1", WANDB_MODE="disabled")
+def _fail_on_synthetic_replies(error: BaseException, grid: RecordingGrid, *, may_be_write: bool) -> NoReturn:
+    """Exit with the ServerApp's error and its remedies. Leave the rounds so far, if other values may avoid it."""
+    traceback.print_exception(error)
+    failure = locate_failure(error, Path(read_setup()["code"]))
+    sentences = [f"the ServerApp fails on synthetic replies, with {failure}"]
+
+    if not isinstance(error, PermissionError):
+        sentences += _remedies_for_replies(grid)
+        failed = FailedAttempt(
+            recording=grid.finish(),
+            has_integers=bool(grid.synthetic.replaced_integers),
+            is_lookup_error=isinstance(error, LookupError),
+        )
+        write_json(grid.folder / FAILED_ATTEMPT_FILE, failed)
+    if may_be_write:
+        sentences.append(ADVICE)
+    fail(". ".join(sentences))
+
+
+def _remedies_for_replies(grid: RecordingGrid) -> list[str]:
+    """Return a sentence for each way in which the synthetic replies differ from the real ones."""
+    remedies = ["Their arrays and metrics are random, so the app must not rely on a good model"]
+    if keys := " or ".join(sorted(grid.synthetic.replaced_texts)):
+        remedies.append(f"If it parses their text {keys}, and only logs it, add --accept with that key")
+    if keys := " or ".join(sorted(grid.synthetic.replaced_integers)):
+        remedies.append(f"If it needs a real value of their integer {keys}, add --accept with that key")
+    if any(reply["has_dropped_arrays"] for reply in grid.real.values()):
+        remedies.append("If it reads the arrays of an evaluation reply, which stay at the site, use an analysis")
+    return remedies
+
+
+def main(run: str, sites: str, attempt: str = "[]") -> None:
+    """Record a run. ``attempt`` has the fields of an ``Attempt``, as JSON."""
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")
+    os.environ.setdefault("WANDB_MODE", "disabled")
     sys.addaudithook(_deny_network)
 
     setup = read_setup()
@@ -425,27 +444,29 @@ def main(run: str, sites: str) -> None:
         has_intercepted_writes = protect_files(Path(setup["scratch"]), code, results)
 
     app = App(plan["run_config"])
-    grid = RecordingGrid(app, run, int(sites), plan["accepted"])
+    grid = RecordingGrid(app, run, int(sites), Attempt(*json.loads(attempt)), plan["accepted"])
     try:
         app.run_server(grid)
     except Exception as error:
-        remedies = []
+        may_be_write = False
         if has_intercepted_writes is not None and ADVICE not in str(error):
-            if has_intercepted_writes() or may_be_denied_write(error):
-                remedies.append(ADVICE)
-        if grid.replaced_texts and not isinstance(error, PermissionError):
-            keys = " or ".join(sorted(grid.replaced_texts))
-            remedies.insert(0, f"If it parses their text {keys}, and only logs it, add --accept with that key")
-        if not remedies:
-            raise
+            may_be_write = has_intercepted_writes() or may_be_denied_write(error)
 
-        failure = locate_failure(error, code)
-        advice = ". ".join(remedies)
-        fail(f"the ServerApp fails on synthetic replies, with {failure}. {advice}")
+        if grid.round or grid.recipients["evaluate"]:
+            _fail_on_synthetic_replies(error, grid, may_be_write=may_be_write)
+        if not may_be_write:
+            raise
+        traceback.print_exception(error)
+        fail(f"the ServerApp fails with {locate_failure(error, code)}. {ADVICE}")
+    except SystemExit as error:  # such as ``sys.exit("the model has diverged")``
+        if error.code and grid.round:
+            _fail_on_synthetic_replies(error, grid, may_be_write=False)
+        if error.code:
+            raise
 
     if not grid.round:
         fail(NO_TRAINING.format(sites))
-    grid.save()
+    write_json(grid.folder / f"{run}.json", grid.finish())
     exit_now(0)
 
 
