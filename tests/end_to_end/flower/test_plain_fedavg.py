@@ -3,11 +3,13 @@
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from tests.end_to_end.flower.environments import NEWEST, OLDEST, run_config_option
+from p2pfl_node import Node
+from tests.end_to_end.flower.environments import NEWEST, OLDEST, flower_result, run_config_option
 from tests.end_to_end.flower.test_capture import run
-from tests.end_to_end.flower.test_studies import TOLERANCE, difference_from_flower, start, started
+from tests.end_to_end.flower.test_studies import start, started
 
 HABITS = Path(__file__).with_name("apps") / "habits"
 SECRET_CODE = "7340033"
@@ -98,5 +100,11 @@ class TestStudies:
     def test_study_ends_with_the_result_of_flower(self, cluster, case):
         run_config = {"rounds": 2} | ACCEPTED[case]
         start(cluster, case, HABITS, run_config)
-        # One array has values of 4,000, whose float32 has steps of 2.4e-4.
-        assert difference_from_flower(cluster, case, HABITS, run_config) < 1000 * TOLERANCE
+        output = cluster.run("study", "wait", case)
+        assert cluster.view(case).server_app == "agreed", output
+
+        model = Node(cluster["node0"].config_path).weights(case, "latest")
+        expected = flower_result(HABITS, run_config, cluster.work_dir)
+        assert model.keys() == expected.keys()
+        for name, values in expected.items():
+            np.testing.assert_allclose(model[name], values.astype(np.float64), rtol=1e-5, atol=1e-6)
