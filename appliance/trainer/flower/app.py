@@ -187,7 +187,7 @@ class LocalGrid:
                     site = metadata.dst_node_id - FIRST_NODE_ID
                     reply = self.answer(site, message, flower_message.content)
                     self._replies[message_id] = Message(reply, reply_to=flower_message)
-                except Exception as error:  # a strategy would count it as one site's failure, and continue
+                except (Exception, SystemExit) as error:  # a strategy would count it as one site's failure
                     fail(error)
         return message_ids
 

@@ -53,7 +53,7 @@ def identify_aggregation(runs: Sequence[Recording]) -> tuple[str, float, float]:
     # An attempt in which the ServerApp has failed may be the only one with updates large enough to be clipped.
     attempts = list(runs)
     for run in runs:
-        attempts.extend(run.get("unfinished", []))
+        attempts.extend(run["unfinished"])
     ignores_zeros = zeroes_integers(runs)
 
     for weight_key in rounds[0]["means"]:
@@ -103,7 +103,7 @@ def recording_notes(runs: Sequence[Recording]) -> Iterator[str]:
     if any(reply["has_dropped_arrays"] for reply in first_run["real"].values()):
         yield "The arrays in evaluation replies stay at the sites, and the ServerApp does not get them."
 
-    attempts = [rising_run, *rising_run.get("unfinished", [])]
+    attempts = [rising_run, *rising_run["unfinished"]]
     with_large_steps = [attempt for attempt in attempts if not attempt.get("has_relative_steps")]
     if not any(_rounds_with_results(attempt) for attempt in with_large_steps):
         yield "The ServerApp fails on large synthetic updates. Check that it does not clip them: the study would not."

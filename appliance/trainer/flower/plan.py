@@ -102,7 +102,7 @@ class Recording(AppFacts):
 
     rounds: list[RecordedRound]
     real: dict[str, RealReply]
-    unfinished: NotRequired[list["Recording"]]
+    unfinished: list["Recording"]
 
 
 class Attempt(NamedTuple):

@@ -253,7 +253,7 @@ class RecordingGrid(LocalGrid):
         self.facts["has_relative_steps"] = self._attempt.has_relative_steps
         if self._attempt.first_index is not None:
             self.facts["kept_integers"] = [key for key in self.synthetic.replaced_integers if key in self._accepted]
-        return Recording(**self.facts, rounds=self.rounds, real=self.real)
+        return Recording(**self.facts, rounds=self.rounds, real=self.real, unfinished=[])
 
     def _end_round(self) -> None:
         """Record the mean of the updates under each metric that could weight them."""
