@@ -1,21 +1,20 @@
 """The part of ``p2pfl-node study new --flower`` that runs the app."""
 
-import contextlib
 import dataclasses
-import json
+import functools
 import tempfile
 from pathlib import Path
-from typing import Any, ClassVar, NoReturn
+from typing import Any, ClassVar
 
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.jobs.site_python import trainer_python
-from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import Study
 from appliance.trainer.flower.capture import require_supported_strategy
 from appliance.trainer.flower.plan import Recording
+from appliance.trainer.flower.recorder import record
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
 
@@ -73,35 +72,10 @@ class RecordingJob(Job[list[Recording]], frozen=True):
 
         recordings = []
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.flower.") as scratch:
+            new_program = functools.partial(Program, self.study, self.bundle, site, Path(scratch))
             for number, run in enumerate(_RUNS):
                 caller.progress(_ACTIVITY, number, len(_RUNS))
-                recording = self._record(run, site, Path(scratch))
+                recording = record(run, self.sites, new_program, Path(scratch))
                 require_supported_strategy(recording["strategies"])
                 recordings.append(recording)
         return recordings
-
-    def _record(self, run: str, site: SiteSettings, scratch: Path) -> Recording:
-        """Record one run. Each run has its own process, because a ServerApp may keep its strategy in a module."""
-        recording_path = scratch / f"{run}.json"
-        program = Program(self.study, self.bundle, site, scratch)
-        with contextlib.closing(program), open(scratch / "log", "wb") as log:
-            arguments = ["appliance.trainer.flower.recording", run, self.sites]
-            program.start(arguments, workspace=scratch / run, socket=scratch / "none", output=log)
-            status = program.wait(timeout_s=None)
-            if status or not recording_path.exists():
-                _raise_failure(program, scratch)
-
-        recording: Recording = json.loads(recording_path.read_bytes())
-        return recording
-
-
-def _raise_failure(program: Program, scratch: Path) -> NoReturn:
-    """Raise OperatorError with the reason why a run has left no recording."""
-    with contextlib.suppress(FileNotFoundError):  # an unsupported strategy may fail on synthetic replies
-        strategies = json.loads((scratch / "strategies.json").read_bytes())
-        require_supported_strategy(strategies)
-
-    failure = program.failure()
-    if failure.exception:
-        raise OperatorError(f"the app fails at this site: {failure}")
-    raise OperatorError(failure.text)

@@ -23,7 +23,7 @@ from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, TaskSettings
 from appliance.protocol.study import Study
-from appliance.trainer.flower.capture import common_messages, identify_aggregation
+from appliance.trainer.flower.capture import common_messages, identify_aggregation, recording_notes, zeroes_integers
 from appliance.trainer.flower.plan import (
     ALL_SITES,
     FILE_WRITES,
@@ -90,6 +90,7 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
 
     plan = _derive_plan(runs, choices, target.members)
     report = _report(plan, runs[0], target)
+    report += [("", note) for note in recording_notes(runs)]
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
     bundled_files = files | {PLAN_FILE: _format_plan(plan)}
     draft = with_bundle(Draft(text=text, report=report), bundled_files, folder, omitted)
@@ -124,7 +125,7 @@ def _derive_plan(runs: Sequence[Recording], choices: FlowerChoices, sites: int) 
         del values[count_key]
         metrics = _name_metrics(values)
 
-    return Plan(
+    plan = Plan(
         run_config=choices.run_config,
         accepted=sorted(choices.accepted),
         sites=sites,
@@ -136,6 +137,9 @@ def _derive_plan(runs: Sequence[Recording], choices: FlowerChoices, sites: int) 
         dtypes=runs[0]["dtypes"],
         rounds=rounds,
     )
+    if zeroes_integers(runs):
+        plan["zeroes_integers"] = True
+    return plan
 
 
 def _evaluation_replies(run: Recording) -> list[Records]:

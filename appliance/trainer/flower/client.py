@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from appliance.trainer.flower.app import App, arrays_in, decode, encode, with_dtypes
+from appliance.trainer.flower.app import App, arrays_in, decode, encode, with_dtypes, with_zeroed_integers
 from appliance.trainer.flower.exchange_files import read_arrays, read_json, write_arrays, write_json
 from appliance.trainer.flower.plan import Message, Plan, read_plan
 from appliance.trainer.programs.bootstrap import read_setup
@@ -39,7 +39,10 @@ def main(step: str, round_number: str, node_id: str, state_path: str) -> None:
     reply = app.call_client(message, content, context)
 
     if step == "train":
-        write_arrays(scratch / "update", arrays_in(reply))
+        update = arrays_in(reply)
+        if plan.get("zeroes_integers"):
+            update = with_zeroed_integers(update)
+        write_arrays(scratch / "update", update)
     write_json(scratch / "state", encode(context.state, with_arrays=True))
     write_json(scratch / "reply", encode(reply))
 

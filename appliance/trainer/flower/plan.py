@@ -110,7 +110,7 @@ class Attempt(NamedTuple):
 
     Attributes:
         has_relative_steps: whether an update changes only the trained values, each by a small fraction.
-        first_index: if not None, integer metrics number the sites from this value, instead of being random counts.
+        first_index: if not None, small integer metrics number the sites from this value, instead of being counts.
     """
 
     has_relative_steps: bool = False

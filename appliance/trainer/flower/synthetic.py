@@ -18,6 +18,8 @@ from appliance.trainer.flower.plan import Attempt, RealReply, Records, config_va
 _MAX_INCREMENT = 50
 _MAX_COUNT = 10
 """The exclusive upper bound of a count, before it is scaled."""
+_MAX_INDEX = 16
+"""A larger integer stays a random count, which shows better than an index that a config value depends on it."""
 _OVERFLOWING_DTYPES = ("float16", "int32", "uint32")
 """Some of Flower's means multiply arrays by counts. Narrower integers overflow with real counts too."""
 _RELATIVE_WIDTH = 0.02
@@ -168,6 +170,8 @@ class SyntheticReplies:
             return self._count(site)
         if key in self._accepted:  # only here, so that an app which runs without the real value never gets it
             return value
+        if not 0 <= value <= max(self._sites, _MAX_INDEX):
+            return self._count(site)
 
         # Each key has its own order of the sites, so that the key which weights the updates can be identified.
         orders = itertools.cycle(itertools.permutations(range(self._sites)))

@@ -82,7 +82,7 @@ def test_real_integer_is_used_only_if_it_is_accepted_and_needed(tmp_path):
 
 
 @pytest.mark.release
-def test_config_value_that_repeats_an_index_is_refused(tmp_path):
+def test_config_value_that_repeats_a_metric_is_refused_although_another_metric_is_an_index(tmp_path):
     status, output = new(tmp_path, {"strategy": "Echoing", "habit": "site-names"})
     assert (status, "code depends on the results" in output) == (1, True), output
 
