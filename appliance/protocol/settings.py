@@ -403,6 +403,9 @@ class Data(Section, frozen=True):
         labels: for ``images``, a table with the columns ``file``, ``class`` and optionally ``group``, to which
             ``columns``, ``values`` and ``sheet`` apply. It replaces the class directories.
         held_out_labels: the table of labels for the directory ``held_out``.
+        python: the interpreter of the studies on this dataset. It takes precedence over ``trainer.python``.
+        environment: environment variables for the code of those studies. The values may be secrets.
+        links: symbolic links in that code's working directory, from a relative name to its target.
     """
 
     source: SourceName = "digits"
@@ -423,6 +426,9 @@ class Data(Section, frozen=True):
     offset: dict[str, dict[str, float]] | UnsetType = UNSET
     labels: Path | UnsetType = UNSET
     held_out_labels: Path | UnsetType = UNSET
+    python: Path | UnsetType = UNSET
+    environment: dict[str, str] | UnsetType = UNSET
+    links: dict[str, Path] | UnsetType = UNSET
 
     @property
     def paths(self) -> list[Path]:
