@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
@@ -147,13 +147,17 @@ class SimulationJob(Job[SimulationResult], frozen=True):
                 code_dir=sites.code_dir,
             )
 
+        code_dir = sites.code_dir and sites.code_dir.absolute()  # a dataset's links change the working directory
         for config in sites.configs:
             python = sites.python or config.trainer.python or trainer_python(config)
             python_path = Path(python) if python else None
+            datasets = config.data
+            if sites.python:
+                datasets = {name: replace(data, python=UNSET) for name, data in datasets.items()}
             yield SiteSetup(
                 name=config.node,
-                datasets=config.data,
+                datasets=datasets,
                 machine=replace(config.trainer, python=python_path),
-                code_dir=sites.code_dir or config.studies.code,
+                code_dir=code_dir or config.studies.code,
                 trainer_dir=trainer_dir(config),
             )

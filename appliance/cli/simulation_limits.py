@@ -14,6 +14,7 @@ from appliance.protocol.settings import Delivery, Rounds
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
 from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.trainer.programs.environment import find_task_dataset
 
 
 def find_limits(study: Study, variants: Sequence[Study], sites: SimulatedSites, cluster: ClusterFacts) -> list[str]:
@@ -75,7 +76,21 @@ def _task_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
         yield "The noise in the sites' histograms has no seed, so every run gives slightly different trees."
     if study.kind.has_model and not study.task.is_built_in:
         yield "Simulated sites share processes, and so any global variables of the task's module, and its imports."
-    if any(map(trainer_python, sites.configs)):
+    yield from _environment_limits(study, sites)
+
+
+def _environment_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
+    found = [find_task_dataset(study, config.data) for config in sites.configs]
+    datasets = [data for data in found if data is not None]
+    section = f"[data.{study.task.data}]"
+    if not study.kind.has_model and any(data.environment or data.links for data in datasets):
+        yield f"The analysis ran without the environment and the links of {section}; check uses them."
+    elif any(data.environment != datasets[0].environment for data in datasets):
+        yield f"The sites' variables in {section} differ, but a library may keep the first values that it reads."
+
+    if any(data.python for data in datasets):
+        yield f"The task ran in this Python, and not in that of {section}; check uses that one."
+    elif any(map(trainer_python, sites.configs)):
         yield "The task ran in this Python, and not in that of P2PFL_PYTHON."
 
 

@@ -41,7 +41,7 @@ class SimulatedSites(Struct, frozen=True, kw_only=True):
         """Return the paths that the job needs, except the paths that the trainer service can already read."""
         datasets = list(self.shards)
         code_dir = self.code_dir
-        python = self.python
+        pythons: list[Path | None] = []
         paths: list[Path] = []
         for config in self.configs:
             if config.node == self.installed or study.task.data not in config.data:
@@ -49,21 +49,25 @@ class SimulatedSites(Struct, frozen=True, kw_only=True):
             datasets.append(config.data[study.task.data])
             paths += Inputs.of_task(study.task, self.code_dir or config.studies.code).paths
             code_dir = code_dir or config.studies.code
-            python = python or config.trainer.python
+            pythons.append(config.data[study.task.data].python or config.trainer.python)
 
         task_inputs = Inputs.of_task(study.task, code_dir)
         paths += task_inputs.paths
         paths += Inputs.of_data(datasets).paths
         for data in datasets:
-            paths += _node_config_paths(data)
+            paths += _paths_in_values(data)
         distinct_paths = tuple(dict.fromkeys(paths))
-        return Inputs(paths=distinct_paths, code_dir=task_inputs.code_dir, python=python)
+        if self.python is not None:
+            return Inputs(paths=distinct_paths, code_dir=task_inputs.code_dir, python=self.python)
+
+        site_pythons = tuple(dict.fromkeys(filter(None, pythons)))
+        return Inputs(paths=distinct_paths, code_dir=task_inputs.code_dir, site_pythons=site_pythons)
 
 
-def _node_config_paths(data: Data) -> list[Path]:
-    """Return the absolute paths among the values of ``node_config``, except top-level directories such as /tmp."""
-    node_config = data.node_config or {}
-    paths = [Path(value) for value in node_config.values() if isinstance(value, str)]
+def _paths_in_values(data: Data) -> list[Path]:
+    """Return the absolute paths in ``node_config`` and ``environment``, except top-level directories such as /tmp."""
+    values = [*(data.node_config or {}).values(), *(data.environment or {}).values()]
+    paths = [Path(value) for value in values if isinstance(value, str)]
     return [path for path in paths if path.is_absolute() and len(path.parents) > 1]
 
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from appliance.trainer.process.analysis_session import AnalysisSession
     from appliance.trainer.process.dataset_watch import DatasetWatch
     from appliance.trainer.process.study_session import Session
+    from appliance.trainer.process.task_process import ProcessSetup, Replacement
     from appliance.trainer.programs.site_settings import SiteSettings
 
 NICENESS = 5
@@ -59,13 +60,15 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
     configs = [load(file) for file in files]
+    files = [file.absolute() for file in files]  # a task may get another working directory
+    if folder is not None:
+        folder = folder.absolute()
     data_settings = [DataSettings(file, config) for file, config in zip(files, configs, strict=True)]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.auxiliary_process import AuxiliaryProcess  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
     from appliance.trainer.process.supervisor import Supervised, SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
-    from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - as above
 
     if parent is not None:
         exit_with_parent(parent)
@@ -76,20 +79,33 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     processes: list[Supervised] = []
     for file, config, settings in zip(files, configs, data_settings, strict=True):
         directory = folder or config.state / "trainer"
-        setup = ProcessSetup(
-            approvals=Approvals.of_node(file, config.studies),
-            create_session=functools.partial(_create_session, file=file, config=config, folder=directory),
-            socket=config.state / SOCKET,
-            directory=directory,
-            personalization=config.trainer.personalization,
-            code_dir=config.studies.code,
-            program_settings=functools.partial(_program_settings, file, config, settings),
-            read_datasets=settings.read,
-        )
+        setup = create_setup(file, config, settings, directory)
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
         processes += [SupervisedProcess(setup), AuxiliaryProcess(setup), DryRunProcess(setup, dry_run)]
 
     Supervisor(processes).run()
+
+
+def create_setup(file: Path, config: Config, settings: DataSettings, directory: Path) -> "ProcessSetup":
+    """Return the setup of a node's task process. ``directory`` is the trainer's state directory."""
+    from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - imports PyTorch (slow)
+
+    def replace_process(replacement: "Replacement") -> None:
+        from appliance.cli import trainer_process  # noqa: PLC0415 - it imports this module
+
+        trainer_process.replace_process(replacement, file=file, config=config, settings=settings, directory=directory)
+
+    return ProcessSetup(
+        approvals=Approvals.of_node(file, config.studies),
+        create_session=functools.partial(_create_session, file=file, config=config, folder=directory),
+        socket=config.state / SOCKET,
+        directory=directory,
+        personalization=config.trainer.personalization,
+        code_dir=config.studies.code,
+        program_settings=functools.partial(_program_settings, file, config, settings),
+        read_datasets=settings.read,
+        replace_process=replace_process,
+    )
 
 
 def _config_for(file: Path, config: Config, study: Study) -> Config:

@@ -17,6 +17,7 @@ from appliance.common.ids import DataName, NodeName
 from appliance.common.sizes import DEFAULT_MESSAGE_BYTES
 from appliance.common.training_hours import Hours
 from appliance.config.cluster_file import member_file_path, read_cluster_file, read_member_file
+from appliance.config.dataset_environment import find_environment_errors
 from appliance.config.toml import convert_typed, parse_toml, read_config_text
 from appliance.protocol.members import parse_address
 from appliance.protocol.settings import (
@@ -106,10 +107,10 @@ class Config(Section, frozen=True):
 
     @property
     def trainer_paths(self) -> list[Path]:
-        """The paths of the data, the task code and the interpreter, without duplicates."""
+        """The paths of the data, the task code and the interpreters, without duplicates."""
         paths: list[Path | None] = []
         for data in self.data.values():
-            paths += data.paths
+            paths += [*data.paths, *data.link_targets, data.python or None]
         paths += [self.studies.code, self.trainer.python]
 
         configured = [path for path in paths if path is not None]
@@ -306,6 +307,8 @@ def _validate_data(config: Config, reject: _Reject) -> None:
             reject(f"data.{name}.date_format", 'must be a strptime format with a year, such as "%d/%m/%Y"')
 
         _validate_conversions(name, data, reject)
+        for key, problem in find_environment_errors(data, config.trainer):
+            reject(f"data.{name}.{key}", problem)
 
         if data.columns is msgspec.UNSET:
             continue

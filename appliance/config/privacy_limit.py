@@ -42,6 +42,7 @@ def data_paths(data: Data) -> list[Path]:
     paths = data.paths
     if data.source == "mnist" and data.path is not None:
         paths = [data.path / "MNIST"]
+    paths += data.link_targets
 
     if data.node_config is not UNSET:
         for value in data.node_config.values():

@@ -74,7 +74,7 @@ class Publication(Struct, frozen=True, kw_only=True):
     def of_dataset(
         cls, name: DataName, datasets: Mapping[DataName, Data], description: DataDescription, choices: ColumnChoices
     ) -> "Publication":
-        settings = _digest(datasets[name])
+        settings = _digest(datasets[name].without_process_settings())
         return cls(description=description, choices=choices, settings=settings, budgets=_budget_digests(datasets))
 
     def find_conflict(self, name: DataName, datasets: Mapping[DataName, Data]) -> str:
@@ -89,7 +89,7 @@ class Publication(Struct, frozen=True, kw_only=True):
             if not _budget_digests(datasets) <= self.budgets:
                 return "another dataset has been given a privacy budget, and may share its file"
 
-        if _digest(datasets[name]) != self.settings:
+        if _digest(datasets[name].without_process_settings()) != self.settings:
             return f"[data.{name}] has changed in node.toml"
         return ""
 

@@ -68,7 +68,7 @@ def data_digest(data: Data) -> Digest:
 
 
 def _describe_data_changes(old: Config, new: Config) -> Iterator[str]:
-    """Yield the changed datasets and keys. Values are left out, because a mapping may quote the data."""
+    """Yield the changed datasets and keys. Values are left out, because they may be secrets or quote the data."""
     for name in sorted({*old.data, *new.data}):
         if name not in old.data:
             yield f"data.{name}: added"

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 from appliance.common.ids import DataName, Digest, NodeName
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
@@ -435,6 +436,19 @@ class Data(Section, frozen=True):
         """The configured files and directories: the data, its validation set, and their tables of labels."""
         paths = (self.path, self.held_out, self.labels, self.held_out_labels)
         return [path for path in paths if isinstance(path, Path)]
+
+    @property
+    def link_targets(self) -> list[Path]:
+        return list((self.links or {}).values())
+
+    @property
+    def needs_own_process(self) -> bool:
+        """Whether a task needs a process that starts with these settings. Libraries read variables only once."""
+        return bool(self.python or self.environment)
+
+    def without_process_settings(self) -> "Data":
+        """Return these settings without the interpreter and the variables, which don't count as a change of rows."""
+        return replace(self, python=UNSET, environment=UNSET)
 
 
 class Envelopes(Section, frozen=True):

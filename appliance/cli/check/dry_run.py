@@ -10,10 +10,10 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from appliance.cli.check.environment import report_environment
 from appliance.cli.check.participation import budget_warning, find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
-from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.model_options import trainer_dir
 from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
@@ -25,11 +25,13 @@ from appliance.config.task_types.registry import task_type
 from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
 from appliance.local.simulation.site import SiteSetup, create_initial_model
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.loading.bundle_folder import code_folder
 from appliance.trainer.loading.task_code import CodeMismatchError
 from appliance.trainer.loading.task_errors import task_errors
+from appliance.trainer.programs.environment import find_task_dataset, task_environment
 
 
 class DryRunJob(Job[DryRun], frozen=True):
@@ -63,6 +65,10 @@ class DryRunJob(Job[DryRun], frozen=True):
         return not task_type(self.study.task).runs_program
 
     @property
+    def dataset(self) -> Data | None:
+        return find_task_dataset(self.study, self.config.data)
+
+    @property
     def activity(self) -> str:
         if not self.study.kind.has_model:
             return "loading the data, and running the analysis"
@@ -75,23 +81,23 @@ class DryRunJob(Job[DryRun], frozen=True):
         if self.files_dir is not None:
             config = replace(config, studies=replace(config.studies, code=self.files_dir))
 
+        result = self._run(config)
+        lines = report_environment(config, self.study)
+        return replace(result, report="\n".join([*lines, result.report]))
+
+    def _run(self, config: Config) -> DryRun:
         if self.bundle is not None and task_type(self.study.task).runs_program:
             from appliance.cli.check.program import dry_run_program  # noqa: PLC0415 - only programs need a site API
 
             return dry_run_program(config, self.study, self.bundle, self.base)
 
         try:
-            result = self._run_task(config)
+            with task_environment(self.study, config.data):
+                return self._run_task(config)
         except CodeMismatchError as error:
             if not self.repin_hint:
                 raise
             raise OperatorError(f"{error}; {self.repin_hint}") from None
-
-        if python := trainer_python(self.config):
-            lines = report_rows("python", [python])
-            lines.append(result.report)
-            return replace(result, report="\n".join(lines))
-        return result
 
     def _run_task(self, config: Config) -> DryRun:
         with code_folder(self.bundle, self.study.task, config.studies.code) as folder:

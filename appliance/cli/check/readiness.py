@@ -1,8 +1,12 @@
 """The dry run of an approved study, in the running trainer. It writes only temporary files."""
 
 import importlib.util
+import logging
+import os
+import sys
 import tempfile
 from pathlib import Path
+from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
@@ -10,6 +14,8 @@ from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.cli.check.dry_run import dry_run_training
 from appliance.cli.check.report import DryRun
+from appliance.cli.jobs.child_process import child_worker
+from appliance.cli.jobs.job import Caller, Code, Job, SilentCaller
 from appliance.common.data_problems import DataError, ReadinessProblem
 from appliance.common.errors import ApplianceError, OperatorError, PrivacyError
 from appliance.config.base_model import Producer
@@ -30,16 +36,35 @@ from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.process.analysis_session import AnalysisSession
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
+from appliance.trainer.programs.environment import find_task_dataset, task_environment
+from appliance.trainer.programs.links import find_missing_targets
 from appliance.trainer.programs.missing_packages import find_missing_packages
+from appliance.trainer.programs.site_settings import SiteSettings
 from appliance.trainer.tabular.cohort_values import IdentifierError, RareSelection
 
 _NOT_LOADED = "the trainer has not loaded [data.{name}] as it is in node.toml; run p2pfl-node reload"
 _BUSY = "the dry run waits until the trainer is idle, within its training hours"
 
 
+class _ReadinessJob(Job[DryRunResult], frozen=True):
+    result_type: ClassVar[Any] = DryRunResult
+
+    order: DryRunOrder
+    config: Config
+    trainer_dir: Path
+
+    @property
+    def code(self) -> Code | None:
+        return Code.of_study(self.order.study, bundle=None)
+
+    def run(self, _: Caller) -> DryRunResult:
+        logging.disable(logging.WARNING)  # the task's messages would read like those of a round
+        return _check(self.order, self.config, self.trainer_dir)
+
+
 def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir: Path) -> DryRunResult:
     """Try a study. ``config`` has the datasets that the trainer has loaded, which may be older than ``file``."""
-    result = _check(order, config, trainer_dir)
+    result = _check_in_dataset_process(_ReadinessJob(order=order, config=config, trainer_dir=trainer_dir))
 
     name = order.study.task.data
     if _needs_reload(name, file, config):
@@ -49,6 +74,24 @@ def check_readiness(order: DryRunOrder, file: Path, config: Config, trainer_dir:
         else:
             result = replace(result, warnings=(text, *result.warnings))
     return result
+
+
+def _check_in_dataset_process(job: _ReadinessJob) -> DryRunResult:
+    """Run the checks, in a worker if the task needs its dataset's interpreter or variables."""
+    data = find_task_dataset(job.order.study, job.config.data)
+    if data is None or not data.needs_own_process:
+        return _check(job.order, job.config, job.trainer_dir)
+
+    os.environ["TMPDIR"] = tempfile.gettempdir()  # the supervisor removes it, also if the worker is killed
+    try:
+        with child_worker("", data=data) as worker:
+            return worker.execute(job, SilentCaller(), output=None, print_line=_print_error)
+    except OperatorError as error:
+        return _failure(error, "missing-software")
+
+
+def _print_error(line: str) -> None:
+    sys.stderr.write(f"{line}\n")
 
 
 def _needs_reload(name: str, file: Path, config: Config) -> bool:
@@ -78,7 +121,7 @@ def _check(order: DryRunOrder, config: Config, trainer_dir: Path) -> DryRunResul
         return _failure(error, problem=None)
 
     try:
-        with watch.reading(allows_new_files=True):
+        with watch.reading(allows_new_files=True), task_environment(study, config.data):
             return _run(order, bundle, config, trainer_dir)
     except ApplianceError as error:
         return _describe_error(error, study)
@@ -96,16 +139,20 @@ def _check_requirements(study: Study, bundle: Bundle | None, config: Config) -> 
     except OSError as error:
         return _failure(f"the trainer can't read {error.filename}: {error.strerror}", "missing-dataset")
 
+    if study.task.code_digest:
+        if problems := find_missing_targets(data.links or {}):
+            return _failure("; ".join(problems), "missing-dataset")
+
     if conflict := find_budget_conflict(study, config.data):
         return _failure(conflict, "privacy-budget")
 
     missing = find_mismatches(study.task, config.studies.code)
     warnings: tuple[str, ...] = ()
     if bundle is not None:
-        python = ""
-        if task_type(study.task).runs_program and config.trainer.python:
-            python = str(config.trainer.python)
-        packages = find_missing_packages(python, study.task, bundle)
+        python = ""  # a task is checked in its own interpreter
+        if task_type(study.task).runs_program:
+            python = SiteSettings(data=data, machine=config.trainer).python
+        packages = find_missing_packages(python, study.task, bundle, data)
         missing += [f"it lacks {text}" for text in packages.errors]
         warnings = tuple(f"missing here: {text}" for text in packages.warnings)
     if missing:

@@ -17,23 +17,31 @@ from typing import IO, cast
 import appliance
 from appliance.cli.jobs.connection import Connection
 from appliance.common.errors import OperatorError
+from appliance.protocol.settings import Data
 
 _CLONE_NEWNET = 0x40000000
 _EXIT_TIMEOUT_S = 10.0
 
 
 @contextlib.contextmanager
-def child_worker(site_python: str, user: pwd.struct_passwd | None = None) -> Iterator[Connection]:
+def child_worker(
+    site_python: str, user: pwd.struct_passwd | None = None, data: Data | None = None
+) -> Iterator[Connection]:
     """Start a worker in the interpreter ``site_python``, or in this Python if that is empty.
 
-    With ``user``, the worker runs as that user, and has no network. Raises OperatorError.
+    With ``user``, the worker runs as that user, and has no network. With ``data``, it has that dataset's
+    variables, and its interpreter if it names one. Raises OperatorError.
     """
     python = site_python or sys.executable
     subject = f"P2PFL_PYTHON: {python}" if site_python else python
+    data = data or Data()
+    if data.python:
+        python = str(data.python)
+        subject = f"the dataset's python, {python},"
 
     with _product_directory() as directory:
         try:
-            process = _start(python, directory, user)
+            process = _start(python, directory, user, data.environment or {})
         except OSError as error:
             raise OperatorError(f"{subject} can't be run ({error.strerror})") from None
         except subprocess.SubprocessError:
@@ -64,7 +72,9 @@ def _product_directory() -> Iterator[str]:
         yield directory
 
 
-def _start(python: str, product: str, user: pwd.struct_passwd | None) -> subprocess.Popen[bytes]:
+def _start(
+    python: str, product: str, user: pwd.struct_passwd | None, variables: dict[str, str]
+) -> subprocess.Popen[bytes]:
     environment = dict(os.environ)
     prepare = None
     if user is not None:
@@ -76,7 +86,7 @@ def _start(python: str, product: str, user: pwd.struct_passwd | None) -> subproc
 
     return subprocess.Popen(  # noqa: S603 - the operator's own Python
         [python, "-P", "-m", "appliance.cli.jobs.worker"],
-        env={**environment, "PYTHONPATH": product},
+        env={**environment, **variables, "PYTHONPATH": product},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

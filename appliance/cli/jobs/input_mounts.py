@@ -68,8 +68,8 @@ class InputMounts:
             self._provide_path(path, is_code=False)
         if inputs.code_dir is not None and inputs.code_dir.is_dir():
             self._provide_path(self._normalize(inputs.code_dir), is_code=True)
-        if inputs.python is not None:
-            self._provide_python(self._normalize(inputs.python))
+        for python in filter(None, (inputs.python, *inputs.site_pythons)):
+            self._provide_python(self._normalize(python))
 
         if with_neighbours:
             parents = [path.parent for path in paths]

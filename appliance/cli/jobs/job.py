@@ -31,6 +31,19 @@ class Caller(Protocol):
         """Yield the path to which the job writes ``target``, which must be its ``output``."""
 
 
+class SilentCaller:
+    """The ``Caller`` of a job that no user attends."""
+
+    def progress(self, text: str, done: float = 0, total: float | None = None) -> None:
+        pass
+
+    def ask(self, question: str, answers: Sequence[str], default: str | None) -> str:
+        raise NotImplementedError
+
+    def writing(self, target: Path) -> AbstractContextManager[Path]:
+        raise NotImplementedError
+
+
 class Code(Struct, frozen=True):
     """The code that a job runs.
 
@@ -64,18 +77,20 @@ class Inputs(Struct, frozen=True):
         paths: files, and directories of data.
         code_dir: a directory of modules.
         python: an interpreter.
+        site_pythons: the interpreters of other sites' configurations.
     """
 
     paths: tuple[Path, ...] = ()
     code_dir: Path | None = None
     python: Path | None = None
+    site_pythons: tuple[Path, ...] = ()
 
     @classmethod
     def of_data(cls, datasets: Iterable[Data]) -> "Inputs":
-        """Return the paths of these datasets and of their validation sets."""
+        """Return the paths of these datasets, of their validation sets and of their links."""
         paths = []
         for data in datasets:
-            paths += data.paths
+            paths += [*data.paths, *data.link_targets]
         return cls(paths=tuple(paths))
 
     @classmethod
@@ -130,6 +145,11 @@ class Job(Struct, Generic[Result], frozen=True):
     def needs_site_python(self) -> bool:
         """Whether the job runs in ``P2PFL_PYTHON``, if that is set. That Python has only the trainer's libraries."""
         return False
+
+    @property
+    def dataset(self) -> Data | None:
+        """The dataset with whose ``python`` and ``environment`` the job's process starts; see ``find_task_dataset``."""
+        return None
 
     @property
     def is_read_only(self) -> bool:

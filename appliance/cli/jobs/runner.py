@@ -96,12 +96,13 @@ def _start_worker(job: Job[Any], site: LocalSite, *, is_own_code: bool) -> Abstr
         return transient_unit.unit_worker(job, user, is_own_code=is_own_code)
 
     python = trainer_python(site.config) if job.needs_site_python else ""
+    data = job.dataset
     # Without systemd, there is no sandbox into which root's files could be mounted.
     if site.drops_root:
         if job.code is not None or job.needs_site_python:
-            return child_worker(python, find_service_user(TRAINER_USER))
-    if python:
-        return child_worker(python)
+            return child_worker(python, find_service_user(TRAINER_USER), data)
+    if python or (data is not None and data.needs_own_process):
+        return child_worker(python, data=data)
     return contextlib.nullcontext()
 
 

@@ -1,15 +1,28 @@
-"""The interpreter that a site has chosen for its trainer."""
+"""The interpreter that a site has chosen for its trainer, or for a study."""
 
 import os
 import re
+import sys
 from pathlib import Path
 
 from appliance.config.config import Config
+from appliance.config.task_types.registry import task_type
 from appliance.config.toml import read_config_text
+from appliance.protocol.study import Study
 from appliance.site.client import INSTALLED_STATE_DIR
 
 TRAINER_ENVIRONMENT = Path("/etc/sysconfig/p2pfl-trainer")
 _PYTHON_ASSIGNMENT = re.compile(r"(?m)^\s*P2PFL_PYTHON\s*=(.*)")
+
+
+def study_python(config: Config, study: Study) -> str:
+    """Return the interpreter in which a site runs a study's own code."""
+    data = config.data.get(study.task.data)
+    if data is not None and data.python:
+        return str(data.python)
+    if config.trainer.python and task_type(study.task).runs_program:
+        return str(config.trainer.python)
+    return trainer_python(config) or sys.executable
 
 
 def trainer_python(config: Config | None) -> str:

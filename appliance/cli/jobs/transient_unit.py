@@ -8,6 +8,7 @@ import contextlib
 import functools
 import os
 import pwd
+import re
 import secrets
 import signal
 import socket
@@ -21,6 +22,7 @@ from appliance.cli.jobs.connection import Connection
 from appliance.cli.jobs.input_mounts import InputMounts, Mount
 from appliance.cli.jobs.job import Inputs, Job
 from appliance.common.errors import OperatorError
+from appliance.protocol.settings import Data
 from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
 from appliance.system.files import TRAINER_SERVICE_DIR, state_errors
 
@@ -114,8 +116,7 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
             sockets.mkdir(mode=0o700)
             message_server = streams.enter_context(_listen(sockets / "messages"))
             log_server = streams.enter_context(_listen(sockets / "log"))
-            if "P2PFL_PYTHON" in os.environ:
-                (sockets / "environment").write_text(f"P2PFL_PYTHON={os.environ['P2PFL_PYTHON']}\n")
+            (sockets / "environment").write_text(format_environment(job.dataset))  # only root can enter the directory
             unit_file.write_text(_trainer_settings() + overrides)
             unit_file.chmod(0o644)  # otherwise systemd logs a warning
 
@@ -129,6 +130,23 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
             directory=directory,
             describe_exit=functools.partial(_describe_exit, unit_file.name),
         )
+
+
+def format_environment(data: Data | None) -> str:
+    """Return the ``EnvironmentFile`` with a dataset's variables, and with the interpreter of a job."""
+    variables = {}
+    if "P2PFL_PYTHON" in os.environ:
+        variables["P2PFL_PYTHON"] = os.environ["P2PFL_PYTHON"]
+    if data is not None:
+        variables.update(data.environment or {})
+        if data.python:
+            variables["P2PFL_PYTHON"] = str(data.python)
+
+    lines = []
+    for name, value in variables.items():
+        escaped = re.sub(r'["\\`$]', r"\\\g<0>", value)
+        lines.append(f'{name}="{escaped}"\n')
+    return "".join(lines)
 
 
 def _trainer_settings() -> str:

@@ -13,10 +13,12 @@ from appliance.cli.model.export_formats import Export
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
 from appliance.trainer.loading.bundle_folder import code_folder
+from appliance.trainer.programs.environment import find_task_dataset, task_environment
 
 if TYPE_CHECKING:
     from appliance.trainer.task import Task
@@ -54,6 +56,10 @@ class ExportJob(Job[Converted], frozen=True):
         return self.code is not None
 
     @property
+    def dataset(self) -> Data | None:
+        return find_task_dataset(self.study, self.config.data)
+
+    @property
     def activity(self) -> str:
         return f"converting version {self.entry.version}"
 
@@ -67,6 +73,8 @@ class ExportJob(Job[Converted], frozen=True):
         from appliance.trainer.export.program import TORCH_VERSION  # noqa: PLC0415 - imports PyTorch (slow)
 
         with contextlib.ExitStack() as cleanup:
+            adapter_config = self.adapter_config and self.adapter_config.absolute()  # the working directory may change
+            cleanup.enter_context(task_environment(self.study, self.config.data))
             export = Export(
                 config=self.config,
                 study=self.study,
@@ -76,7 +84,7 @@ class ExportJob(Job[Converted], frozen=True):
                 own=self.own,
                 load_task=functools.partial(self._load_task, cleanup),
             )
-            content = export.convert(complete=self.complete, adapter_config=self.adapter_config)
+            content = export.convert(complete=self.complete, adapter_config=adapter_config)
         return Converted(content=content, notes=export.notes, torch_version=TORCH_VERSION)
 
     def _load_task(self, cleanup: contextlib.ExitStack) -> "Task":

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
-from appliance.cli.jobs.site_python import trainer_python
+from appliance.cli.jobs.site_python import study_python
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine
@@ -60,13 +60,27 @@ class RecordingJob(Job[list[Recording]], frozen=True):
     def is_read_only(self) -> bool:
         return not self.may_write  # this also stops native code on a kernel without Landlock
 
+    def find_warnings(self) -> list[str]:
+        """Return a warning if the study will run in another interpreter than its recording."""
+        if self.python is None:
+            return []
+
+        remedy = f'set python = "{self.python.absolute()}" under [data.{self.study.task.data}] in node.toml'
+        if self.config is None:
+            return [f"--python applies only to this recording; for the study, {remedy}"]
+
+        python = study_python(self.config, self.study)
+        if _is_same_environment(Path(python), self.python):
+            return []
+        return [f"--python applies only to this recording, and the study will run in {python}; to change it, {remedy}"]
+
     def run(self, caller: Caller) -> list[Recording]:
         if self.config is None:
             site = SiteSettings(data=Data(shards=self.sites), machine=Machine())
         else:
             site = SiteSettings.of_node(self.config, self.study)
-            python = site.machine.python or trainer_python(self.config)
-            site = site.with_python(python)
+            if not site.data.python:
+                site = site.with_python(study_python(self.config, self.study))
         site = site.with_python(self.python)
         site = dataclasses.replace(site, code_dir=self.files_dir)
 
@@ -79,3 +93,8 @@ class RecordingJob(Job[list[Recording]], frozen=True):
                 require_supported_strategy(recording["strategies"])
                 recordings.append(recording)
         return recordings
+
+
+def _is_same_environment(one: Path, other: Path) -> bool:
+    """The interpreters of different virtual environments are links to one file, so their directories must agree too."""
+    return one.resolve() == other.resolve() and one.parent.resolve() == other.parent.resolve()

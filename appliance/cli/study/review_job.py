@@ -6,6 +6,7 @@ from typing import Any, ClassVar
 from msgspec import Struct
 
 from appliance.cli.jobs.job import Caller, Job
+from appliance.cli.jobs.site_python import study_python
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.privacy_limit import find_budget
@@ -18,6 +19,8 @@ from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.loading.task_code import find_mismatches
+from appliance.trainer.programs.environment import find_task_dataset
+from appliance.trainer.programs.links import find_missing_targets
 
 
 class Readiness(Struct, frozen=True):
@@ -48,6 +51,12 @@ class ReviewJob(Job[Readiness], frozen=True):
     def needs_site_python(self) -> bool:
         return not self.study.task.is_built_in
 
+    @property
+    def dataset(self) -> Data | None:
+        if self.checks_only_budget:
+            return None
+        return find_task_dataset(self.study, self.config.data)
+
     def run(self, _: Caller) -> Readiness:
         budget_shortage = self._find_budget_shortage()
         if self.checks_only_budget:
@@ -58,6 +67,7 @@ class ReviewJob(Job[Readiness], frozen=True):
         mismatches = [line.mismatch for line in columns if isinstance(line, WarningLine) and line.mismatch]
         if any(text not in data_problems for text in mismatches):
             data_problems.append("usable values in a column; see the warnings under columns")
+        data_problems += self._find_missing_targets()
         missing_packages, doubtful_packages = self._find_missing_packages()
 
         return Readiness(
@@ -105,6 +115,12 @@ class ReviewJob(Job[Readiness], frozen=True):
         except ImportError as error:
             return [f"unknown: {describe_import_error(error)}"]
 
+    def _find_missing_targets(self) -> list[str]:
+        data = self.config.data.get(self.study.task.data)
+        if data is None or not self.study.task.code_digest:
+            return []
+        return find_missing_targets(data.links or {})
+
     def _read_table(self, data: Data) -> list[str]:
         task = self.study.task
         if task_type(task).declares_totals:
@@ -130,8 +146,7 @@ class ReviewJob(Job[Readiness], frozen=True):
             return [], []
         from appliance.trainer.programs.missing_packages import find_missing_packages
 
-        python = ""
-        if task_type(self.study.task).runs_program and self.config.trainer.python:
-            python = str(self.config.trainer.python)
-        missing = find_missing_packages(python, self.study.task, self.bundle)
+        python = study_python(self.config, self.study)
+        data = self.config.data.get(self.study.task.data)
+        missing = find_missing_packages(python, self.study.task, self.bundle, data)
         return list(missing.errors), list(missing.warnings)

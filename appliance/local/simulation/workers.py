@@ -22,6 +22,7 @@ from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.loading.task_errors import task_errors
+from appliance.trainer.programs.environment import task_environment
 
 if TYPE_CHECKING:
     from appliance.local.simulation.task_site import TaskSite
@@ -115,13 +116,23 @@ def _exit_with_parent(parent: int) -> None:
 
 
 def _execute(site: WorkerSite, order: WorkOrder, base: bytes | None) -> Submission:
-    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir), _naming_logs(site):
+    with _running_task(site):
         return _load(site).execute(order, base)
 
 
 def _gain(site: WorkerSite, global_model: bytes) -> tuple[Gain, int]:
-    with task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir), _naming_logs(site):
+    with _running_task(site):
         return _load(site).gain(global_model)
+
+
+@contextlib.contextmanager
+def _running_task(site: WorkerSite) -> Iterator[None]:
+    with (
+        task_environment(site.study, site.setup.datasets, site.directory / "workspace"),
+        task_errors(f"the task {site.study.task.name} fails", site.setup.code_dir),
+        _naming_logs(site),
+    ):
+        yield
 
 
 @contextlib.contextmanager

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from appliance.common.errors import ApplianceError, OperatorError
 from appliance.trainer.loading.import_errors import describe_import_error
+from appliance.trainer.programs.failures import advise
 
 
 @contextlib.contextmanager
@@ -21,7 +22,7 @@ def task_errors(summary: str, code_dir: Path | None) -> Iterator[None]:
     except (Exception, SystemExit) as error:  # a plug-in may raise anything
         first_line, _, _ = str(error).partition("\n")
         location = _error_location(error, code_dir)
-        raise OperatorError(f"{summary}: {type(error).__name__}: {first_line}{location}") from None
+        raise OperatorError(f"{summary}: {type(error).__name__}: {first_line}{location}{advise(error)}") from None
 
 
 def _error_location(error: BaseException, code_dir: Path | None) -> str:

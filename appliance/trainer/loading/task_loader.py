@@ -14,6 +14,7 @@ from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.loading import task_code
 from appliance.trainer.loading.import_errors import describe_import_error
+from appliance.trainer.programs.failures import advise
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.seeding import seeded
 from appliance.trainer.vision import declare_operators
@@ -81,7 +82,7 @@ def load(  # noqa: PLR0917 - most callers pass three
             reason = describe_import_error(error)
         else:
             reason = f"{type(error).__name__}: {error}"
-        raise OperatorError(f"task.name: {settings.name} can't be created ({reason})") from error
+        raise OperatorError(f"task.name: {settings.name} can't be created ({reason}){advise(error)}") from error
 
     if not isinstance(task, Task):
         raise OperatorError(

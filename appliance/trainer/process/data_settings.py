@@ -20,14 +20,14 @@ class DataSettings:
         self._file = file
         self._socket = config.state / SOCKET
         self._datasets = config.data
-        self._reloaded_at = self._latest_reload()
+        self.reloaded_at = self._latest_reload()
 
     def read(self) -> Mapping[DataName, Data]:
         """Return the datasets. Raises OperatorError while a reload is due and the file is unusable."""
         reloaded_at = self._latest_reload()
-        if reloaded_at not in (None, self._reloaded_at):
+        if reloaded_at not in (None, self.reloaded_at):
             self._datasets = load(self._file).data
-            self._reloaded_at = reloaded_at
+            self.reloaded_at = reloaded_at
         return self._datasets
 
     def _latest_reload(self) -> int | None:

@@ -31,7 +31,7 @@ _decoder = msgspec.msgpack.Decoder(_Record)
 
 def count_revisions(trainer_dir: Path, name: DataName, data: Data, snapshot: FileSnapshot) -> int:
     """Record a dataset's present state, and return how often it has changed. Raises StateError."""
-    if not snapshot.files:
+    if not snapshot.files and not data.links:
         return 0
 
     path = trainer_dir / REVISIONS_DIR / name
@@ -56,5 +56,5 @@ def count_revisions(trainer_dir: Path, name: DataName, data: Data, snapshot: Fil
 
 def _digest_settings(data: Data) -> str:
     """Return a digest of the settings that decide how the files are read."""
-    relevant = replace(data, path=None, held_out=None, epsilon=None)
+    relevant = replace(data.without_process_settings(), path=None, held_out=None, epsilon=None)
     return compute_digest(msgspec.json.encode(relevant, enc_hook=str, order="sorted"))

@@ -72,6 +72,10 @@ class DatasetWatch:
         """Return whether the data must be loaded again. Raises OperatorError if node.toml is unusable."""
         return self._read_datasets() != self.datasets or self._look() != self.snapshot
 
+    def read_data(self) -> Data:
+        """Return the dataset's present settings, without adopting them. Raises OperatorError."""
+        return self._read_datasets().get(self._name, Data())
+
     def find_unfinished_export(self) -> str:
         """Return why the files of ``snapshot`` must not be read yet, or an empty string."""
         if self.snapshot.staging:
@@ -169,4 +173,4 @@ def _watched_paths(data: Data) -> list[Path]:
     if data.source == "mnist":
         return [path / "MNIST" / "raw" for path in paths]
     # A plug-in's own kind of directory may hold millions of files, or the plug-in's output. See TaskFiles.
-    return [path for path in paths if not path.is_dir()]
+    return [path for path in (*paths, *data.link_targets) if not path.is_dir()]

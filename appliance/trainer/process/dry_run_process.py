@@ -109,7 +109,8 @@ class DryRunProcess:
         """Return a value that changes with a reload, and with a dataset's file. It lists no directory."""
         paths = [self._setup.socket]
         with contextlib.suppress(OperatorError, KeyError):  # the dry run reports it
-            paths += self._setup.read_datasets()[order.study.task.data].paths
+            data = self._setup.read_datasets()[order.study.task.data]
+            paths += [*data.paths, *data.link_targets]
 
         states = {}
         for path in paths:

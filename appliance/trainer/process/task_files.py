@@ -23,7 +23,7 @@ class TaskFiles:
         self._clock = clock
         self._next_check_at = 0.0
         self._warnings: list[str] = []
-        self._loaded = take_full_snapshot(watch.data.paths, MAX_FILES)
+        self._loaded = take_full_snapshot([*watch.data.paths, *watch.data.link_targets], MAX_FILES)
         self._is_watching = not self._loaded.is_truncated
 
         if self._loaded.is_truncated:

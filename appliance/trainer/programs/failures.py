@@ -3,7 +3,10 @@
 A site's own interpreter imports this module, so it needs only the standard library.
 """
 
+import contextlib
+import subprocess
 import traceback
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple, cast, get_args
 
@@ -11,6 +14,37 @@ from appliance.common.data_problems import ExceptionType
 
 _MAX_CAUSES = 20
 _MAX_TEXT_LENGTH = 800
+_DOWNLOAD_ERRORS = frozenset(
+    {
+        "ConnectError",
+        "ConnectTimeout",
+        "LocalEntryNotFoundError",
+        "MaxRetryError",
+        "OfflineModeIsEnabled",
+        "URLError",
+        "gaierror",
+    }
+)
+"""The classes are recognized by name, because their libraries may be absent."""
+_DOWNLOAD_TEXTS = (
+    "a site's trainer has no network",
+    "couldn't connect to",
+    "couldn't reach",
+    "download=true",
+    "error downloading",
+    "offlinemodeisenabled",
+)
+"""Some libraries raise a general exception, and drop its cause."""
+_DOWNLOAD_ADVICE = (
+    "the code tries to download, but a trainer works offline. Run the download once on a machine with a network, and "
+    "copy the cache to this site. Then name it under [data.NAME] in node.toml, as "
+    'environment = { HF_HOME = "/srv/cache" } or links = { "data" = "/srv/data" }, and run p2pfl-node reload'
+)
+_LINK_ADVICE = (
+    "the code's working directory starts empty. To provide a file or a directory, add "
+    'links = {{ "{name}" = "/srv/..." }} under [data.NAME] in node.toml, and run p2pfl-node reload'
+)
+_MAX_NAME_LENGTH = 200
 
 
 class Failure(NamedTuple):
@@ -38,11 +72,8 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
 
     If none did, describe ``error`` without a location.
     """
-    cause: BaseException | None = error
-    for _ in range(_MAX_CAUSES):
-        if cause is None:
-            break
-
+    advice = advise(error)
+    for cause in _causes(error):
         frames = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(cause.__traceback__)]
         if isinstance(cause, SyntaxError):  # its location is not in the traceback
             frames.append((cause.filename or "", cause.lineno or 0))
@@ -51,18 +82,66 @@ def locate_failure(error: BaseException, folder: Path) -> Failure:
             path = Path(file)
             if path.is_relative_to(folder):
                 relative_path = path.relative_to(folder).as_posix()
-                return _describe(cause, file=relative_path, line=line or 0)
+                return _describe(cause, advice, file=relative_path, line=line or 0)
+    return _describe(error, advice, file="", line=0)
+
+
+def advise(error: BaseException) -> str:
+    """Return the remedy for a failed download or a missing relative file, after a semicolon; otherwise ""."""
+    causes = list(_causes(error))
+    if any(map(_is_download_error, causes)):
+        return f"; {_DOWNLOAD_ADVICE}"
+
+    for cause in causes:
+        if name := _find_missing_relative_file(cause):
+            return "; " + _LINK_ADVICE.format(name=name[:_MAX_NAME_LENGTH])
+    return ""
+
+
+def _causes(error: BaseException) -> Iterator[BaseException]:
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if cause is None:
+            return
+        yield cause
         cause = cause.__cause__ or cause.__context__
-    return _describe(error, file="", line=0)
 
 
-def _describe(error: BaseException, file: str, line: int) -> Failure:
+def _is_download_error(error: BaseException) -> bool:
+    if any(base.__name__ in _DOWNLOAD_ERRORS for base in type(error).__mro__):
+        return True
+    text = str(error).lower()
+    return any(sign in text for sign in _DOWNLOAD_TEXTS)
+
+
+def _find_missing_relative_file(error: BaseException) -> str:
+    """Return the name of the file that is missing in the working directory, or "" for any other error."""
+    if not isinstance(error, FileNotFoundError):
+        return ""
+    files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if subprocess.__file__ in files[-1:]:  # a missing command
+        return ""
+
+    if error.filename is None:  # as from NumPy, which has the name only in its message
+        words = [word.strip("'\"") for word in str(error).split()]
+        return "" if any(word.startswith("/") for word in words) else "NAME"
+
+    path = Path(str(error.filename))
+    with contextlib.suppress(ValueError, OSError):  # it is relative already, or lies elsewhere
+        path = path.relative_to(Path.cwd())
+    if path.is_absolute() or ".." in path.parts:
+        return ""
+    return str(path)
+
+
+def _describe(error: BaseException, advice: str, file: str, line: int) -> Failure:
     name = type(error).__name__
     if isinstance(error, SyntaxError) and file:
         text = f"{name}: {error.msg}"  # the full message would repeat the location
     else:
         text = f"{name}: {error}"
-    return Failure(text=text[:_MAX_TEXT_LENGTH], exception=_shareable_type(error), file=file, line=line)
+    text = text[: _MAX_TEXT_LENGTH - len(advice)] + advice
+    return Failure(text=text, exception=_shareable_type(error), file=file, line=line)
 
 
 def _shareable_type(error: BaseException) -> ExceptionType:

@@ -9,9 +9,9 @@ from msgspec import Struct
 
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.settings import TaskSettings
+from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.programs import probe
-from appliance.trainer.programs.environment import inherited_environment
+from appliance.trainer.programs.environment import dataset_variables, inherited_environment
 
 PROBE_TIMEOUT_S = 60.0
 
@@ -32,19 +32,21 @@ class MissingPackages(Struct, frozen=True):
 _missing_decoder = msgspec.json.Decoder(MissingPackages)
 
 
-def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> MissingPackages:
+def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle, data: Data | None = None) -> MissingPackages:
     """Ask an interpreter what it lacks for a task; "" stands for this interpreter. None of the bundle's code runs."""
     python = python or sys.executable
+    data = data or Data()
     runs_program = task_type(task).runs_program
     modules = task_type(task).program_imports
     packages = task.packages if runs_program else {}  # ``task_code`` checks the packages of other tasks
     request = probe.Request(files=dict(bundle.files), modules=list(modules), packages=packages)
+    key = f"data.{task.data}.python" if data.python else "trainer.python"
 
     try:
         output = subprocess.run(  # noqa: S603 - the operator's own Python
             [python, probe.__file__],
             input=json.dumps(request).encode(),
-            env=inherited_environment(),
+            env=inherited_environment() | dataset_variables(data, python),
             capture_output=True,
             timeout=PROBE_TIMEOUT_S,
             check=True,
@@ -56,10 +58,10 @@ def find_missing_packages(python: str, task: TaskSettings, bundle: Bundle) -> Mi
             reason = error.strerror
         else:
             reason = "it is not Python 3.11 or later, or can't parse the code"
-        return MissingPackages(errors=[f"trainer.python: {python} can't be run ({reason})"])
+        return MissingPackages(errors=[f"{key}: {python} can't be run ({reason})"])
 
     location = f" in {python}"
-    if runs_program:
-        location += " (trainer.python)"
+    if runs_program or data.python:
+        location += f" ({key})"
     errors = [message + location for message in missing.errors]
     return MissingPackages(errors=errors, warnings=missing.warnings)

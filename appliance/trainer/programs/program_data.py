@@ -53,6 +53,7 @@ class ProgramData:
         self._task_files = TaskFiles(watch)
         self._path = trainer_dir / REVISIONS_DIR / f"{order.study.digest.removeprefix('sha256:')}+program"
         self._next_check_at = 0.0
+        self._started_with = watch.data
 
         revision = self._count_revisions()
         self._record = _Record(started_at=None, revision=revision)
@@ -64,7 +65,7 @@ class ProgramData:
 
         if revision != self._record.revision or self._record.report.needs_restart:
             self._record_change(revision, needs_restart=False)
-        elif watch.snapshot.files:
+        elif revision >= 0:
             self._save()
 
     def check(self) -> DataReport:
@@ -78,6 +79,16 @@ class ProgramData:
         if self._record.report.needs_restart:
             return self._record.report
         return replace(self._record.report, warnings=self._task_files.check())
+
+    def has_new_environment(self) -> bool:
+        """Return whether a reload has changed the interpreter, the variables or the links since the program started."""
+        try:
+            new = self._watch.read_data()
+        except OperatorError:  # node.toml is unusable
+            return False
+
+        old = self._started_with
+        return (old.python, old.environment, old.links) != (new.python, new.environment, new.links)
 
     def report(self, site: Site) -> None:
         """Check the files and tell the node, if that is due. It is repeated, because the node may have restarted."""
@@ -93,8 +104,8 @@ class ProgramData:
         self._next_check_at = began_at + min(max(interval_s, _MIN_INTERVAL_S), _MAX_INTERVAL_S)
 
     def _count_revisions(self) -> int:
-        """Return the dataset's revision, or -1 if it has no files."""
-        if not self._watch.snapshot.files:
+        """Return the dataset's revision, or -1 if it has neither files nor links."""
+        if not self._watch.snapshot.files and not self._watch.data.links:
             return -1
         name = self._study.task.data
         return count_revisions(self._directory, name, self._watch.datasets.get(name, Data()), self._watch.snapshot)

@@ -1,5 +1,6 @@
 """What a site gives the code of a study."""
 
+import os
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,18 +33,25 @@ class SiteSettings:
 
     def with_python(self, python: Path | str | None) -> "SiteSettings":
         """Return these settings with another interpreter, if one is given."""
-        machine = self.machine
-        if python:
-            machine = msgspec.structs.replace(machine, python=Path(python))
-        return SiteSettings(data=self.data, machine=machine, code_dir=self.code_dir)
+        if not python:
+            return self
+        data = msgspec.structs.replace(self.data, python=UNSET)
+        machine = msgspec.structs.replace(self.machine, python=Path(python))
+        return SiteSettings(data=data, machine=machine, code_dir=self.code_dir)
 
     @property
     def python(self) -> str:
-        return str(self.machine.python or sys.executable)
+        python = str(self.data.python or self.machine.python or sys.executable)
+        if os.sep in python:  # a program has another working directory
+            return str(Path(python).absolute())
+        return python
 
     @property
     def node_config(self) -> dict[str, str | int | float | bool]:
-        """The dataset's ``node_config``, or else its other keys under the names that Flower's templates use."""
+        """The dataset's ``node_config``, or else its other keys under the names that Flower's templates use.
+
+        Without ``shards``, the site has partition 0 of 1, which is all of its data.
+        """
         data = self.data
         if data.node_config is not UNSET:
             return data.node_config
@@ -51,8 +59,6 @@ class SiteSettings:
         config: dict[str, str | int | float | bool] = {}
         if data.path:
             config["data-path"] = str(data.path.absolute())
-            if data.shards == 1:
-                return config
         config["partition-id"] = data.shard
         config["num-partitions"] = data.shards
         return config

@@ -1,0 +1,114 @@
+"""Replaces a task process with one that has a dataset's interpreter and variables from its first instruction.
+
+The process keeps its ID, so the supervisor notices nothing.
+"""
+
+import dataclasses
+import os
+import sys
+import tempfile
+from pathlib import Path
+from typing import NoReturn
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+import appliance
+from appliance.cli.jobs import messages
+from appliance.cli.shared import log_setup
+from appliance.cli.trainer import create_setup
+from appliance.common.errors import OperatorError
+from appliance.config.config import Config
+from appliance.protocol.settings import Data
+from appliance.system.files import state_errors
+from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
+from appliance.trainer.process.data_settings import DataSettings
+from appliance.trainer.process.export_signs import follow_writes
+from appliance.trainer.process.task_process import Replacement, SharedStatus, serve
+from appliance.trainer.programs.descendants import exit_with_parent
+from appliance.trainer.programs.environment import task_variables
+from appliance.trainer.programs.links import create_links
+
+
+class _Request(Struct, frozen=True):
+    """What the new process takes over. ``config`` and ``reloaded_at`` are as the trainer has loaded them."""
+
+    file: Path
+    config: Config
+    reloaded_at: int | None
+    directory: Path
+    data: Data
+    is_auxiliary: bool
+    status_fd: int
+    supervisor: int
+
+
+def replace_process(
+    replacement: Replacement, *, file: Path, config: Config, settings: DataSettings, directory: Path
+) -> NoReturn:
+    """Execute ``main`` in the dataset's interpreter. Raises OperatorError."""
+    # The default interpreter of other studies' ServerApps must stay the trainer's.
+    machine = replace(config.trainer, python=config.trainer.python or Path(sys.executable))
+    config = replace(config, data=dict(settings.read()), trainer=machine)
+    status = replacement.status
+    request = _Request(
+        file=file,
+        config=config,
+        reloaded_at=settings.reloaded_at,
+        directory=directory,
+        data=replacement.data,
+        is_auxiliary=replacement.is_auxiliary,
+        status_fd=status.fd,
+        supervisor=os.getppid(),
+    )
+
+    python = str(replacement.data.python or sys.executable)
+    environment = {**os.environ, **task_variables(replacement.data, python)}
+    environment["PYTHONPATH"] = str(_link_packages(directory))
+    subject = f"data.{replacement.name}.python: {python}"
+
+    with state_errors("write", Path(tempfile.gettempdir())), tempfile.TemporaryFile() as stream:
+        messages.send(stream, request)
+        stream.seek(0)
+        os.set_inheritable(stream.fileno(), True)
+        os.set_inheritable(status.fd, True)
+        # ``main`` withdraws this reason once its imports have succeeded.
+        status.exit_reason = f"{subject} can't import the trainer's libraries; p2pfl-node check names what it lacks"
+        try:
+            os.execve(python, [python, "-P", "-m", __name__, str(stream.fileno())], environment)  # noqa: S606 - the operator's own Python
+        except OSError as error:
+            status.exit_reason = ""
+            raise OperatorError(f"{subject} can't be run ({error.strerror})") from None
+
+
+def _link_packages(directory: Path) -> Path:
+    """Return a directory with this project's packages, but not their libraries, which are compiled for this Python."""
+    links = directory / SCRATCH_DIR / "lib"
+    with state_errors("write", links):
+        links.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    installed = Path(appliance.__file__).parents[1]
+    create_links(links, {package: installed / package for package in ("appliance", "p2pfl_node")})
+    return links
+
+
+def main(request_fd: int) -> NoReturn:
+    with os.fdopen(request_fd, "rb") as stream:
+        request: _Request = messages.receive(stream, _Request)
+    exit_with_parent(request.supervisor)
+    config = request.config
+    log_setup.configure_logging(config.node, config.logging.level)
+
+    status = SharedStatus.attach(request.status_fd)
+    status.exit_reason = ""
+    status.current_work = None
+
+    settings = DataSettings(request.file, config)
+    settings.reloaded_at = request.reloaded_at
+    follow_writes(config.data.values())
+    setup = create_setup(request.file, config, settings, request.directory)
+    serve(dataclasses.replace(setup, is_auxiliary=request.is_auxiliary, started_for=request.data), status)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

@@ -1,0 +1,170 @@
+"""A dataset's interpreter, variables and links, and the advice for code that lacks them."""
+
+import contextlib
+import json
+import os
+import socket
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.config.dataset_environment import find_environment_errors
+from appliance.config.privacy_limit import find_budget
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import Data, Machine, TaskSettings
+from appliance.protocol.study import Study
+from appliance.trainer.datasets.file_snapshot import take_snapshot
+from appliance.trainer.process.dataset_record import count_revisions
+from appliance.trainer.programs.environment import dataset_variables, inherited_environment, task_environment
+from appliance.trainer.programs.links import create_links
+from appliance.trainer.programs.program import Program
+from appliance.trainer.programs.site_settings import SiteSettings
+
+REPORTS = """\
+import json, os, subprocess, sys
+child = subprocess.check_output(["python", "-c", "import sys; print(sys.prefix)"], text=True).strip()
+json.dump([sys.prefix, child, os.environ["TOKEN"], open("a/b.csv").read()], open("seen.json", "w"))
+"""
+
+
+def run_script(folder, script, data):
+    """Return the script's failure, or None."""
+    bundle = Bundle({"train.py": script})
+    study = Study("mine", task=TaskSettings("script", options={"script": "train.py"}, bundle=bundle.digest))
+    site = SiteSettings(data, Machine(python=Path(sys.executable)))
+    with contextlib.closing(Program(study, bundle, site, folder / "scratch")) as program:
+        program.start_training(folder / "workspace", folder / "no-socket")
+        return program.failure() if program.wait(60) else None
+
+
+@pytest.fixture
+def rows(tmp_path):
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site" / "rows.csv").write_text("rows")
+    (tmp_path / "workspace").mkdir()
+    return tmp_path / "site" / "rows.csv"
+
+
+def test_script_and_its_child_have_the_settings_of_the_dataset(tmp_path, rows):
+    prefix = tmp_path / "venv"
+    venv.create(prefix, symlinks=True)
+    data = Data(python=prefix / "bin" / "python", environment={"TOKEN": "t"}, links={"a/b.csv": rows})
+
+    assert run_script(tmp_path, REPORTS, data) is None
+    assert json.loads((tmp_path / "workspace" / "seen.json").read_text()) == [str(prefix), str(prefix), "t", "rows"]
+
+
+@pytest.mark.parametrize(
+    ("script", "advice"),
+    [
+        ("open('data/rows.csv')", '"data/rows.csv" ='),
+        ("import os; open(os.path.abspath('rows.csv'))", '"rows.csv" ='),
+        ("import numpy; numpy.loadtxt('rows.csv')", "links"),
+        ("import urllib.error as e\ntry: raise e.URLError('x')\nexcept OSError: raise KeyError('y' * 900)", "HF_HOME"),
+        ("raise type('OfflineModeIsEnabled', (ConnectionError,), {})()", "HF_HOME"),
+        ("raise RuntimeError('Dataset not found. You can use download=True to download it')", "HF_HOME"),
+        ("open('/absent/rows.csv')", None),
+        ("import subprocess; subprocess.run(['absent-command'])", None),
+    ],
+)
+def test_failure_has_the_advice_that_fits(tmp_path, script, advice):
+    failure = run_script(tmp_path, script, Data())
+    assert failure.file == "train.py"
+    assert ("node.toml" in failure.text) == (advice is not None)
+    assert (advice or "") in failure.text
+
+
+def test_links_follow_the_settings_and_never_touch_the_targets(tmp_path, rows):
+    workspace = tmp_path / "workspace"
+    (workspace / "data" / "MNIST" / "raw").mkdir(parents=True)  # from a failed download
+    create_links(workspace, {"data": rows.parent, "old": rows})
+    assert (workspace / "data" / "rows.csv").read_text() == "rows"
+
+    create_links(workspace, {"data/other.csv": rows})
+    assert (workspace / "data" / "other.csv").read_text() == "rows"
+    assert not os.path.lexists(workspace / "old")
+    assert [*rows.parent.iterdir()] == [rows]
+
+    with pytest.raises(OperatorError, match="absent"):
+        create_links(workspace, {"data": tmp_path / "absent"})
+
+
+@pytest.mark.parametrize("name", ["file", "file/x", "directory", "link", "link/x"])
+def test_link_replaces_nothing_of_the_program(tmp_path, rows, name):
+    workspace = tmp_path / "workspace"
+    (workspace / "directory").mkdir()
+    (workspace / "directory" / "model").write_text("own")
+    (workspace / "file").write_text("own")
+    (workspace / "link").symlink_to(rows.parent)
+
+    with pytest.raises(OperatorError, match="would replace"):
+        create_links(workspace, {name: rows})
+    create_links(workspace, {})
+    assert (workspace / "directory" / "model").read_text() == (workspace / "file").read_text() == "own"
+    assert [*(workspace / "link").iterdir()] == [workspace / "link" / "rows.csv"]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        *(Data(links={name: Path("/srv")}) for name in ("", ".", "../x", "/x", "a/../../x", ".p2pfl-node-links")),
+        Data(links={"a": Path("/srv"), "a/b": Path("/srv")}),
+        *(Data(environment={name: "secret"}) for name in ("P2PFL_SITE", "PYTHONPATH", "FLWR_HOME", "A=B")),
+        Data(environment={"A": "secret\0"}),
+    ],
+)
+def test_invalid_settings_are_rejected_without_their_values(data):
+    [error] = find_environment_errors(data, Machine())
+    assert "secret" not in str(error)
+
+
+def test_only_a_link_counts_as_changed_rows(tmp_path, rows):
+    def revision(data):
+        return count_revisions(tmp_path, "rows", data, take_snapshot([]))
+
+    data = Data(links={"data": rows.parent})
+    assert revision(data) == 0
+    assert revision(replace(data, python=Path("/opt/python"), environment={"A": "b"})) == 0
+    assert revision(Data(links={"data": tmp_path})) == 1
+
+
+def test_link_shares_the_privacy_budget_of_its_target(rows):
+    datasets = {"table": Data("table", rows, epsilon=1.0), "app": Data(links={"data": rows.parent})}
+    assert find_budget("app", datasets).epsilon == 1.0
+
+
+def test_site_with_a_path_has_one_partition_with_all_rows(rows):
+    node_config = SiteSettings(Data(path=rows), Machine()).node_config
+    assert node_config == {"data-path": str(rows), "partition-id": 0, "num-partitions": 1}
+
+
+@pytest.mark.parametrize(
+    ("interfaces", "is_offline", "own", "expected"),
+    [
+        (["lo"], False, {}, "1"),
+        (["lo", "eth0"], False, {}, None),
+        (["lo", "eth0"], True, {}, "1"),
+        (["lo"], True, {"HF_HUB_OFFLINE": "0"}, "0"),
+    ],
+)
+def test_offline_defaults(monkeypatch, interfaces, is_offline, own, expected):
+    monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
+    monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(interfaces)))
+    variables = dataset_variables(Data(environment=own), sys.executable, is_offline=is_offline)
+    assert variables.get("HF_HUB_OFFLINE") == expected
+
+
+def test_variables_of_a_task_reach_no_other_study(rows):
+    study = Study("mine", task=TaskSettings("mine:create", data="rows", code=f"sha256:{'0' * 64}"))
+    before = (dict(os.environ), Path.cwd())
+    inherited = inherited_environment()
+
+    with task_environment(study, {"rows": Data(environment={"TOKEN": "t"}, links={"data": rows.parent})}):
+        assert (os.environ["TOKEN"], Path("data/rows.csv").read_text()) == ("t", "rows")
+        assert inherited_environment() == inherited
+    assert (dict(os.environ), Path.cwd()) == before
+    assert rows.exists()
