@@ -14,7 +14,6 @@ from appliance.protocol.settings import Delivery, Rounds
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
 from appliance.protocol.versioning import PROTOCOL_VERSION
-from appliance.trainer.programs.environment import find_task_dataset
 
 
 def find_limits(study: Study, variants: Sequence[Study], sites: SimulatedSites, cluster: ClusterFacts) -> list[str]:
@@ -80,9 +79,12 @@ def _task_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
 
 
 def _environment_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
-    found = [find_task_dataset(study, config.data) for config in sites.configs]
-    datasets = [data for data in found if data is not None]
-    section = f"[data.{study.task.data}]"
+    name = study.task.data
+    section = f"[data.{name}]"
+    datasets = []
+    if not study.task.is_built_in:
+        datasets = [config.data[name] for config in sites.configs if name in config.data]
+
     if not study.kind.has_model and any(data.environment or data.links for data in datasets):
         yield f"The analysis ran without the environment and the links of {section}; check uses them."
     elif any(data.environment != datasets[0].environment for data in datasets):

@@ -15,6 +15,8 @@ _RESERVED_VARIABLES = (
     "NOTIFY_SOCKET",
     "PYTHONUNBUFFERED",
 )
+_RESERVED_FILE_PREFIXES = (".p2pfl-node", ".rounds", "program-output.", "server-app.log")
+"""The trainer writes these files in a working directory, and must not do so through a link."""
 
 
 def find_environment_errors(data: Data, machine: Machine) -> Iterator[tuple[str, str]]:
@@ -49,7 +51,7 @@ def _find_link_error(name: str, names: set[str]) -> str:
     parts = name.split("/")
     if "\0" in name or any(part in ("", ".", "..") for part in parts):
         return 'must be a path inside the working directory, such as "data" or "data/rows.csv", without "." or ".."'
-    if parts[0].startswith(".p2pfl-node"):
+    if parts[0].startswith(_RESERVED_FILE_PREFIXES):
         return "is reserved for the trainer; choose another name"
 
     for parent in PurePosixPath(name).parents:

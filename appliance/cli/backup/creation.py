@@ -25,7 +25,6 @@ from appliance.config.config import Config
 from appliance.protocol.log_entries import decode_entry_payload
 from appliance.protocol.operator_requests import ProtocolUpgrade
 from appliance.system.files import fsync_directory
-from appliance.trainer.loading.workspace import WORKSPACES_DIR
 
 _CONSENSUS_FILES = ("vote", "voters", "snapshot", "log")
 _MAX_OPEN_FILES = 200
@@ -225,13 +224,15 @@ class _Collector:
             if stat.S_ISDIR(mode):
                 with contextlib.suppress(FileNotFoundError), _open_directory(Path(child), directory, path) as fd:
                     self._add_tree(f"{name}/{child}", path / child, fd)
-            elif stat.S_ISLNK(mode) and not self._is_dataset_link(path / child):
+            elif stat.S_ISLNK(mode) and not self._is_dataset_link(name, path / child):
                 self.warnings.append(f"{path / child} is a symbolic link, and is not in the backup")
 
-    def _is_dataset_link(self, link: Path) -> bool:
+    def _is_dataset_link(self, name: str, link: Path) -> bool:
         """Return whether the trainer creates a link again, from a dataset's ``links``."""
+        if not name.startswith("trainer/programs/"):
+            return False
         try:
-            return WORKSPACES_DIR in link.parts and link.readlink().resolve() in self._excluded
+            return link.readlink().resolve() in self._excluded
         except (OSError, RuntimeError):  # it has just been removed, or is a loop
             return False
 

@@ -28,7 +28,7 @@ from p2pfl_node import Site
 
 values = [only_in_first.VALUE, float(os.environ["STEP"]), float(open("data/value").read())]
 for work in Site().work(first={"w": np.zeros(3)}):
-    work.submit({"w": np.array(values)}, samples=20, metrics={"loss": 1.0})
+    work.submit({"w": np.array(values)}, samples=20, metrics={"loss": 1 / (1 + work.round)})
 """
 TASK_CHECKS = """
 import os, only_in_second
@@ -116,16 +116,16 @@ def test_script_runs_in_another_environment_and_follows_a_reload(cluster):
     def has_weights(expected):
         return np.allclose(np.asarray(Node(node.config_path).weights("script", "latest")["w"]), expected)
 
-    until(lambda: has_weights([1, 2, 3]), "the script trains", within_s=60)
+    until(lambda: has_weights([1, 2, 3]), "the script trains", within_s=60, every_s=0.5)
     assert SECRET not in reload(cluster, "first", environment={"STEP": "5", "TOKEN": SECRET})
-    until(lambda: has_weights([1, 5, 3]), "the new variable applies", within_s=60)
+    until(lambda: has_weights([1, 5, 3]), "the new variable applies", within_s=60, every_s=0.5)
     assert not cluster.view("script").data.sites
 
     other = cluster.work_dir / "other-rows"
     other.mkdir()
     (other / "value").write_text("7")
     reload(cluster, "first", links={"data": other})
-    until(lambda: has_weights([1, 5, 7]), "the new link applies", within_s=60)
+    until(lambda: has_weights([1, 5, 7]), "the new link applies", within_s=60, every_s=0.5)
     until(lambda: cluster.view("script").data.sites, "the log has the change")
     cluster.run("study", "stop", "script")
 

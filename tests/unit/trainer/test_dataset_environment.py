@@ -4,13 +4,14 @@ import contextlib
 import json
 import os
 import socket
+import subprocess
 import sys
-import venv
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
+from appliance.cli.jobs.transient_unit import format_environment
 from appliance.common.errors import OperatorError
 from appliance.config.dataset_environment import find_environment_errors
 from appliance.config.privacy_limit import find_budget
@@ -23,6 +24,7 @@ from appliance.trainer.programs.environment import dataset_variables, inherited_
 from appliance.trainer.programs.links import create_links
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
+from tests.end_to_end.process.test_dataset_environment import create_python
 
 REPORTS = """\
 import json, os, subprocess, sys
@@ -51,8 +53,8 @@ def rows(tmp_path):
 
 def test_script_and_its_child_have_the_settings_of_the_dataset(tmp_path, rows):
     prefix = tmp_path / "venv"
-    venv.create(prefix, symlinks=True)
-    data = Data(python=prefix / "bin" / "python", environment={"TOKEN": "t"}, links={"a/b.csv": rows})
+    python = create_python(prefix, "own")
+    data = Data(python=python, environment={"TOKEN": "t"}, links={"a/b.csv": rows})
 
     assert run_script(tmp_path, REPORTS, data) is None
     assert json.loads((tmp_path / "workspace" / "seen.json").read_text()) == [str(prefix), str(prefix), "t", "rows"]
@@ -156,6 +158,16 @@ def test_offline_defaults(monkeypatch, interfaces, is_offline, own, expected):
     monkeypatch.setattr(socket, "if_nameindex", lambda: list(enumerate(interfaces)))
     variables = dataset_variables(Data(environment=own), sys.executable, is_offline=is_offline)
     assert variables.get("HF_HUB_OFFLINE") == expected
+
+
+def test_environment_file_of_the_sandbox_quotes_values(tmp_path):
+    value = 'a "b" $HOME `c` \\ \n#d'
+    file = tmp_path / "environment"
+    file.write_text(format_environment(Data(python=Path("/opt/a b/python"), environment={"TOKEN": value})))
+
+    # Between double quotes, systemd follows the rules of a POSIX shell.
+    command = f'. {file}; printf "%s|%s" "$TOKEN" "$P2PFL_PYTHON"'
+    assert subprocess.check_output(["/bin/sh", "-c", command], text=True) == f"{value}|/opt/a b/python"
 
 
 def test_variables_of_a_task_reach_no_other_study(rows):
