@@ -93,7 +93,8 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
     report += [("", note) for note in recording_notes(runs)]
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
     bundled_files = files | {PLAN_FILE: _format_plan(plan)}
-    draft = with_bundle(Draft(text=text, report=report), bundled_files, folder, omitted)
+    draft = Draft(text=text, report=report, warnings=job.find_warnings())
+    draft = with_bundle(draft, bundled_files, folder, omitted)
     if weights:
         return with_weights(draft, weights)
     return draft

@@ -28,7 +28,7 @@ _OPTIONS = (
     click.option("--include", metavar="PATTERN", multiple=True, help="Send these files of DIR too."),
     click.option("--run-config", metavar="'KEY=VALUE ...'", multiple=True, help="Flower: override the app's config."),
     click.option("--accept", metavar="KEY", multiple=True, help="Flower: accept a difference that a refusal names."),
-    python_option("Flower: the app's interpreter.  [default: trainer.python]"),
+    python_option("Flower: the interpreter of the recording.  [default: the dataset's]"),
     digest_option,
 )
 

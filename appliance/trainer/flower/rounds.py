@@ -60,7 +60,9 @@ class FlowerSite:
         if last is None or last > rounds:
             raise OperatorError(f"rounds.last: must be at most {rounds}, as in the app; see study new --run-config")
 
-        self._run_module(work, "recording", "initial", self._plan["sites"], cwd=self._scratch)
+        directory = self._scratch / "initial"  # it gets the dataset's links, which may be named like our files
+        directory.mkdir(exist_ok=True)
+        self._run_module(work, "recording", "initial", self._plan["sites"], cwd=directory)
         arrays = files.read_arrays(self._scratch / "model")
         if self._steps_all_arrays:
             for name, array in arrays.items():

@@ -15,8 +15,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import NoReturn, TypedDict
 
+from appliance.common.errors import OperatorError
 from appliance.trainer.programs.descendants import exit_with_parent, fork_under_subreaper
 from appliance.trainer.programs.failures import Failure, locate_failure
+from appliance.trainer.programs.links import create_links
 from appliance.trainer.programs.module_names import describe_shadowed_modules
 
 SETUP_VARIABLE = "P2PFL_PROGRAM"
@@ -32,12 +34,14 @@ class Setup(TypedDict):
         scratch: a directory that is removed when the program ends.
         python: the site's interpreter.
         node_config: the ``node_config`` of a ClientApp's context.
+        links: the dataset's links, which each process gets in its working directory.
     """
 
     code: str
     scratch: str
     python: str
     node_config: dict[str, str | int | float | bool]
+    links: dict[str, str]
 
 
 def read_setup() -> Setup:
@@ -142,6 +146,11 @@ def main() -> None:
         fork_under_subreaper()
     else:
         exit_with_parent(os.getppid())
+
+    try:
+        create_links(Path.cwd(), read_setup()["links"])
+    except OperatorError as error:
+        fail(str(error))
 
     del sys.argv[0]  # the script or module sees itself as the command
     if sys.argv[0].endswith(".py"):

@@ -36,7 +36,7 @@ class Program:
     """
 
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
-        if errors := find_missing_packages(site.python, study.task, bundle).errors:
+        if errors := find_missing_packages(site.python, study.task, bundle, site.data).errors:
             raise OperatorError(f"this site lacks {'; '.join(errors)}")
 
         self.study = study
