@@ -22,6 +22,9 @@ WorkKind = Literal["first"] | RoundKind
 ScriptState = Literal["running", "finishing", "ended", "failed"]
 EXPORT_WAIT = "the trainer waits for a complete export of the data"
 """Begins the ``Assignment.problem`` of a trainer whose files are being written."""
+EVALUATION_FAILURE = "the evaluation has failed"
+"""Begins the ``Assignment.problem`` of a program that submits its work without metrics."""
+MAX_OUTCOME_LENGTH = 5000
 UNKNOWN_ORIGIN = "unknown"
 """The key of ``WorkOrder.origins`` for ancestors of the initial model whose studies the node does not know."""
 
@@ -202,32 +205,60 @@ class SiteInfo(Struct, frozen=True):
     has_auxiliary_work: bool = False
 
 
+class SiteEvaluation(Struct, frozen=True):
+    """The number of samples on which a site has evaluated a model, and the metrics that it has shared, by name."""
+
+    samples: int
+    metrics: dict[str, float]
+
+
 class FollowedRound(Struct, frozen=True):
-    """The model after a round, and its pooled metrics by name, which are None until the sites have evaluated it."""
+    """The model after a round.
+
+    Attributes:
+        metrics: its pooled metrics by name; None until the sites have evaluated it.
+        absent: the members that did not contribute to it.
+        weights: the training weight of each site that contributed to it.
+        evaluations: the evaluation of each site that was in the next round; None for a site that shared none.
+
+    ``weights`` and ``evaluations`` are None if the study does not share them, or no longer retains them.
+    """
 
     model: Digest
     is_stored: bool
     metrics: dict[str, float] | None
+    absent: tuple[NodeName, ...] = ()
+    weights: dict[NodeName, int] | None = None
+    evaluations: dict[NodeName, SiteEvaluation | None] | None = None
 
 
 class FollowedStudy(Struct, frozen=True):
-    """A Flower study that this site has started, and whose ServerApp it must run. ``id`` is its ``start_id``."""
+    """A Flower study that this site has started, and whose ServerApp it must run.
+
+    Attributes:
+        id: its ``start_id``.
+        sites: its sites when it started, sorted.
+    """
 
     study: Study
     id: str
     is_finished: bool
     rounds: list[FollowedRound]
+    sites: tuple[NodeName, ...] = ()
 
 
 class ServerAppOutcome(Struct, frozen=True, forbid_unknown_fields=True):
     """How the ServerApp of a ``FollowedStudy`` has ended.
 
-    ``text`` is the cause of a failure, or else the ServerApp's directory.
+    Attributes:
+        text: the cause of a failure. Otherwise the ServerApp's directory, and a further line for each note.
+        may_pause: false for a failure that says nothing about the study's models; otherwise unset.
     """
 
     id: str
     kind: Literal["agreed", "stopped", "failed"]
-    text: Annotated[str, Meta(max_length=5000)]
+    text: Annotated[str, Meta(max_length=MAX_OUTCOME_LENGTH)]
+    may_pause: bool | UnsetType = UNSET
 
 
 class ScriptReport(Struct, frozen=True, forbid_unknown_fields=True):

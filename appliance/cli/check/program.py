@@ -10,6 +10,7 @@ from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.site_python import trainer_python
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.run_warnings import unaccounted_warning
+from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
@@ -47,6 +48,8 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
         weights = model if update is None else update.weights
         order = log.work_order(config.node, FINAL_EVALUATION, compute_digest(weights))
         evaluation = site.execute(order, weights)
+        if site.evaluation_failure:
+            raise OperatorError(site.evaluation_failure)
         metrics = local_counts(order, evaluation.result).metrics()
 
     samples = evaluation.result.samples if update is None else update.result.samples

@@ -51,6 +51,11 @@ ERRORS = {
         command=ABSENCES["disk"].command,
         service_command=ABSENCES["disk"].service_command,
     ),
+    "evaluation": _error_fault(
+        area="evaluation",
+        remedy="{node} still trains, but the study's metrics lack it. See the trainer's log for the full error.",
+        service_command=_TRAINER_LOG_COMMAND,
+    ),
     "task": _error_fault(
         area="task",
         remedy="Fix the task or its data. The trainer on {node} retries automatically.",

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import queue
 import sys
 import threading
@@ -22,7 +23,7 @@ from appliance.node.api.work_queue import WorkQueue
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
-from appliance.site.work_orders import Assignment, SiteInfo, WorkOrder
+from appliance.site.work_orders import EVALUATION_FAILURE, Assignment, SiteInfo, WorkOrder
 from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.programs.program import Program
 from appliance.trainer.programs.site_settings import SiteSettings
@@ -30,6 +31,8 @@ from appliance.trainer.programs.site_settings import SiteSettings
 POLL_INTERVAL_S = 0.05
 FAILURE_EXIT_TIMEOUT_S = 1.0
 """A program that has reported a failure itself may be about to print its traceback."""
+
+logger = logging.getLogger(__name__)
 
 
 class ProgramSite:
@@ -50,6 +53,8 @@ class ProgramSite:
         self._models = ModelStore(folder / "models")
         self._updates = UpdateStore(folder / "update")
         self._program: Program | None = None
+        self.evaluation_failure = ""
+        """Why the program has last submitted work without metrics; empty if it never has."""
         # The kernel kills a program when the thread that started it ends.
         self._launcher_thread = ThreadPoolExecutor(max_workers=1)
 
@@ -117,6 +122,9 @@ class ProgramSite:
             raise
         if result is None:
             raise OperatorError("the program was stopped")
+        if assignment.problem.startswith(EVALUATION_FAILURE):
+            self.evaluation_failure = assignment.problem
+            logger.warning("%s: %s", self._name, assignment.problem)
 
         weights = self._updates.weights.require(result.digest, "the program's result")
         self._updates.discard_weights(result.digest)

@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.common.ids import start_id
+from appliance.common.ids import NodeName, start_id
 from appliance.common.problems import studies as table
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.task_types.registry import task_type
@@ -20,20 +21,22 @@ from appliance.federation.studies.state import StudyState
 from appliance.node.handlers.operator_requests import RequestHandler
 from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY, REPORTED_PROPORTIONS
-from appliance.protocol.model_metadata import Metrics
+from appliance.protocol.model_metadata import MAX_LOSS, Metrics, SiteReport
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk.views.studies import StudyView
-from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome
+from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome, SiteEvaluation
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import TRAINER_SERVICE_DIR
 
 _MAGIC = b"p2pfl-node server apps 1\n"
 _decoder = msgspec.msgpack.Decoder(dict[str, tuple[ServerAppOutcome, bool]])
 _NOTES = {
-    "agreed": "The ServerApp agrees with every round. Its log and its files are in {}",
-    "stopped": "The study ended before the ServerApp, which agrees up to there. Its log is in {}",
+    "agreed": "The ServerApp computes the study's model in every round. Its log and its files are in {}",
+    "stopped": "The study ended before the ServerApp, whose models agree up to there. Its log is in {}",
     "failed": "The ServerApp stopped following the study, whose models may differ from Flower's: {}",
 }
+_ACCURACY_DIGITS = 12
+"""Rounding to these restores an accuracy of 0, which a study stores as a tiny number."""
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +79,7 @@ class ServerAppHandler(Handler):
         """Return a study with the model and the metrics of each training round. Round 0 is the base of round 1."""
         round_by_version = dict(state.study_rounds())
         stored = self._core.stored
+        reports = state.progress.sites.reports  # by the version that a round started from
         is_finished = state.state == "finished"
 
         rounds: list[FollowedRound] = []
@@ -89,17 +93,36 @@ class ServerAppHandler(Handler):
                 break  # the lineage has dropped a round
 
             metrics = None
+            evaluations = None
             is_evaluated = is_finished or model is not state.lineage.head
             if is_evaluated:
                 metrics = _metrics_by_name(state.lineage.get_metrics(model.version))
+                evaluations = _evaluations(reports.get(model.version))
 
+            weights = None
+            if training_reports := reports.get(model.version - 1):
+                trained = state.study.of_training_sites(training_reports)
+                weights = {site: report.samples for site, report in trained.items()}
+
+            followed = FollowedRound(
+                model=model.digest,
+                is_stored=model.digest in stored,
+                metrics=metrics,
+                absent=tuple(sorted(model.absent)),
+                weights=weights,
+                evaluations=evaluations,
+            )
             del rounds[number:]  # a later model replaces an earlier model of the same round
-            rounds.append(FollowedRound(model=model.digest, is_stored=model.digest in stored, metrics=metrics))
+            rounds.append(followed)
 
         if len(rounds) == 1 and not is_finished:
-            rounds = [replace(rounds[0], metrics=None)]
+            rounds = [replace(rounds[0], metrics=None, evaluations=None)]
         return FollowedStudy(
-            study=state.study, id=start_id(state.digest, state.started_at), is_finished=is_finished, rounds=rounds
+            study=state.study,
+            id=start_id(state.digest, state.started_at),
+            is_finished=is_finished,
+            rounds=rounds,
+            sites=state.initial_sites,
         )
 
     async def on_outcome(self, outcome: ServerAppOutcome) -> None:
@@ -115,14 +138,14 @@ class ServerAppHandler(Handler):
         is_paused = False
         if outcome.kind == "failed":
             log.warning("study %s: %s", state.study.name, escape_unprintable(outcome.text))
-            if state.state == "open":
+            if state.state == "open" and outcome.may_pause is not False:
                 await self._requests.submit(SetStudyState(study=state.study.name, to="pause"))
             current = self._core.studies.by_name.get(state.study.name, state)
-            is_paused = current.state == "paused"
+            is_paused = current.state == "paused" and outcome.may_pause is not False
 
         # Drop the outcomes of deleted studies.
         outcomes = {study_id: record for study_id, record in self._outcomes.items() if study_id in states}
-        outcomes[outcome.id] = (outcome, is_paused)
+        outcomes[outcome.id] = (replace(outcome, may_pause=UNSET), is_paused)  # release 0.4 can't read that field
         await asyncio.to_thread(write_checksummed, self._path, _MAGIC, msgspec.msgpack.encode(outcomes))
         self._outcomes = outcomes
 
@@ -140,8 +163,9 @@ class ServerAppHandler(Handler):
             return view
 
         outcome, has_paused = self._outcomes[study_id]
-        text = escape_unprintable(outcome.text)
-        if outcome.kind == "failed" and state.state == "paused":
+        lines = [outcome.text] if outcome.kind == "failed" else outcome.text.split("\n")
+        text, *remarks = map(escape_unprintable, lines)
+        if has_paused and state.state == "paused":
             problem = report(table.SERVER_APP_FAILED, study=view.name, reason=text)
             return replace(view, server_app="failed", problems=[*view.problems, problem])
 
@@ -149,7 +173,30 @@ class ServerAppHandler(Handler):
         note = _NOTES[outcome.kind].format(text)
         if text.startswith(f"{TRAINER_SERVICE_DIR}/"):
             note += " (readable with sudo)"
-        return replace(view, server_app=kind, notes=[*view.notes, note])
+        return replace(view, server_app=kind, notes=[*view.notes, note, *remarks])
+
+
+def _evaluations(reports: Mapping[NodeName, SiteReport] | None) -> dict[NodeName, SiteEvaluation | None] | None:
+    """Return ``FollowedRound.evaluations``, given the reports of the round that evaluated the model."""
+    if not reports:
+        return None
+
+    evaluations: dict[NodeName, SiteEvaluation | None] = dict.fromkeys(reports)
+    for site, site_report in reports.items():
+        if site_report.metrics is not None and site_report.metrics.samples:
+            values = _reported_values(site_report.metrics)
+            evaluations[site] = SiteEvaluation(samples=site_report.metrics.samples, metrics=values)
+    return evaluations
+
+
+def _reported_values(metrics: Metrics) -> dict[str, float]:
+    """Return a site's metrics by name, without the values that its node has substituted for NaN or clipped."""
+    values = {name: value for name, value in _metrics_by_name(metrics).items() if abs(value) < MAX_LOSS}
+    if "accuracy" in values:
+        values["accuracy"] = round(values["accuracy"], _ACCURACY_DIGITS)
+        if "loss" not in values and not values["accuracy"]:  # a diverged model, whose accuracy may have been NaN
+            del values["accuracy"]
+    return values
 
 
 def _metrics_by_name(metrics: Metrics | None) -> dict[str, float]:

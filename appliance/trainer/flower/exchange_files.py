@@ -13,9 +13,24 @@ STUDY_ENDED_STATUS = 3
 """The follower's exit status if the study has fewer rounds than the ServerApp."""
 PROGRESS_FILE = ".rounds"
 """The number of the study's models that the follower had seen when it last had to wait."""
+REPORTS_FILE = ".reports"
+"""The sites' reports that the follower has seen. A node retains only those of recent rounds."""
+REMARKS_FILE = ".remarks"
 _HEADER_LENGTH_BYTES = 8
 
 Arrays = dict[str, NDArray[Any]]
+
+
+class Remarks(TypedDict):
+    """The content of ``REMARKS_FILE``, which the follower writes for the trainer.
+
+    Attributes:
+        notes: sentences that say what the replies have lacked.
+        may_pause: false if the ServerApp has failed in a way that these gaps can explain.
+    """
+
+    notes: list[str]
+    may_pause: bool
 
 
 class _HeaderEntry(TypedDict):

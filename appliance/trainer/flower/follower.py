@@ -1,7 +1,7 @@
 """Runs the ServerApp on a study's committed models, and fails if it sends anything else than the sites have received.
 
-Each reply has the arrays from which the ServerApp computes the committed model, and the pooled evaluation metrics.
-Its other values are this site's own.
+Each reply has the arrays from which the ServerApp computes the committed model, and the numbers that its site has
+shared (``site_replies``).
 """
 
 import http.client
@@ -9,10 +9,12 @@ import json
 import os
 import sys
 import time
+import traceback
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NoReturn, TypedDict
 
 import numpy as np
+from flwr.app import Error
 
 from appliance.system.unix_sockets import UnixConnection
 from appliance.trainer.flower import exchange_files as files
@@ -32,8 +34,16 @@ from appliance.trainer.flower.plan import (
     Records,
     differing_keys,
     message_step,
-    metric_items,
     read_plan,
+)
+from appliance.trainer.flower.site_replies import (
+    UNKNOWN_WEIGHT,
+    Evaluation,
+    Gaps,
+    fill_reply,
+    may_have_few_examples,
+    planned_evaluation_reply,
+    shared_values,
 )
 from appliance.trainer.programs.bootstrap import exit_now, fail, read_setup
 
@@ -43,6 +53,7 @@ MISSING_MODEL_TIMEOUT_S = 600.0
 """The time for a node that was away to download a committed model from its peers."""
 TOLERANCE = 1e-4
 """The largest difference from a committed array, relative to its largest value."""
+_UNKNOWN_ERROR_CODE = 0
 
 
 class _FollowedRound(TypedDict):
@@ -50,6 +61,9 @@ class _FollowedRound(TypedDict):
 
     model: str
     metrics: dict[str, float] | None
+    absent: list[str]
+    weights: dict[str, int] | None
+    evaluations: dict[str, Evaluation | None] | None
 
 
 class _FollowedStudy(TypedDict):
@@ -58,10 +72,14 @@ class _FollowedStudy(TypedDict):
     id: str
     is_finished: bool
     rounds: list[_FollowedRound]
+    sites: list[str]
 
 
 class FollowingGrid(LocalGrid):
-    """Answers the ServerApp's messages from the committed rounds of one start of a study."""
+    """Answers the ServerApp's messages from the committed rounds of one start of a study.
+
+    Its nodes are the study's sites in the order of their names, and then the sites that have joined later.
+    """
 
     def __init__(self, start_id: str) -> None:
         setup = read_setup()
@@ -77,6 +95,17 @@ class FollowingGrid(LocalGrid):
         self._committed_model: files.Arrays = {}
         self._previous_base: files.Arrays = {}
         self._update: dict[str, Any] = {}
+
+        self._site_names: list[str] = []
+        self._gaps = Gaps()
+        self._remarks: files.Remarks | None = None
+        self._save_remarks()
+        self._seen_reports: dict[str, Any] = {}
+        if (self._folder / files.REPORTS_FILE).exists():
+            self._seen_reports = files.read_json(self._folder / files.REPORTS_FILE)
+
+        # The ServerApp begins by asking which nodes there are.
+        self._current_round = self._wait_for_round(0)
 
     def answer(self, site: int, message: Message, content: Any) -> Any:
         step = message_step(message)
@@ -95,20 +124,43 @@ class FollowingGrid(LocalGrid):
             self._require_committed_model(arrays, model_round)
 
         if step == "evaluate":
-            return decode(self._evaluation_reply(message, content))
+            shared = self._shared_evaluation(site)
+            return self._reply(site, shared, message, content)
 
         is_first_recipient = len(self.recipients["train"]) == 1
         if is_first_recipient:
+            self._current_round = self._wait_for_round(self.round)
             self._update = serialize(self._invert_step(arrays))
-        return decode(self._own_reply(message, content), self._update)
+        shared = self._shared_weight(site)
+        return self._reply(site, shared, message, content)
 
     def end_round(self) -> None:
         """Fail if the ServerApp has sampled clients in this round, unless the user has accepted that."""
         if not self.round:
             return
         trained = len(self.recipients["train"])
-        if trained < self.sites and ALL_SITES not in self.plan["accepted"]:
+        if trained < self.plan["sites"] and ALL_SITES not in self.plan["accepted"]:
             fail(f"in round {self.round}, it trains at only {trained} of {self.sites} sites")
+
+        asked = {self._site_name(site) for site in self.recipients["train"]}
+        weights = self._current_round["weights"] or {}
+        self._gaps.unasked_sites.update(name for name in weights if name not in asked)
+        self._save_remarks()
+
+    def excuse_failure(self) -> None:
+        """Keep the study from being paused by the failure that follows, if a gap in the replies may be its cause."""
+        self._save_remarks(may_pause=not self._gaps.may_break_app)
+
+    def fail_without_result(self, reason: str) -> NoReturn:
+        """Fail because the ServerApp has given up, as it may if it takes NaN for a diverged site."""
+        self.excuse_failure()
+        fail(reason)
+
+    def _save_remarks(self, *, may_pause: bool = True) -> None:
+        remarks = files.Remarks(notes=self._gaps.describe(), may_pause=may_pause)
+        if remarks != self._remarks:
+            files.write_json(self._folder / files.REMARKS_FILE, remarks)
+            self._remarks = remarks
 
     def _require_planned_message(self, message: Message, step: str) -> None:
         """Fail unless the sites received the same message in this round."""
@@ -136,8 +188,14 @@ class FollowingGrid(LocalGrid):
             tolerance = relative_tolerance * scale + absolute_tolerance
 
             is_close = values.shape == committed.shape and np.all(abs(values - committed) <= tolerance)
-            if not is_close:
-                fail(f"after round {number}, its array {name} differs from the committed model")
+            if is_close:
+                continue
+
+            reason = f"after round {number}, its array {name} differs from the committed model"
+            has_skipped_round = np.array_equal(values, previous)
+            if has_skipped_round or np.isnan(values).any():
+                self.fail_without_result(reason)
+            fail(reason)
 
     def _invert_step(self, base: files.Arrays) -> files.Arrays:
         """Return the mean of the updates for which the ServerApp steps from ``base`` to the committed model."""
@@ -156,18 +214,70 @@ class FollowingGrid(LocalGrid):
             mean[name] = np.asarray(start + change, dtype)
         return mean
 
-    def _evaluation_reply(self, message: Message, content: Any) -> Records:
-        """Return this site's reply to an evaluation, with the pooled value of each metric that the study has."""
-        evaluated_round = self._wait_for_round(self.round, needs_metrics=True)
-        pooled = evaluated_round["metrics"] or {}
+    def _site_name(self, site: int) -> str | None:
+        """Return the name of a node; None if the study has fewer sites than the plan."""
+        return self._site_names[site] if site < len(self._site_names) else None
 
-        records = self._own_reply(message, content)
-        for record_name, key in metric_items(records):
-            metric = self.plan["metrics"].get(key)
-            if metric in pooled:
-                _, items = records[record_name]
-                items[key] = pooled[metric]
-        return records
+    def _shared_weight(self, site: int) -> dict[str, float] | None:
+        """Return the numbers that a site has shared of this round's training; None if it did not train."""
+        name = self._site_name(site)
+        trained = self._current_round
+        weights = trained["weights"]
+        key = self.plan["weight_key"]
+
+        has_trained = name is not None and name not in trained["absent"]
+        if weights is not None:
+            has_trained = name in weights
+            if name is not None and has_trained:
+                return {key: weights[name]}
+
+        # A ServerApp that samples might get nothing but errors, although the other sites have trained.
+        if not has_trained and ALL_SITES not in self.plan["accepted"]:
+            return None
+        if key:
+            self._gaps.has_unknown_weights = True
+        return {key: UNKNOWN_WEIGHT}
+
+    def _shared_evaluation(self, site: int) -> dict[str, float] | None:
+        """Return the numbers that a site has shared of this round's evaluation; None if it did not evaluate."""
+        is_first_recipient = len(self.recipients["evaluate"]) == 1
+        if is_first_recipient:
+            self._current_round = self._wait_for_round(self.round, needs_metrics=True)
+        evaluations = self._current_round["evaluations"]
+        name = self._site_name(site)
+        if name is None:
+            return None
+
+        if evaluations is not None:
+            if name not in evaluations:
+                return None
+            if evaluation := evaluations[name]:
+                return shared_values(evaluation, self.plan)
+
+            shared = {other: each for other, each in evaluations.items() if each}
+            if not may_have_few_examples(name, self._current_round["weights"] or {}, shared):
+                return None
+
+        self._gaps.unknown_sites.add(name)
+        return {}
+
+    def _reply(self, site: int, shared: dict[str, float] | None, message: Message, content: Any) -> Any:
+        """Return the content of a reply with a site's shared numbers, or an error if ``shared`` is None."""
+        step = message_step(message)
+        if shared is None:
+            name = self._site_name(site) or "a site that the study lacks"
+            self._gaps.failed_sites.setdefault(step, set()).add(name)
+            reply = Error(_UNKNOWN_ERROR_CODE, f"the study has no result of {name} for this message")
+        else:
+            own = self._own_reply(message, content)
+            records = fill_reply(own, shared, step, self.plan["accepted"], self._gaps)
+            if step == "train":
+                reply = decode(records, self._update)
+            else:
+                reply = decode(_without_arrays(records))
+
+        self._save_remarks()
+        return reply
 
     def _own_reply(self, message: Message, content: Any) -> Records:
         """Return this site's reply in this round, or else its latest reply. Without any, call the ClientApp."""
@@ -176,9 +286,19 @@ class FollowingGrid(LocalGrid):
         if path.exists():
             self._own_replies[step] = files.read_json(path)
         elif step not in self._own_replies:
-            reply = self.app.call_client(message, copy_content(content), self._context)
-            self._own_replies[step] = encode(reply)
+            self._own_replies[step] = self._call_client(message, content)
         return self._own_replies[step]
+
+    def _call_client(self, message: Message, content: Any) -> Records:
+        try:
+            reply = self.app.call_client(message, copy_content(content), self._context)
+        except Exception:
+            if message_step(message) == "train":
+                self.excuse_failure()
+                raise
+            traceback.print_exc()
+            return planned_evaluation_reply(message, self.plan)
+        return encode(reply)
 
     def _model(self, number: int) -> files.Arrays:
         """Return the committed model of round ``number``, once the node has it."""
@@ -211,9 +331,11 @@ class FollowingGrid(LocalGrid):
                     continue
 
                 rounds = study["rounds"]
+                self._restore_reports(rounds)
                 if number < len(rounds):
                     is_pending = needs_metrics and rounds[number]["metrics"] is None
                     if not is_pending:
+                        self._add_sites(study["sites"], rounds[number])
                         return rounds[number]
 
                 if study["is_finished"]:
@@ -222,6 +344,33 @@ class FollowingGrid(LocalGrid):
                     rounds_seen = len(rounds)
                     files.write_json(self._folder / files.PROGRESS_FILE, rounds_seen)
             time.sleep(POLL_INTERVAL_S)
+
+    def _restore_reports(self, rounds: list[_FollowedRound]) -> None:
+        """Store the reports that are new, and fill in those that the node has dropped since."""
+        seen = dict(self._seen_reports)
+        for number, round_ in enumerate(rounds):
+            key = f"{number} {round_['model']}"
+            weights, evaluations = seen.get(key, (None, None))
+            round_["weights"] = round_["weights"] or weights
+            round_["evaluations"] = round_["evaluations"] or evaluations
+            seen[key] = [round_["weights"], round_["evaluations"]]
+
+        if seen != self._seen_reports:
+            files.write_json(self._folder / files.REPORTS_FILE, seen)
+            self._seen_reports = seen
+
+    def _add_sites(self, initial_sites: list[str], round_: _FollowedRound) -> None:
+        """Give each new site a node. Beyond the planned nodes, the ServerApp sees it when it next asks for them."""
+        weights = round_["weights"] or {}
+        evaluations = round_["evaluations"] or {}
+        for name in [*initial_sites, *sorted(weights), *sorted(evaluations)]:
+            if name not in self._site_names:
+                self._site_names.append(name)
+        self.sites = max(self.sites, len(self._site_names))
+
+
+def _without_arrays(records: Records) -> Records:
+    return {name: (kind, items) for name, (kind, items) in records.items() if kind != "ArrayRecord"}
 
 
 def _get(path: str) -> bytes:
@@ -241,12 +390,16 @@ def _get(path: str) -> bytes:
 
 def main(start_id: str) -> None:
     grid = FollowingGrid(start_id)
-    grid.app.run_server(grid)
+    try:
+        grid.app.run_server(grid)
+    except BaseException:
+        grid.excuse_failure()
+        raise
     grid.end_round()
 
     last_round = len(grid.plan["rounds"]) - 1
     if grid.round < last_round:
-        fail(f"it ends after round {grid.round}, and the study has more")
+        grid.fail_without_result(f"it ends after round {grid.round}, and the study has more")
 
 
 if __name__ == "__main__":

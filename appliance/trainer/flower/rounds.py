@@ -1,26 +1,34 @@
 """A training program that does a study's work with its Flower app, by replaying the recorded messages."""
 
 import contextlib
+import json
 import os
 import shutil
 import subprocess
+import sys
 import time
 import zlib
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 
-from appliance.common.errors import OperatorError
+from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import start_id
 from appliance.protocol.model_metadata import INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.client import Site, Work
+from appliance.site.connection import RoundOverError
 from appliance.site.order_source import STUDY_VARIABLE
+from appliance.site.payloads import encode_metrics, to_count
+from appliance.site.work_orders import EVALUATION_FAILURE
 from appliance.trainer.flower import exchange_files as files
 from appliance.trainer.flower.plan import is_fedavg, read_plan, scalar_metrics
 from appliance.trainer.programs import bootstrap
+from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.program import describe_exit
 from appliance.trainer.programs.runner import POLL_INTERVAL_S, followed_decoder
+
+_MAX_PROBLEM_LENGTH = 1000
 
 
 class WorkEndedError(Exception):
@@ -42,10 +50,12 @@ class FlowerSite:
         self._plan = read_plan(Path(self._setup["code"]))
         # Flower's FedAvgM applies its step to every array. A study exempts running statistics, so none are declared.
         self._steps_all_arrays = not is_fedavg(self._plan)
+        self._problem = ""
 
     def run(self) -> None:
         statistics = () if self._steps_all_arrays else None
         for work in self._site.work(statistics=statistics):
+            self._problem = ""
             with contextlib.suppress(WorkEndedError):
                 if work.kind == INITIAL_MODEL:
                     self._submit_initial_model(work)
@@ -62,7 +72,10 @@ class FlowerSite:
 
         directory = self._scratch / "initial"  # it gets the dataset's links, which may be named like our files
         directory.mkdir(exist_ok=True)
-        self._run_module(work, "recording", "initial", self._plan["sites"], cwd=directory)
+        failure = self._run_module(work, "recording", "initial", self._plan["sites"], cwd=directory)
+        if failure is not None:
+            self._exit_with(failure)
+
         arrays = files.read_arrays(self._scratch / "model")
         if self._steps_all_arrays:
             for name, array in arrays.items():
@@ -89,15 +102,17 @@ class FlowerSite:
         files.write_arrays(self._scratch / "model", work.weights)
         result: dict[str, Any] = {"weights": {}, "samples": self._latest_weight(folder)}
 
+        evaluation: dict[str, Any] = {}
         if "evaluate" in plan["rounds"][number - 1]:
-            metrics = self._send(work, step="evaluate", number=number - 1, state=state, folder=folder)
-            state = self._scratch / "evaluated"
-            (self._scratch / "state").replace(state)  # ``_run_once`` deletes the file named "state"
-            result["metrics"] = {name: metrics.get(key) for key, name in plan["metrics"].items()}
-            result["validation_samples"] = _reply_weight(metrics, plan["count_key"])
+            evaluation = self._evaluate(work, number - 1, state, folder)
+            if (self._scratch / "state").exists():  # a ClientApp that fails writes none
+                state = self._scratch / "evaluated"
+                (self._scratch / "state").replace(state)  # ``_run_once`` deletes the file named "state"
 
         if work.kind == TRAINING_ROUND:
             metrics = self._send(work, step="train", number=number, state=state, folder=folder)
+            if isinstance(metrics, Failure):
+                self._exit_with(metrics)
             state = self._scratch / "state"
             result["weights"] = files.read_arrays(self._scratch / "update")
             result["samples"] = _reply_weight(metrics, plan["weight_key"])
@@ -110,7 +125,41 @@ class FlowerSite:
         is_final_evaluation = not work.study_round
         if is_final_evaluation:
             self._wait_for_server_app(work, start)
-        work.submit(**result)
+        work.submit(**result, **evaluation)
+
+    def _evaluate(self, work: Work, number: int, state: Path | None, folder: Path) -> dict[str, Any]:
+        """Return the arguments of ``Work.submit`` for an evaluation. After a failure, there are none.
+
+        As in Flower, a site whose evaluation fails still trains.
+        """
+        reply = self._send(work, step="evaluate", number=number, state=state, folder=folder)
+        if isinstance(reply, Failure):
+            self._report_failed_evaluation(work, number, str(reply))
+            return {}
+
+        metrics = {name: reply.get(key) for key, name in self._plan["metrics"].items()}
+        try:
+            weight = _reply_weight(reply, self._plan["count_key"])
+            samples = to_count(self._plan["count_key"], weight)
+            if metrics:  # the node would otherwise reject an invalid metric together with the update
+                self._site.ask("PUT", f"/v1/work/{work.number}/metrics", encode_metrics(metrics, samples))
+        except (NodeGoneError, RoundOverError):
+            pass  # ``submit`` handles these, and sends the metrics again
+        except OperatorError as error:
+            self._report_failed_evaluation(work, number, str(error))
+            return {}
+        return {"metrics": metrics, "validation_samples": samples}
+
+    def _report_failed_evaluation(self, work: Work, number: int, reason: str) -> None:
+        """Tell this site's operator. The reason may quote data, so it stays at the site."""
+        problem = f"{EVALUATION_FAILURE} in round {number} of the study {work.study['name']}: {reason}"
+        self._problem = " ".join(problem.split())[:_MAX_PROBLEM_LENGTH]
+        print(self._problem, file=sys.stderr, flush=True)  # noqa: T201 - the program's log
+        work.progress(0.0, self._problem)
+
+    def _exit_with(self, failure: Failure) -> NoReturn:
+        bootstrap.failure_path(self._scratch).write_text(json.dumps(failure))
+        bootstrap.exit_now(1)
 
     def _round_number(self, work: Work) -> int:
         """Return the work's round in the study. The final evaluation counts as the round after the last."""
@@ -129,29 +178,38 @@ class FlowerSite:
         metrics = scalar_metrics(files.read_json(latest))
         return metrics.get(self._plan["weight_key"], 1)
 
-    def _send(self, work: Work, step: str, number: int, state: Path | None, folder: Path) -> dict[str, float]:
+    def _send(self, work: Work, step: str, number: int, state: Path | None, folder: Path) -> dict[str, float] | Failure:
         """Send a message to the ClientApp, keep its reply for the follower, and return the reply's metrics."""
         node_id = zlib.crc32(work.site.encode())
         state_path = state or ""
-        self._run_module(work, "client", step, number, node_id, state_path)
+        failure = self._run_module(work, "client", step, number, node_id, state_path)
+        if failure is not None:
+            return failure
 
         reply = files.read_json(self._scratch / "reply")
         files.write_json(folder / f"{number}.{step}", reply)
         return scalar_metrics(reply)
 
-    def _run_module(self, work: Work, module: str, *arguments: object, cwd: Path | None = None) -> None:
-        """Run a module in the app's interpreter. A killed process is retried once, so that the site keeps its round."""
+    def _run_module(self, work: Work, module: str, *arguments: object, cwd: Path | None = None) -> Failure | None:
+        """Run a module in the app's interpreter, and return its failure, if any.
+
+        A killed process is retried once, so that the site keeps its round.
+        """
         command = bootstrap.command(self._setup["python"], f"appliance.trainer.flower.{module}", *arguments)
         status = self._run_once(work, command, cwd)
         if status < 0:
             status = self._run_once(work, command, cwd)
 
-        if bootstrap.failure_path(self._scratch).exists():  # the process has recorded the reason itself
-            bootstrap.exit_now(1)
+        failure_path = bootstrap.failure_path(self._scratch)
+        if failure_path.exists():  # the process has recorded the reason itself
+            fields = files.read_json(failure_path)
+            failure_path.unlink()
+            return Failure(*fields)
         output = "reply" if module == "client" else "model"
         has_succeeded = status == 0 and (self._scratch / output).exists()
         if not has_succeeded:
-            bootstrap.fail(describe_exit(status))
+            return Failure(text=describe_exit(status))
+        return None
 
     def _run_once(self, work: Work, command: list[str], cwd: Path | None) -> int:
         """Run a command, and return its exit status, which is negative for a signal. Raises WorkEndedError."""
@@ -162,7 +220,7 @@ class FlowerSite:
             while process.poll() is None:
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(POLL_INTERVAL_S)
-                ending = work.progress(0.0)
+                ending = work.progress(0.0, self._problem)
                 if ending:
                     process.kill()
                     raise WorkEndedError
@@ -172,7 +230,7 @@ class FlowerSite:
         """Delay the final evaluation until the ServerApp has seen all rounds: a finished study can't be paused."""
         progress = files.server_folder(Path(), start) / files.PROGRESS_FILE
         while True:
-            ending = work.progress(0.0)
+            ending = work.progress(0.0, self._problem)
             if ending:
                 raise WorkEndedError
 

@@ -16,7 +16,7 @@ import types
 from pathlib import Path
 
 import numpy as np
-from flwr.app import Context, RecordDict
+from flwr.app import Context, Error, Message, RecordDict
 from flwr.common.config import flatten_dict
 
 with contextlib.suppress(ImportError):
@@ -48,8 +48,14 @@ class Grid:
             for message in sorted(map(copy.deepcopy, messages), key=lambda each: each.metadata.dst_node_id):
                 for record in message.content.array_records.values():
                     self.model = {name: array.numpy() for name, array in record.items()}
-                replies.append(self.client(message, self.contexts[message.metadata.dst_node_id]))
+                replies.append(self.reply(message))
         return replies
+
+    def reply(self, message):
+        try:
+            return self.client(message, self.contexts[message.metadata.dst_node_id])
+        except ArithmeticError as error:  # an app's deliberate failure, for which a SuperNode sends an error reply
+            return Message(Error(2, str(error)), reply_to=message)
 
 
 def main(folder, overrides, out):

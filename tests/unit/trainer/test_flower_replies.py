@@ -1,0 +1,53 @@
+"""The replies to a following ServerApp have no number that its site has not shared."""
+
+import json
+import math
+
+import pytest
+
+from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
+from appliance.node.handlers.server_apps import _reported_values
+from appliance.protocol.model_metadata import MAX_LOSS, Metrics
+from appliance.trainer.flower.site_replies import (
+    MIN_SHARED_EXAMPLES,
+    Gaps,
+    fill_reply,
+    may_have_few_examples,
+    shared_values,
+)
+
+
+def test_numbers_are_shared_or_nan_and_other_values_are_named_as_copies():
+    own = {
+        "metrics": ("MetricRecord", {"n": 7, "errors": 3, "loss": 0.5, "steps": 2, "site": 1, "curve": [0.1, 0.2]}),
+        "other": ("ConfigRecord", {"loss": 0.9, "n": 7, "host": "north", "usable": True}),
+    }
+    gaps = Gaps()
+    reply = fill_reply(own, {"n": 40, "errors": 12.0, "loss": 0.25}, "evaluate", ["site"], gaps)
+
+    nan = math.nan
+    expected = {
+        "metrics": ("MetricRecord", {"n": 40, "errors": 12, "loss": 0.25, "steps": nan, "site": 1, "curve": [nan] * 2}),
+        "other": ("ConfigRecord", {"loss": nan, "n": 40, "host": "north", "usable": True}),
+    }
+    assert json.dumps(reply) == json.dumps(expected)  # as text, NaN equals NaN, and 12 differs from 12.0
+    assert gaps.nan_keys == {"evaluate": {"steps", "curve", "loss"}}
+    assert gaps.copied_keys == {"evaluate": {"site", "host", "usable"}}
+
+
+def test_metric_that_the_node_renames_keeps_the_apps_key():
+    plan = {"count_key": "n", "metrics": {"val_f1": "val f1", "dice": "dice"}}
+    assert shared_values({"samples": 20, "metrics": {"f1": 0.5, "loss": 1.0}}, plan) == {"n": 20, "val_f1": 0.5}
+
+
+@pytest.mark.parametrize(("weight", "may_be_small"), [(40, True), (400, False)])
+def test_missing_evaluation_is_a_failure_only_at_a_site_that_is_large_enough(weight, may_be_small):
+    evaluations = {"north": {"samples": 20, "metrics": {}}}
+    assert may_have_few_examples("south", {"north": 100, "south": weight}, evaluations) == may_be_small
+    assert may_have_few_examples("south", {"north": 100, "south": weight}, {})
+    assert MIN_SHARED_EXAMPLES == MIN_SHARED_SAMPLES
+
+
+def test_substitutes_for_nan_are_not_passed_on():
+    assert _reported_values(Metrics(accuracy=1e-15, loss=MAX_LOSS, samples=20)) == {}
+    assert _reported_values(Metrics(accuracy=1e-15, loss=2.0, samples=20)) == {"accuracy": 0.0, "loss": 2.0}
