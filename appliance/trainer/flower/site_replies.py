@@ -154,8 +154,13 @@ def _with_type_of(own: float, shared: float) -> float:
 
 
 def planned_evaluation_reply(message: Message, plan: Plan) -> Records:
-    """Return the structure of an evaluation reply from the plan, for a site whose own evaluation always fails."""
-    metrics: dict[str, Any] = dict.fromkeys(plan["metrics"], 0.0)
+    """Return the structure of an evaluation reply from the plan, for a site whose own evaluation always fails.
+
+    The plan lacks the metrics' types, so whole numbers become integers, which also serve where floats do.
+    """
+    metrics: dict[str, Any] = dict.fromkeys(plan["metrics"], 0)
+    for key in metrics.keys() & plan["accepted"]:
+        metrics[key] = math.nan  # ``fill_reply`` would copy an integer
     is_numpy_client = "evaluateins.parameters" in message["records"]
     if not is_numpy_client:
         if plan["count_key"]:
