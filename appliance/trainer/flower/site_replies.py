@@ -111,8 +111,10 @@ def may_have_few_examples(site: str, weights: Mapping[str, int], evaluations: Ma
     The result only chooses between NaN and an error reply.
     """
     ratios = [each["samples"] / weights[name] for name, each in evaluations.items() if name in weights]
-    if not ratios or site not in weights:
+    if not ratios:
         return True
+    if site not in weights:  # it did not train either
+        return False
     return weights[site] * min(ratios) < 2 * MIN_SHARED_EXAMPLES
 
 

@@ -23,7 +23,8 @@ from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import RoundOverError, Site, Work
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, WorkOrder
-from appliance.trainer.flower.exchange_files import STUDY_ENDED_STATUS, server_folder
+from appliance.trainer.flower.exchange_files import server_folder
+from appliance.trainer.flower.outcome import describe_outcome
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.loading.workspace import workspace_path
@@ -274,12 +275,7 @@ class ProgramRunner:
             return None
 
         server_app.program.save_output()  # before the outcome, which ends ``study wait``
-        if status == 0:
-            return ServerAppOutcome(id=followed.id, kind="agreed", text=str(folder))
-        if status == STUDY_ENDED_STATUS:
-            return ServerAppOutcome(id=followed.id, kind="stopped", text=str(folder))
-        failure = server_app.program.failure()
-        return ServerAppOutcome(id=followed.id, kind="failed", text=str(failure))
+        return describe_outcome(followed.id, status, folder, server_app.program.failure())
 
     def _start_server_app(self, site: Site, followed: FollowedStudy, folder: Path, starts: int) -> None:
         program, _ = self._prepare(site, followed.study)

@@ -45,6 +45,7 @@ def test_missing_evaluation_is_a_failure_only_at_a_site_that_is_large_enough(wei
     evaluations = {"north": {"samples": 20, "metrics": {}}}
     assert may_have_few_examples("south", {"north": 100, "south": weight}, evaluations) == may_be_small
     assert may_have_few_examples("south", {"north": 100, "south": weight}, {})
+    assert not may_have_few_examples("south", {"north": 100}, evaluations)
     assert MIN_SHARED_EXAMPLES == MIN_SHARED_SAMPLES
 
 
