@@ -89,6 +89,12 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
             raise
 
     plan = _derive_plan(runs, choices, target.members)
+    if plan.get("zeroes_integers") and not target.has_protocol_4:
+        raise OperatorError(
+            "Flower's in-place mean sets the app's integer arrays to 0, which needs protocol 4; upgrade all nodes and "
+            "run p2pfl-node member finalize, or use FedAvg(inplace=False)"
+        )
+
     report = _report(plan, runs[0], target)
     report += [("", note) for note in recording_notes(runs)]
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
@@ -234,9 +240,10 @@ def _differences(plan: Plan, run: Recording, target: Target) -> Iterator[str]:
     if any("evaluate" in messages for messages in plan["rounds"]):
         yield "all sites evaluate, and the study shows the weighted means of their metrics"
     if dropped := _dropped_metrics(plan, run):
-        yield f"training metrics stay at the sites, and so do {', '.join(dropped)}"
+        yield f"training metrics stay at the sites, and so do {', '.join(dropped)}; the ServerApp gets NaN for them"
     else:
-        yield "training metrics stay at the sites"
+        yield "training metrics stay at the sites; the ServerApp gets NaN for them"
+    yield "the ServerApp gets NaN for an evaluation with a count below 10, and this site's texts in all replies"
 
     yield "arrays are exchanged as float32"
     if _shares_norms(target) and not _disables_norm_limits(target):

@@ -5,7 +5,7 @@ import itertools
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from appliance.protocol.bundle import LISTING_FILE
@@ -22,10 +22,15 @@ def workspace_path(trainer_dir: Path, study: Study) -> Path:
     return trainer_dir.absolute() / WORKSPACES_DIR / f"{study.name}-{short_digest}"
 
 
-def copy_missing(code: Path, workspace: Path) -> None:
-    """Copy the unpacked files that the workspace lacks, and renew the links to pinned files. Raises OSError."""
+def copy_missing(code: Path, workspace: Path, reserved: Collection[Path] = ()) -> None:
+    """Copy the unpacked files that the workspace lacks, and renew the links to pinned files. Raises OSError.
+
+    ``reserved`` are the paths of the dataset's links, which take the place of the bundle's files.
+    """
     for source in code.iterdir():
         target = workspace / source.name
+        if target in reserved:
+            continue
         if source.is_symlink():
             if target.is_symlink():
                 target.unlink()
@@ -34,7 +39,7 @@ def copy_missing(code: Path, workspace: Path) -> None:
         elif source.is_dir():
             if _can_be_directory(target):  # a link may lead to the site's data
                 target.mkdir(exist_ok=True)
-                copy_missing(source, target)
+                copy_missing(source, target, reserved)
         elif source.name != LISTING_FILE and not os.path.lexists(target):
             write_atomically(target, source.read_bytes())
 

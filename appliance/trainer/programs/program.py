@@ -82,7 +82,8 @@ class Program:
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             if task_type(self.study.task).script_arguments is not None:
-                copy_missing(self._code, workspace)  # for relative paths, as in ``--config train.yaml``
+                links = [workspace / name for name in self._site.data.links or {}]
+                copy_missing(self._code, workspace, links)  # for relative paths, as in ``--config train.yaml``
             self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python
                 command,
                 cwd=workspace,

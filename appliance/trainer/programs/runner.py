@@ -203,7 +203,7 @@ class ProgramRunner:
                 has_work = info.work_study == study.digest
                 is_between_rounds = is_open and info.work is None
                 if is_between_rounds and data.has_new_environment():
-                    return None  # the next work order starts the program with the new settings
+                    return _Outcome.UNNEEDED  # the next work order starts the program with the new settings
                 if has_work or is_between_rounds:
                     unneeded_since = math.inf
                 else:
