@@ -57,6 +57,8 @@ ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_s
 SOURCE_ONLY := autograd-gamma sdnotify
 FLOWER_OLDEST := 1.23.0
 FLOWER_NEWEST := 1.42.0
+# For the apps in the style of Flower's quickstarts. datasets needs an older huggingface_hub than the transformers of .venv allows.
+FLOWER_APP_PACKAGES := flwr-datasets==0.6.1 datasets==4.8.5 huggingface_hub==1.33.0 transformers==5.24.1
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
 
@@ -186,8 +188,9 @@ setup-flower: $(PYTHONS)/flower-oldest/.ready $(PYTHONS)/flower-newest/.ready
 $(PYTHONS)/flower-%/.ready: Makefile | $(READY)
 	$(BIN)/python -m venv --clear $(@D)
 	$(@D)/bin/python -m pip install --quiet --prefer-binary flwr==$(if $(filter oldest,$*),$(FLOWER_OLDEST),$(FLOWER_NEWEST))
-	@# The newest also finds the PyTorch and scikit-learn of .venv, after its own packages.
+	@# The newest also finds the PyTorch, Opacus and scikit-learn of .venv, after its own packages.
 	@test $* = oldest || echo "$(CURDIR)"/$(VENV)/lib/python3*/site-packages >"$$(echo $(@D)/lib/python3*/site-packages)/node.pth"
+	test $* = oldest || $(@D)/bin/python -m pip install --quiet --prefer-binary --no-warn-conflicts flwr==$(FLOWER_NEWEST) $(FLOWER_APP_PACKAGES)
 	@touch $@
 
 test-flower: setup-flower

@@ -24,11 +24,20 @@ def run_config_option(values):
     return "--run-config", " ".join(f"{key}={json.dumps(value)}" for key, value in values.items())
 
 
-def flower_result(app, run_config, folder):
-    """Return the final model of an app on four sites, without p2pfl-node."""
-    command = [NEWEST, Path(__file__).with_name("reference.py"), app, json.dumps(run_config), "reference.npz"]
-    done = subprocess.run(command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True, check=False)
+def run_python(python, arguments, folder, variables=None):
+    """Run an interpreter in a directory, and return what it prints. It must succeed."""
+    environment = ENVIRONMENT | (variables or {})
+    done = subprocess.run(
+        [python, *arguments], cwd=folder, env=environment, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def flower_result(app, run_config, folder, *, python=NEWEST, variables=None, sites=4):
+    """Return the final model of an app, without p2pfl-node. The app's own files are left in ``folder``."""
+    arguments = [Path(__file__).with_name("reference.py"), app, json.dumps(run_config), "reference.npz", str(sites)]
+    run_python(python, arguments, folder, variables)
     with np.load(folder / "reference.npz") as file:
         return dict(file)
 

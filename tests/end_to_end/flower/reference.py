@@ -1,6 +1,6 @@
 """Flower's own result: an app's ServerApp and ClientApps in one process. It uses nothing of p2pfl-node.
 
-    python reference.py APP RUN_CONFIG_JSON OUT.npz
+    python reference.py APP RUN_CONFIG_JSON OUT.npz [SITES]
 
 It writes the last model that the ServerApp sends, which is the final one, because these apps evaluate it.
 """
@@ -30,9 +30,9 @@ SITES = 4
 class Grid:
     run = types.SimpleNamespace(run_id=1)
 
-    def __init__(self, client, run_config):
+    def __init__(self, client, run_config, sites=SITES):
         self.client, self.model, self.lock = client, {}, threading.Lock()
-        configs = ({"partition-id": site, "num-partitions": SITES} for site in range(SITES))
+        configs = ({"partition-id": site, "num-partitions": sites} for site in range(sites))
         self.contexts = {
             node: Context(1, node, each, RecordDict(), run_config) for node, each in enumerate(configs, 10)
         }
@@ -58,12 +58,12 @@ class Grid:
             return Message(Error(2, str(error)), reply_to=message)
 
 
-def main(folder, overrides, out):
+def main(folder, overrides, out, sites=SITES):
     sys.path.insert(0, folder)
     app = tomllib.loads(Path(folder, "pyproject.toml").read_text())["tool"]["flwr"]["app"]
     run_config = flatten_dict(app["config"]) | json.loads(overrides)
     server, client = (pkgutil.resolve_name(app["components"][name]) for name in ("serverapp", "clientapp"))
-    grid = Grid(client, run_config)
+    grid = Grid(client, run_config, int(sites))
     server(grid, Context(1, 1, {}, RecordDict(), run_config))
     np.savez(out, **grid.model)
 
