@@ -5,7 +5,10 @@ import shutil
 
 import pytest
 
+from appliance.config.config import load
+from appliance.node.membership.cluster_init import create_cluster
 from tests.end_to_end.flower.environments import DIGITS, NEWEST
+from tests.end_to_end.process.cluster import plan
 from tests.end_to_end.stories.test_tutorials import _blocks, _run_page
 
 PAGE = "tutorials/flower-app.md"
@@ -22,3 +25,13 @@ def test_five_commands_give_a_trained_model_and_the_files_of_the_server_app(tmp_
     _run_page(PAGE, tmp_path, within_s=350)
     assert json.loads((tmp_path / "digits.safetensors.json").read_text())["lineage"]["metrics"]["accuracy"] > 0.8
     assert [*tmp_path.glob("sites/node0/state/trainer/programs/digits-*/server-*/final_model.pt")]
+
+
+def test_datasets_of_the_page_can_be_added_to_a_node(tmp_path):
+    """test_quickstarts.py runs apps with such datasets."""
+    path, *_ = create_cluster(tmp_path / "sites", plan(3))
+    path.write_text("\n".join([path.read_text(), *_blocks(PAGE, "toml")]))
+    datasets = load(path).data
+    assert datasets["scans"].links.keys() == {"data"}
+    assert datasets["handwriting"].environment.keys() == {"HF_HOME"}
+    assert datasets["reviews"].links.keys() == {"example/reviews"}
