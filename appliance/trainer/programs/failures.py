@@ -38,7 +38,8 @@ _DOWNLOAD_TEXTS = (
 _DOWNLOAD_ADVICE = (
     "the code tries to download, but a trainer works offline. Run the download once on a machine with a network, and "
     "copy the cache to this site. Then name it under [data.NAME] in node.toml, as "
-    'environment = { HF_HOME = "/srv/cache" } or links = { "data" = "/srv/data" }, and run p2pfl-node reload'
+    'environment = { HF_HOME = "/var/lib/p2pfl-trainer/huggingface" } (the trainer must be able to write there) or '
+    'links = { "data" = "/srv/data" }, and run p2pfl-node reload'
 )
 _LINK_ADVICE = (
     "the code's working directory starts empty. To provide a file or a directory, add "
