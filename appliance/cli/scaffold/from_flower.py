@@ -36,6 +36,7 @@ from appliance.trainer.flower.plan import (
     metric_items,
     scalar_metrics,
 )
+from appliance.trainer.flower.site_replies import stored_metric_name
 
 _ERROR_METRIC = re.compile(r"err|r?mse|mae|mape|perplexity|distance", re.IGNORECASE)
 _PROPORTION = re.compile(r"(.* )?(acc|accuracy|f1|auroc|average precision)( epoch)?", re.IGNORECASE)
@@ -328,4 +329,4 @@ def _watched_metric(plan: Plan) -> str:
         return "loss"
     if "accuracy" in names:
         return "accuracy"
-    return names[0].replace("average precision", "average_precision")
+    return stored_metric_name(names[0], names).replace("average precision", "average_precision")

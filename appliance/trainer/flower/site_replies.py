@@ -96,12 +96,22 @@ def shared_values(evaluation: Evaluation, plan: Plan) -> dict[str, float]:
     values: dict[str, float] = {plan["count_key"]: evaluation["samples"]}
     metrics = evaluation["metrics"]
     for key, name in plan["metrics"].items():
-        renamed = _RENAMED_METRIC.fullmatch(name)
-        if name in metrics:
-            values[key] = metrics[name]
-        elif renamed and renamed[1] in metrics and renamed[1] not in plan["metrics"].values():
-            values[key] = metrics[renamed[1]]
+        stored = stored_metric_name(name, plan["metrics"].values())
+        if stored in metrics:
+            values[key] = metrics[stored]
     return values
+
+
+def stored_metric_name(name: str, names: Collection[str]) -> str:
+    """Return the name under which a node stores one of a plan's metrics: "val f1" becomes "f1" if that is unique."""
+    builtin = _shorten(name)
+    is_unique = sum(_shorten(other) == builtin for other in names) == 1
+    return builtin if is_unique else name
+
+
+def _shorten(name: str) -> str:
+    renamed = _RENAMED_METRIC.fullmatch(name)
+    return renamed[1] if renamed else name
 
 
 def may_have_few_examples(site: str, weights: Mapping[str, int], evaluations: Mapping[str, Evaluation]) -> bool:

@@ -6,6 +6,7 @@ import math
 import pytest
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
+from appliance.cli.scaffold.from_flower import _watched_metric
 from appliance.node.handlers.server_apps import _reported_values
 from appliance.protocol.model_metadata import MAX_LOSS, Metrics
 from appliance.trainer.flower.site_replies import (
@@ -52,3 +53,11 @@ def test_missing_evaluation_is_a_failure_only_at_a_site_that_is_large_enough(wei
 def test_substitutes_for_nan_are_not_passed_on():
     assert _reported_values(Metrics(accuracy=1e-15, loss=MAX_LOSS, samples=20)) == {}
     assert _reported_values(Metrics(accuracy=1e-15, loss=2.0, samples=20)) == {"accuracy": 0.0, "loss": 2.0}
+
+
+@pytest.mark.parametrize(
+    ("names", "watch"),
+    [(["val f1", "errors"], "f1"), (["test auroc"], "auroc"), (["val f1", "test f1"], "val f1"), (["dice"], "dice")],
+)
+def test_study_watches_a_metric_under_the_name_that_the_node_stores(names, watch):
+    assert _watched_metric({"metrics": {name: name for name in names}}) == watch
