@@ -145,7 +145,23 @@ def fill_reply(own: Records, shared: Mapping[str, float], step: str, accepted: C
         else:
             items[key] = [math.nan] * len(value) if isinstance(value, list) else math.nan
             gaps.nan_keys.setdefault(step, set()).add(key)
+
+    # A metric may be undefined at this site only, such as an AUC on one class.
+    own_keys = {key for _, key in metric_items(own)}
+    if step == "evaluate" and (record := _metrics_record(reply)) is not None:
+        record.update({key: value for key, value in shared.items() if key and key not in own_keys})
     return reply
+
+
+def _metrics_record(reply: Records) -> dict[str, Any] | None:
+    """Return the items of the record in which an evaluation reply has the app's metrics."""
+    names = [name for name, (kind, _) in reply.items() if kind == "MetricRecord"]
+    if "evaluateres.metrics" in reply:  # a ``NumPyClient``
+        names = ["evaluateres.metrics"]
+    if not names:
+        return None
+    items: dict[str, Any] = reply[names[0]][1]
+    return items
 
 
 def _is_number(value: object) -> bool:

@@ -61,3 +61,9 @@ def test_substitutes_for_nan_are_not_passed_on():
 )
 def test_study_watches_a_metric_under_the_name_that_the_node_stores(names, watch):
     assert _watched_metric({"metrics": {name: name for name in names}}) == watch
+
+
+@pytest.mark.parametrize(("name", "kind"), [("metrics", "MetricRecord"), ("evaluateres.metrics", "ConfigRecord")])
+def test_reply_has_a_shared_metric_that_this_site_lacks(name, kind):
+    reply = fill_reply({name: (kind, {"n": 7})}, {"n": 40, "auc": 0.8}, "evaluate", [], Gaps())
+    assert reply == {name: (kind, {"n": 40, "auc": 0.8})}
