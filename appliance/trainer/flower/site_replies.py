@@ -62,7 +62,8 @@ class Gaps:
         if self.unknown_sites:
             notes.append(
                 f"In some rounds, the whole evaluation of {_join(self.unknown_sites)} was NaN. Sharing it needs "
-                f'privacy.site_metrics = "shared", and a count of at least {MIN_SHARED_EXAMPLES}.'
+                f'privacy.site_metrics = "shared", and a count of at least {MIN_SHARED_EXAMPLES}. It may also have '
+                "failed: see that site's status."
             )
         if self.has_unknown_weights:
             notes.append(f"It got {UNKNOWN_WEIGHT} for each training weight that was not shared.")

@@ -67,3 +67,8 @@ def test_study_watches_a_metric_under_the_name_that_the_node_stores(names, watch
 def test_reply_has_a_shared_metric_that_this_site_lacks(name, kind):
     reply = fill_reply({name: (kind, {"n": 7})}, {"n": 40, "auc": 0.8}, "evaluate", [], Gaps())
     assert reply == {name: (kind, {"n": 40, "auc": 0.8})}
+
+
+def test_note_on_a_withheld_evaluation_names_failure_as_a_cause():
+    (note,) = Gaps(unknown_sites={"north"}).describe()
+    assert "may also have failed" in note
