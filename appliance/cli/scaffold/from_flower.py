@@ -98,6 +98,7 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
 
     report = _report(plan, runs[0], target)
     report += [("", note) for note in recording_notes(runs)]
+    report += [("", note) for note in _index_notes(plan, runs)]
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
     bundled_files = files | {PLAN_FILE: _format_plan(plan)}
     draft = Draft(text=text, report=report, warnings=job.find_warnings())
@@ -212,6 +213,27 @@ def _report(plan: Plan, run: Recording, target: Target) -> list[tuple[str, str]]
         sentence = difference[0].upper() + difference[1:] + "."
         report.append((label, sentence))
     return report
+
+
+def _index_notes(plan: Plan, runs: Sequence[Recording]) -> Iterator[str]:
+    """Yield a warning if the ServerApp ran only with integers that number the sites, and will get NaN for them."""
+    numbered = [run for run in runs if "kept_integers" in run]
+    if not numbered:
+        return
+
+    keys = set()
+    for message_type, reply in numbered[0]["real"].items():
+        shared = {plan["weight_key"]}
+        if message_type.startswith("evaluate"):
+            shared = {plan["count_key"], *plan["metrics"]}
+        numbers = scalar_metrics(reply["records"])
+        keys.update(key for key, value in numbers.items() if isinstance(value, int) and key not in shared)
+
+    if names := " or ".join(sorted(keys.difference(plan["accepted"]))):
+        yield (
+            f"The ServerApp seems to use {names} as an index. In the study, it gets NaN for that, and may stop before "
+            "it writes its files. If it only logs the value, add --accept with that key."
+        )
 
 
 def _dropped_metrics(plan: Plan, run: Recording) -> list[str]:

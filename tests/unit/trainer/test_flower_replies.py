@@ -6,7 +6,7 @@ import math
 import pytest
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
-from appliance.cli.scaffold.from_flower import _watched_metric
+from appliance.cli.scaffold.from_flower import _index_notes, _watched_metric
 from appliance.node.handlers.server_apps import _reported_values
 from appliance.protocol.model_metadata import MAX_LOSS, Metrics
 from appliance.trainer.flower.site_replies import (
@@ -72,3 +72,14 @@ def test_reply_has_a_shared_metric_that_this_site_lacks(name, kind):
 def test_note_on_a_withheld_evaluation_names_failure_as_a_cause():
     (note,) = Gaps(unknown_sites={"north"}).describe()
     assert "may also have failed" in note
+
+
+def test_study_new_warns_of_an_index_that_will_be_nan():
+    real = {"train": {"records": {"metrics": ("MetricRecord", {"n": 7, "site": 0, "epsilon": 1.0})}}}
+    plan = {"weight_key": "n", "count_key": "n", "metrics": {}, "accepted": []}
+    numbered = [{"real": real, "kept_integers": []}]
+
+    (note,) = _index_notes(plan, numbered)
+    assert "seems to use site as an index" in note
+    assert not list(_index_notes(plan | {"accepted": ["site"]}, numbered))
+    assert not list(_index_notes(plan, [{"real": real}]))
