@@ -71,7 +71,7 @@ class Gaps:
             notes.append(f"All of its replies had copies of this site's values for: {_by_step(self.copied_keys)}.")
         if self.failed_sites:
             notes.append(
-                f"It got error replies where a site missed a round or shared no evaluation, so its figures for those "
+                f"It got error replies where a site did not train or shared no evaluation, so its figures for those "
                 f"rounds are without {_by_step(self.failed_sites)}."
             )
         if self.unasked_sites:

@@ -83,3 +83,8 @@ def test_study_new_warns_of_an_index_that_will_be_nan():
     assert "seems to use site as an index" in note
     assert not list(_index_notes(plan | {"accepted": ["site"]}, numbered))
     assert not list(_index_notes(plan, [{"real": real}]))
+
+
+def test_note_on_error_replies_also_fits_a_validation_only_site():
+    (note,) = Gaps(failed_sites={"train": {"north"}}).describe()
+    assert "did not train" in note
