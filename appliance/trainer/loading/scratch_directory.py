@@ -76,20 +76,24 @@ class ScratchDirectory:
             self.close()
             raise
 
-    def set_workspace(self, workspace: Path) -> None:
-        """Record where the output belongs, and give a program its pinned files. Call this once, before it runs."""
+    def set_workspace(self, workspace: Path, reserved: Collection[str] = ()) -> None:
+        """Record where the output belongs, and give a program its pinned files. Call this once, before it runs.
+
+        ``reserved`` are the names of the dataset's links, which take the place of the bundle's files.
+        """
+        copies = [name for name in self._working_copies if not any(map(Path(name).is_relative_to, reserved))]
         with state_errors("write", self.path):
             relative_workspace = os.path.relpath(workspace.resolve(), self.path)
             files = {str(path.relative_to(self.code)): _fingerprint(path) for path in _walk(self.code)}
             self._manifest = _Manifest(
-                code=self.code.name, workspace=relative_workspace, files=files, working_copies=self._working_copies
+                code=self.code.name, workspace=relative_workspace, files=files, working_copies=copies
             )
 
             write_fully(self._manifest_file.fileno(), msgspec.json.encode(self._manifest))
             os.fsync(self._manifest_file)
 
         with state_errors("write", workspace):
-            add_working_copies(self._working_copies, self.code, workspace)
+            add_working_copies(copies, self.code, workspace)
 
     def save_output(self) -> bool:
         """Add the new and the changed files to the workspace; return whether that succeeded. A failure is logged."""

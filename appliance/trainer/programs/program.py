@@ -18,6 +18,7 @@ from appliance.system.files import state_errors
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap
+from appliance.trainer.programs.bundle_links import link_beside_code, require_unpinned
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
@@ -38,6 +39,7 @@ class Program:
     def __init__(self, study: Study, bundle: Bundle, site: SiteSettings, parent: Path) -> None:
         if errors := find_missing_packages(site.python, study.task, bundle, site.data).errors:
             raise OperatorError(f"this site lacks {'; '.join(errors)}")
+        require_unpinned(site.data.links or {}, study.task.files)
 
         self.study = study
         self._site = site
@@ -76,14 +78,17 @@ class Program:
         """Start a script or a module in the working directory ``workspace``, by default in the site's interpreter."""
         command = bootstrap.command(python or self._site.python, *arguments)
         environment = program_environment(self.study, self._site, self._code, self.scratch, socket)
-        self._directory.set_workspace(workspace)
+        links = self._site.data.links or {}
+        with state_errors("create the dataset's links in", self._code):
+            link_beside_code(self._code, links)
+        self._directory.set_workspace(workspace, reserved=links)
         self._link_packages()
 
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             if task_type(self.study.task).script_arguments is not None:
-                links = [workspace / name for name in self._site.data.links or {}]
-                copy_missing(self._code, workspace, links)  # for relative paths, as in ``--config train.yaml``
+                reserved = [workspace / name for name in links]
+                copy_missing(self._code, workspace, reserved)  # for relative paths, as in ``--config train.yaml``
             self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python
                 command,
                 cwd=workspace,

@@ -33,10 +33,11 @@ json.dump([sys.prefix, child, os.environ["TOKEN"], open("a/b.csv").read()], open
 """
 
 
-def run_script(folder, script, data):
+def run_script(folder, script, data, files=(), pinned=()):
     """Return the script's failure, or None."""
-    bundle = Bundle({"train.py": script})
-    study = Study("mine", task=TaskSettings("script", options={"script": "train.py"}, bundle=bundle.digest))
+    bundle = Bundle({"train.py": script, **dict(files)})
+    options = {"script": "train.py", "arguments": []}
+    study = Study("mine", task=TaskSettings("script", options=options, bundle=bundle.digest, files=dict(pinned)))
     site = SiteSettings(data, Machine(python=Path(sys.executable)))
     with contextlib.closing(Program(study, bundle, site, folder / "scratch")) as program:
         program.start_training(folder / "workspace", folder / "no-socket")
@@ -180,3 +181,22 @@ def test_variables_of_a_task_reach_no_other_study(rows):
         assert inherited_environment() == inherited
     assert (dict(os.environ), Path.cwd()) == before
     assert rows.exists()
+
+
+@pytest.mark.parametrize("name", ["data", "data/rows.csv"])
+@pytest.mark.parametrize("files", [{}, {"data/rows.csv": "sample"}, {"data/rows.csv": "sample", "data/load.py": ""}])
+def test_path_from_the_script_file_leads_to_the_rows_of_the_site(tmp_path, rows, name, files):
+    script = "import pathlib\nassert (pathlib.Path(__file__).parent / 'data/rows.csv').read_text() == 'rows'\n"
+    if "data/load.py" in files:
+        script += "import data.load"
+    data = Data(links={name: rows.parent if name == "data" else rows})
+
+    assert run_script(tmp_path, script, data, files) is None
+    assert [*rows.parent.iterdir()] == [rows]
+    assert rows.read_text() == "rows"
+    assert not [*(tmp_path / "workspace").rglob("*.1*")]
+
+
+def test_link_does_not_hide_a_pinned_file(tmp_path, rows):
+    with pytest.raises(OperatorError, match="link data would hide data/vocabulary"):
+        run_script(tmp_path, "", Data(links={"data": rows.parent}), pinned={"data/vocabulary": "sha256:" + "0" * 64})
