@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
+from appliance.protocol.bundle import Bundle
 
 
 def require_unpinned(links: Collection[str], pinned: Collection[str]) -> None:
@@ -45,3 +46,15 @@ def _replace_data(path: Path, target: Path) -> None:
         for entry in target.iterdir():
             if entry.suffix != ".py" and entry.name != "__pycache__":
                 _replace_data(path / entry.name, entry)
+
+
+def remove_hidden_copies(bundle: Bundle, workspace: Path, links: Collection[str]) -> None:
+    """Remove the unchanged copies of the bundle's files that are in the way of a new link. Raises OSError."""
+    for name, text in bundle.files.items():
+        if not any(map(Path(name).is_relative_to, links)):
+            continue
+
+        copy = workspace.resolve() / name
+        is_behind_link = copy.resolve() != copy
+        if not is_behind_link and copy.is_file() and copy.read_bytes() == text.encode():
+            copy.unlink()

@@ -18,7 +18,7 @@ from appliance.system.files import state_errors
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap
-from appliance.trainer.programs.bundle_links import link_beside_code, require_unpinned
+from appliance.trainer.programs.bundle_links import link_beside_code, remove_hidden_copies, require_unpinned
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
@@ -42,6 +42,7 @@ class Program:
         require_unpinned(site.data.links or {}, study.task.files)
 
         self.study = study
+        self._bundle = bundle
         self._site = site
         self._process: subprocess.Popen[bytes] | None = None
         self._log: OutputLog | None = None
@@ -87,6 +88,7 @@ class Program:
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             if task_type(self.study.task).script_arguments is not None:
+                remove_hidden_copies(self._bundle, workspace, links)
                 reserved = [workspace / name for name in links]
                 copy_missing(self._code, workspace, reserved)  # for relative paths, as in ``--config train.yaml``
             self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python

@@ -200,3 +200,14 @@ def test_path_from_the_script_file_leads_to_the_rows_of_the_site(tmp_path, rows,
 def test_link_does_not_hide_a_pinned_file(tmp_path, rows):
     with pytest.raises(OperatorError, match="link data would hide data/vocabulary"):
         run_script(tmp_path, "", Data(links={"data": rows.parent}), pinned={"data/vocabulary": "sha256:" + "0" * 64})
+
+
+def test_link_can_be_added_after_the_first_run(tmp_path, rows):
+    script = "open('data/rows.csv')"
+    files = {"data/load.py": "", "data/sample.csv": "rows"}
+    assert run_script(tmp_path, script, Data(), files) is not None
+
+    (rows.parent / "sample.csv").write_text("rows")
+    for _ in range(2):
+        assert run_script(tmp_path, script, Data(links={"data": rows.parent}), files) is None
+    assert (rows.parent / "sample.csv").exists()
