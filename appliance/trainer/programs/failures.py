@@ -42,7 +42,7 @@ _DOWNLOAD_ADVICE = (
     'links = { "data" = "/srv/data" }, and run p2pfl-node reload'
 )
 _LINK_ADVICE = (
-    "the code's working directory starts empty. To provide a file or a directory, add "
+    "if the code reads this path from the site's data, add "
     'links = {{ "{name}" = "/srv/..." }} under [data.NAME] in node.toml, and run p2pfl-node reload'
 )
 _MAX_NAME_LENGTH = 200
