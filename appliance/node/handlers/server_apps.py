@@ -21,7 +21,7 @@ from appliance.federation.studies.state import StudyState
 from appliance.node.handlers.operator_requests import RequestHandler
 from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY, REPORTED_PROPORTIONS
-from appliance.protocol.model_metadata import MAX_LOSS, Metrics, SiteReport
+from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel, Metrics, SiteReport
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.sdk.views.studies import StudyView
 from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome, SiteEvaluation
@@ -97,7 +97,7 @@ class ServerAppHandler(Handler):
             is_evaluated = is_finished or model is not state.lineage.head
             if is_evaluated:
                 metrics = _metrics_by_name(state.lineage.get_metrics(model.version))
-                evaluations = _evaluations(reports.get(model.version))
+                evaluations = _evaluations(_evaluation_reports(state, model))
 
             weights = None
             if training_reports := reports.get(model.version - 1):
@@ -174,6 +174,18 @@ class ServerAppHandler(Handler):
         if text.startswith(f"{TRAINER_SERVICE_DIR}/"):
             note += " (readable with sudo)"
         return replace(view, server_app=kind, notes=[*view.notes, note, *remarks])
+
+
+def _evaluation_reports(state: StudyState, model: GlobalModel) -> Mapping[NodeName, SiteReport] | None:
+    """Return the reports of the round that evaluated a model. A last model is not evaluated again if it is known."""
+    reports = state.progress.sites.reports
+    if model is not state.lineage.head:
+        return reports.get(model.version)
+
+    for earlier in reversed(state.lineage.models):
+        if earlier.digest == model.digest and earlier.version in reports:
+            return reports[earlier.version]
+    return None
 
 
 def _evaluations(reports: Mapping[NodeName, SiteReport] | None) -> dict[NodeName, SiteEvaluation | None] | None:

@@ -4,11 +4,13 @@ import json
 import math
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.cli.scaffold.from_flower import _index_notes, _watched_metric
-from appliance.node.handlers.server_apps import _reported_values
-from appliance.protocol.model_metadata import MAX_LOSS, Metrics
+from appliance.federation.studies.site_metrics import SiteHistory
+from appliance.node.handlers.server_apps import _evaluation_reports, _reported_values
+from appliance.protocol.model_metadata import MAX_LOSS, Metrics, SiteReport
 from appliance.trainer.flower.site_replies import (
     MIN_SHARED_EXAMPLES,
     Gaps,
@@ -16,6 +18,7 @@ from appliance.trainer.flower.site_replies import (
     may_have_few_examples,
     shared_values,
 )
+from tests.unit.node.status.test_study_problems import trained
 
 
 def test_numbers_are_shared_or_nan_and_other_values_are_named_as_copies():
@@ -88,3 +91,11 @@ def test_study_new_warns_of_an_index_that_will_be_nan():
 def test_note_on_error_replies_also_fits_a_validation_only_site():
     (note,) = Gaps(failed_sites={"train": {"north"}}).describe()
     assert "did not train" in note
+
+
+def test_last_model_that_repeats_an_earlier_one_has_that_ones_reports():
+    repeated = trained().lineage.models[2]
+    state = trained(digest=repeated.digest)
+    reports = {version: {"node0": SiteReport(100 + version)} for version in (1, 2)}
+    state.progress = replace(state.progress, sites=SiteHistory(reports))
+    assert _evaluation_reports(state, state.lineage.head) == reports[2]
