@@ -206,7 +206,8 @@ def _report(plan: Plan, run: Recording, target: Target) -> list[tuple[str, str]]
     weight_key = plan["weight_key"]
     weighting = f"by {weight_key}" if weight_key else "equally"
     rounds = len(plan["rounds"]) - 1
-    report = [("app", f"{rounds} rounds of {strategy}, weighted {weighting}")]
+    noun = "round" if rounds == 1 else "rounds"
+    report = [("app", f"{rounds} {noun} of {strategy}, weighted {weighting}")]
 
     for index, difference in enumerate(_differences(plan, run, target)):
         label = "differs" if index == 0 else ""

@@ -14,6 +14,7 @@ import click
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.summary_output import print_best_model
+from appliance.cli.shared.wrapping import wrap
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
@@ -281,10 +282,7 @@ def _print_outcome(api: NodeApi, view: StudyView) -> None:
         click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")
 
     for note in view.notes:
-        text = escape_unprintable(note)
-        if note in view.data.notes:
-            text = textwrap.fill(text, width=80, break_on_hyphens=False)
-        click.echo(text, err=True)
+        click.echo(wrap(escape_unprintable(note), width=80), err=True)
     if absent := describe_absent_sites(view):
         click.echo(textwrap.fill(absent, width=80, subsequent_indent="  ", break_on_hyphens=False))
 

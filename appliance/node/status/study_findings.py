@@ -113,12 +113,22 @@ def _metric_problems(state: StudyState) -> Iterator[ProblemView]:
     watched = study.rounds.monitored_metric
     evaluations = [model.judged for model in recent if model.judged is not None]
     if not evaluations:
-        yield _no_metrics_problem(study)
+        if not _may_have_final_metrics(state):
+            yield _no_metrics_problem(study)
     elif all(metrics.loss >= DIVERGED_LOSS for metrics in evaluations):
         yield report(table.DIVERGED, study=study.name)
     elif watched != ACCURACY:  # the default falls back to the loss by design, for tasks without an accuracy
         if all(watched.get_value(metrics) is None for metrics in evaluations):
             yield report(table.WATCH_UNDEFINED, study=study.name, metric=watched.name)
+
+
+def _may_have_final_metrics(state: StudyState) -> bool:
+    """Return whether a study of one round has, or awaits, metrics of its result. It need not evaluate its base."""
+    if state.study.rounds.last != 1:
+        return False
+    last_entry = state.lineage.last_entry
+    is_evaluated = last_entry is not None and last_entry.judged is not None
+    return is_evaluated or state.state != "finished"
 
 
 def _no_metrics_problem(study: Study) -> ProblemView:

@@ -62,6 +62,13 @@ def test_settings_without_effect_are_problems_after_three_rounds() -> None:
     assert kinds(trained(judged=Metrics(0.0, 0.3, 100))) == [], "a task without an accuracy"
 
 
+def test_study_of_one_round_lacks_metrics_only_without_a_final_evaluation() -> None:
+    state = trained(Rounds(last=1), None, versions=2)
+    assert study_findings(state, 3) == ([], [])
+    state.state = "finished"
+    assert len(study_findings(state, 3)[1]) == 1
+
+
 def test_automatic_pause_is_problem_with_last_reason() -> None:
     state = trained(rolled_back_to=2, because="the sum is not finite")
     state.state, state.state_reason = "paused", "an operator at node1 paused it"
