@@ -112,6 +112,7 @@ def assert_no_invented_training_metrics(metrics, expected):
         assert math.isnan(value) or value == pytest.approx(expected["train"][key], abs=TOLERANCE), key
 
 
+@pytest.mark.release
 def test_pytorch_app_with_batch_norm_runs_from_a_cache_of_the_hub(cluster, data, tmp_path):
     metrics = run_study(cluster, "cached", PYTORCH)
 
@@ -136,6 +137,7 @@ def test_opacus_app_reports_the_largest_epsilon_of_any_site(cluster, data, tmp_p
     assert metrics["evaluate"][2, "examples"] == 300
 
 
+@pytest.mark.release
 def test_hugging_face_app_runs_with_a_cached_model_and_a_linked_dataset(cluster, data, tmp_path):
     metrics = run_study(cluster, "reviews", HUGGING_FACE)
 
