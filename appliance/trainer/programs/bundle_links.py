@@ -43,6 +43,7 @@ def _replace_data(path: Path, target: Path) -> None:
         shutil.rmtree(path)
         path.symlink_to(target)
     elif target.is_dir():
+        _remove_data(path)  # code that lists the directory must not find a sample among the site's files
         for entry in target.iterdir():
             if entry.suffix != ".py" and entry.name != "__pycache__":
                 _replace_data(path / entry.name, entry)
@@ -58,3 +59,9 @@ def remove_hidden_copies(bundle: Bundle, workspace: Path, links: Collection[str]
         is_behind_link = copy.resolve() != copy
         if not is_behind_link and copy.is_file() and copy.read_bytes() == text.encode():
             copy.unlink()
+
+
+def _remove_data(directory: Path) -> None:
+    for path in [*directory.rglob("*")]:
+        if path.is_file() and path.suffix != ".py":
+            path.unlink()

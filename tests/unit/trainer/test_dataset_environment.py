@@ -197,6 +197,13 @@ def test_path_from_the_script_file_leads_to_the_rows_of_the_site(tmp_path, rows,
     assert not [*(tmp_path / "workspace").rglob("*.1*")]
 
 
+def test_sample_of_the_bundle_is_not_among_the_files_of_the_site(tmp_path, rows):
+    script = "import pathlib\nfound = (pathlib.Path(__file__).parent / 'data').rglob('*.csv')\n"
+    script += "assert [path.name for path in found] == ['rows.csv']"
+    files = {"data/load.py": "", "data/sample.csv": "sample", "data/more/sample.csv": "sample"}
+    assert run_script(tmp_path, script, Data(links={"data": rows.parent}), files) is None
+
+
 def test_link_does_not_hide_a_pinned_file(tmp_path, rows):
     with pytest.raises(OperatorError, match="link data would hide data/vocabulary"):
         run_script(tmp_path, "", Data(links={"data": rows.parent}), pinned={"data/vocabulary": "sha256:" + "0" * 64})
