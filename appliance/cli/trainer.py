@@ -91,7 +91,7 @@ def create_setup(file: Path, config: Config, settings: DataSettings, directory: 
     from appliance.trainer.process.task_process import ProcessSetup  # noqa: PLC0415 - imports PyTorch (slow)
 
     def replace_process(replacement: "Replacement") -> None:
-        from appliance.cli import trainer_process  # noqa: PLC0415 - it imports this module
+        from appliance.cli import trainer_process  # noqa: PLC0415 - imports NumPy (slow)
 
         trainer_process.replace_process(replacement, file=file, config=config, settings=settings, directory=directory)
 

@@ -3,7 +3,6 @@
 The process keeps its ID, so the supervisor notices nothing.
 """
 
-import dataclasses
 import os
 import sys
 import tempfile
@@ -15,22 +14,20 @@ from msgspec.structs import replace
 
 import appliance
 from appliance.cli.jobs import messages
-from appliance.cli.shared import log_setup
-from appliance.cli.trainer import create_setup
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.protocol.settings import Data
 from appliance.system.files import state_errors
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR
 from appliance.trainer.process.data_settings import DataSettings
-from appliance.trainer.process.export_signs import follow_writes
-from appliance.trainer.process.task_process import Replacement, SharedStatus, serve
-from appliance.trainer.programs.descendants import exit_with_parent
+from appliance.trainer.process.task_process import Replacement
 from appliance.trainer.programs.environment import task_variables
 from appliance.trainer.programs.links import create_links
 
+_SUCCESSOR = "appliance.cli.trainer_successor"
 
-class _Request(Struct, frozen=True):
+
+class SuccessorRequest(Struct, frozen=True):
     """What the new process takes over. ``config`` and ``reloaded_at`` are as the trainer has loaded them."""
 
     file: Path
@@ -46,12 +43,12 @@ class _Request(Struct, frozen=True):
 def replace_process(
     replacement: Replacement, *, file: Path, config: Config, settings: DataSettings, directory: Path
 ) -> NoReturn:
-    """Execute ``main`` in the dataset's interpreter. Raises OperatorError."""
+    """Execute ``trainer_successor`` in the dataset's interpreter. Raises OperatorError."""
     # The default interpreter of other studies' ServerApps must stay the trainer's.
     machine = replace(config.trainer, python=config.trainer.python or Path(sys.executable))
     config = replace(config, data=dict(settings.read()), trainer=machine)
     status = replacement.status
-    request = _Request(
+    request = SuccessorRequest(
         file=file,
         config=config,
         reloaded_at=settings.reloaded_at,
@@ -72,10 +69,10 @@ def replace_process(
         stream.seek(0)
         os.set_inheritable(stream.fileno(), True)
         os.set_inheritable(status.fd, True)
-        # ``main`` withdraws this reason once its imports have succeeded.
+        # The successor withdraws this reason once its imports have succeeded.
         status.exit_reason = f"{subject} can't import the trainer's libraries; p2pfl-node check names what it lacks"
         try:
-            os.execve(python, [python, "-P", "-m", __name__, str(stream.fileno())], environment)  # noqa: S606 - the operator's own Python
+            os.execve(python, [python, "-P", "-m", _SUCCESSOR, str(stream.fileno())], environment)  # noqa: S606 - the operator's own Python
         except OSError as error:
             status.exit_reason = ""
             raise OperatorError(f"{subject} can't be run ({error.strerror})") from None
@@ -90,25 +87,3 @@ def _link_packages(directory: Path) -> Path:
     installed = Path(appliance.__file__).parents[1]
     create_links(links, {package: installed / package for package in ("appliance", "p2pfl_node")})
     return links
-
-
-def main(request_fd: int) -> NoReturn:
-    with os.fdopen(request_fd, "rb") as stream:
-        request: _Request = messages.receive(stream, _Request)
-    exit_with_parent(request.supervisor)
-    config = request.config
-    log_setup.configure_logging(config.node, config.logging.level)
-
-    status = SharedStatus.attach(request.status_fd)
-    status.exit_reason = ""
-    status.current_work = None
-
-    settings = DataSettings(request.file, config)
-    settings.reloaded_at = request.reloaded_at
-    follow_writes(config.data.values())
-    setup = create_setup(request.file, config, settings, request.directory)
-    serve(dataclasses.replace(setup, is_auxiliary=request.is_auxiliary, started_for=request.data), status)
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]))

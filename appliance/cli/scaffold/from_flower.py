@@ -35,8 +35,8 @@ from appliance.trainer.flower.plan import (
     is_fedavg,
     metric_items,
     scalar_metrics,
+    stored_metric_name,
 )
-from appliance.trainer.flower.site_replies import stored_metric_name
 
 _ERROR_METRIC = re.compile(r"err|r?mse|mae|mape|perplexity|distance", re.IGNORECASE)
 _PROPORTION = re.compile(r"(.* )?(acc|accuracy|f1|auroc|average precision)( epoch)?", re.IGNORECASE)

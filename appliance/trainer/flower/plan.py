@@ -4,9 +4,13 @@
 """
 
 import json
+import re
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple, NotRequired, Required, TypedDict
 
+_RENAMED_METRIC = re.compile(r"(?:(?:eval|val|valid|validation|test) )?(f1|auroc)(?: epoch)?")
+"""The names that a node shortens to that of a built-in metric."""
 PLAN_FILE = "flower-plan.json"
 FAILED_ATTEMPT_FILE = "failed-attempt.json"
 FILE_WRITES = "file-writes"
@@ -233,3 +237,15 @@ def scalar_metrics(records: Records) -> dict[str, float]:
         if type(value) in (int, float):  # isinstance would accept a bool
             numbers[key] = value
     return numbers
+
+
+def stored_metric_name(name: str, names: Collection[str]) -> str:
+    """Return the name under which a node stores one of a plan's metrics: "val f1" becomes "f1" if that is unique."""
+    builtin = _shorten(name)
+    is_unique = sum(_shorten(other) == builtin for other in names) == 1
+    return builtin if is_unique else name
+
+
+def _shorten(name: str) -> str:
+    renamed = _RENAMED_METRIC.fullmatch(name)
+    return renamed[1] if renamed else name

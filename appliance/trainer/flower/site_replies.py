@@ -5,12 +5,11 @@ a single number would pass for the maximum or the minimum of all sites.
 """
 
 import math
-import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
-from appliance.trainer.flower.plan import Message, Plan, Records, metric_items, scalar_metrics
+from appliance.trainer.flower.plan import Message, Plan, Records, metric_items, scalar_metrics, stored_metric_name
 
 MIN_SHARED_EXAMPLES = 10
 """Equals ``site_reports.MIN_SHARED_SAMPLES``, which the app's interpreter can't import."""
@@ -18,8 +17,6 @@ UNKNOWN_WEIGHT = 1
 """Stands for a training weight that is not shared. With NaN, the strategy could not compute the model."""
 _MAX_LISTED_NAMES = 12
 _MAX_NAME_LENGTH = 40
-_RENAMED_METRIC = re.compile(r"(?:(?:eval|val|valid|validation|test) )?(f1|auroc)(?: epoch)?")
-"""The names that a node shortens to that of a built-in metric."""
 _STEP_NAMES = {"train": "training", "evaluate": "evaluation"}
 
 
@@ -101,18 +98,6 @@ def shared_values(evaluation: Evaluation, plan: Plan) -> dict[str, float]:
         if stored in metrics:
             values[key] = metrics[stored]
     return values
-
-
-def stored_metric_name(name: str, names: Collection[str]) -> str:
-    """Return the name under which a node stores one of a plan's metrics: "val f1" becomes "f1" if that is unique."""
-    builtin = _shorten(name)
-    is_unique = sum(_shorten(other) == builtin for other in names) == 1
-    return builtin if is_unique else name
-
-
-def _shorten(name: str) -> str:
-    renamed = _RENAMED_METRIC.fullmatch(name)
-    return renamed[1] if renamed else name
 
 
 def may_have_few_examples(site: str, weights: Mapping[str, int], evaluations: Mapping[str, Evaluation]) -> bool:

@@ -1,0 +1,37 @@
+"""The entry point of the task process that ``trainer_process.replace_process`` executes."""
+
+import dataclasses
+import os
+import sys
+from typing import NoReturn
+
+from appliance.cli.jobs import messages
+from appliance.cli.shared import log_setup
+from appliance.cli.trainer import create_setup
+from appliance.cli.trainer_process import SuccessorRequest
+from appliance.trainer.process.data_settings import DataSettings
+from appliance.trainer.process.export_signs import follow_writes
+from appliance.trainer.process.task_process import SharedStatus, serve
+from appliance.trainer.programs.descendants import exit_with_parent
+
+
+def main(request_fd: int) -> NoReturn:
+    with os.fdopen(request_fd, "rb") as stream:
+        request: SuccessorRequest = messages.receive(stream, SuccessorRequest)
+    exit_with_parent(request.supervisor)
+    config = request.config
+    log_setup.configure_logging(config.node, config.logging.level)
+
+    status = SharedStatus.attach(request.status_fd)
+    status.exit_reason = ""
+    status.current_work = None
+
+    settings = DataSettings(request.file, config)
+    settings.reloaded_at = request.reloaded_at
+    follow_writes(config.data.values())
+    setup = create_setup(request.file, config, settings, request.directory)
+    serve(dataclasses.replace(setup, is_auxiliary=request.is_auxiliary, started_for=request.data), status)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))
