@@ -21,7 +21,13 @@ from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.system.files import state_errors, write_fully
 from appliance.trainer.loading.bundle_folder import unpack
-from appliance.trainer.loading.working_copies import add_working_copies, remove_working_copies, select_working_copies
+from appliance.trainer.loading.working_copies import (
+    add_working_copies,
+    remove_working_copies,
+    replace_links,
+    select_working_copies,
+    stat_fingerprint,
+)
 from appliance.trainer.loading.workspace import add_file, add_link, make_directories
 
 SCRATCH_DIR = "unpacked-bundles"
@@ -83,8 +89,11 @@ class ScratchDirectory:
         """
         copies = [name for name in self._working_copies if not any(map(Path(name).is_relative_to, reserved))]
         with state_errors("write", self.path):
+            replace_links(copies, self.code)
+
             relative_workspace = os.path.relpath(workspace.resolve(), self.path)
-            files = {str(path.relative_to(self.code)): _fingerprint(path) for path in _walk(self.code)}
+            names = [str(path.relative_to(self.code)) for path in _walk(self.code)]
+            files = {name: _fingerprint(self.code, name, copies) for name in names}
             self._manifest = _Manifest(
                 code=self.code.name, workspace=relative_workspace, files=files, working_copies=copies
             )
@@ -96,7 +105,10 @@ class ScratchDirectory:
             add_working_copies(copies, self.code, workspace)
 
     def save_output(self) -> bool:
-        """Add the new and the changed files to the workspace; return whether that succeeded. A failure is logged."""
+        """Add the new and the changed files to the workspace; return whether that succeeded. A failure is logged.
+
+        A program must have ended, because its working copies are removed.
+        """
         if self._manifest is None:
             return True
         return _save_output(self.path, self._manifest)
@@ -106,8 +118,6 @@ class ScratchDirectory:
         if self._manifest_file.closed:
             return
         with self._manifest_file:
-            if self._manifest is not None:
-                _remove_working_copies(self.path, self._manifest)
             is_saved = self.save_output()
             if is_saved:
                 shutil.rmtree(self.path, ignore_errors=True)
@@ -120,7 +130,6 @@ def remove_abandoned(parent: Path) -> None:
             with path.open("r+b") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 manifest = _manifest_decoder.decode(file.read())
-                _remove_working_copies(path.parent, manifest)
                 is_saved = _save_output(path.parent, manifest)
                 if is_saved:
                     shutil.rmtree(path.parent, ignore_errors=True)
@@ -128,14 +137,11 @@ def remove_abandoned(parent: Path) -> None:
             log.debug("%s is in use, or has no valid manifest: %s", path.parent, error)
 
 
-def _remove_working_copies(scratch: Path, manifest: _Manifest) -> None:
-    workspace = (scratch / manifest.workspace).resolve()
-    remove_working_copies(manifest.working_copies, scratch / manifest.code, workspace)
-
-
 def _save_output(scratch: Path, manifest: _Manifest) -> bool:
     """Add a scratch directory's new and changed files to its workspace; return whether that succeeded."""
     workspace = (scratch / manifest.workspace).resolve()
+    remove_working_copies(manifest.working_copies, manifest.files, workspace)  # the output may need their names
+
     count = 0
     try:
         for name, path in _find_output(scratch, manifest):
@@ -175,7 +181,7 @@ def _find_output(scratch: Path, manifest: _Manifest) -> Iterator[tuple[Path, Pat
     for path in _walk(code):
         name = path.relative_to(code)
         unpacked = manifest.files.get(str(name))
-        if unpacked is None or unpacked != _fingerprint(path):
+        if unpacked is None or unpacked != _fingerprint(code, str(name), manifest.working_copies):
             yield name, path
 
     # Code from a directory such as src/ often writes to ../results.
@@ -196,7 +202,10 @@ def _walk(directory: Path, exclude: Collection[str] = ()) -> Iterator[Path]:
             yield from _walk(path)
 
 
-def _fingerprint(path: Path) -> str:
+def _fingerprint(code: Path, name: str, working_copies: Collection[str]) -> str:
+    path = code / name
+    if name in working_copies:
+        return stat_fingerprint(path)
     if path.is_symlink():
         return f"link:{path.readlink()}"
     with path.open("rb") as file:

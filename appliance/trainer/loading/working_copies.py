@@ -1,4 +1,4 @@
-"""Provides the files of ``task.files`` in a program's working directory while it runs.
+"""Provides the files of ``task.files`` beside a program's code, and in its working directory while it runs.
 
 They are copies and not links, because a program often saves its model under the name from which it has loaded it.
 A copy has its original's modification time, which shows whether the program has changed it, also after a crash.
@@ -8,7 +8,7 @@ import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
@@ -27,6 +27,19 @@ def select_working_copies(task: TaskSettings, bundle: Bundle) -> list[str]:
     return [*task.files, *neighbours]
 
 
+def replace_links(names: Collection[str], code: Path) -> None:
+    """Replace the links among these files of ``code`` by copies, which the program may overwrite. Raises OSError."""
+    for name in names:
+        if (code / name).is_symlink():
+            _copy(code / name, code / name)
+
+
+def stat_fingerprint(path: Path) -> str:
+    """Return a file's size and modification time. Hashing large weights again would delay each start and end."""
+    status = path.lstat()
+    return f"stat:{status.st_size}:{status.st_mtime_ns}"
+
+
 def add_working_copies(names: Collection[str], code: Path, workspace: Path) -> None:
     """Copy these files of ``code``, except those that the workspace has. Raises OSError and OperatorError."""
     for name in names:
@@ -38,24 +51,26 @@ def add_working_copies(names: Collection[str], code: Path, workspace: Path) -> N
 
         workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
         target.parent.mkdir(parents=True, exist_ok=True)
-        original = (code / name).stat()
-        with tempfile.TemporaryDirectory(prefix=".", dir=target.parent) as staging:
-            copy = Path(staging, target.name)
-            shutil.copyfile(code / name, copy)
-            os.utime(copy, ns=(original.st_atime_ns, original.st_mtime_ns))
-            copy.rename(target)
+        _copy(code / name, target)
 
 
-def remove_working_copies(names: Collection[str], code: Path, workspace: Path) -> None:
+def _copy(source: Path, target: Path) -> None:
+    original = source.stat()
+    with tempfile.TemporaryDirectory(prefix=".", dir=target.parent) as staging:
+        copy = Path(staging, target.name)
+        shutil.copyfile(source, copy)
+        os.utime(copy, ns=(original.st_atime_ns, original.st_mtime_ns))
+        copy.rename(target)
+
+
+def remove_working_copies(names: Collection[str], fingerprints: Mapping[str, str], workspace: Path) -> None:
     """Remove the copies that the program has not changed, so that the workspace and its backups hold only output."""
     for name in names:
         if _find_linked_parent(workspace, name):
             continue
 
         with contextlib.suppress(OSError):  # the program has removed the file, or its directory has other files
-            original = (code / name).stat()
-            copy = (workspace / name).lstat()
-            if (copy.st_size, copy.st_mtime_ns) == (original.st_size, original.st_mtime_ns):
+            if stat_fingerprint(workspace / name) == fingerprints.get(name):
                 (workspace / name).unlink()
                 for directory in _parents(workspace, name):
                     directory.rmdir()

@@ -23,7 +23,7 @@ def workspace_path(trainer_dir: Path, study: Study) -> Path:
 
 
 def copy_missing(code: Path, workspace: Path, reserved: Collection[Path] = ()) -> None:
-    """Copy the unpacked files that the workspace lacks, and renew the links to pinned files. Raises OSError.
+    """Copy the unpacked files that the workspace lacks, and renew the links among them. Raises OSError.
 
     ``reserved`` are the paths of the dataset's links, which take the place of the bundle's files.
     """

@@ -52,3 +52,18 @@ def test_nothing_is_copied_into_a_linked_directory(unpack, tmp_path):
         scratch.set_workspace(tmp_path / "workspace")
     scratch.close()
     assert not list((tmp_path / "data").iterdir())
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_pinned_file_that_is_saved_beside_the_code_is_output_and_the_original_stays(unpack, tmp_path, is_replaced):
+    workspace = tmp_path / "workspace"
+    scratch = unpack()
+    scratch.set_workspace(workspace)
+    if is_replaced:
+        (scratch.code / "model.pt").unlink()
+    (scratch.code / "model.pt").write_text("trained")
+
+    for save in (scratch.save_output, scratch.close):
+        save()
+        assert {path.name: path.read_text() for path in workspace.rglob("*.pt")} == {"model.pt": "trained"}
+    assert (tmp_path / "model.pt").read_text() == "pinned"
