@@ -34,9 +34,7 @@ def create_links(directory: Path, links: Mapping[str, str | Path]) -> None:
     wanted = {name: str(target) for name, target in links.items()}
     former = _read_record(directory)
     try:
-        for name, target in former.items():
-            if wanted.get(name) != target and _is_link(directory, name, target):
-                (directory / name).unlink(missing_ok=True)
+        remove_former_links(directory, links)
         if wanted != former:
             _write_record(directory, wanted)
         for name, target in wanted.items():
@@ -44,6 +42,14 @@ def create_links(directory: Path, links: Mapping[str, str | Path]) -> None:
                 _create_link(directory, name, target)
     except OSError as error:
         raise OperatorError(f"the dataset's links can't be created in {directory} ({error.strerror})") from None
+
+
+def remove_former_links(directory: Path, links: Mapping[str, str | Path]) -> None:
+    """Remove the links that ``create_links`` has made, unless they are among ``links``. Raises OSError."""
+    for name, target in _read_record(directory).items():
+        is_wanted = name in links and str(links[name]) == target
+        if not is_wanted and _is_link(directory, name, target):
+            (directory / name).unlink(missing_ok=True)
 
 
 def _read_record(directory: Path) -> dict[str, str]:

@@ -22,6 +22,7 @@ from appliance.trainer.programs.bundle_links import link_beside_code, remove_hid
 from appliance.trainer.programs.descendants import KILL_ALL_SIGNAL
 from appliance.trainer.programs.environment import program_environment
 from appliance.trainer.programs.failures import Failure
+from appliance.trainer.programs.links import remove_former_links
 from appliance.trainer.programs.missing_packages import find_missing_packages
 from appliance.trainer.programs.output_log import OutputLog
 from appliance.trainer.programs.site_settings import SiteSettings
@@ -82,13 +83,15 @@ class Program:
         links = self._site.data.links or {}
         with state_errors("create the dataset's links in", self._code):
             link_beside_code(self._code, links)
+        with state_errors("write", workspace):
+            remove_former_links(workspace, links)
+            remove_hidden_copies(self._bundle, workspace, links)
         self._directory.set_workspace(workspace, reserved=links)
         self._link_packages()
 
         with state_errors("start a program in", workspace):
             workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
             if task_type(self.study.task).script_arguments is not None:
-                remove_hidden_copies(self._bundle, workspace, links)
                 reserved = [workspace / name for name in links]
                 copy_missing(self._code, workspace, reserved)  # for relative paths, as in ``--config train.yaml``
             self._process = subprocess.Popen(  # noqa: S603 - approved code, in the operator's own Python

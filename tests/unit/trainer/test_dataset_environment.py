@@ -218,3 +218,11 @@ def test_link_can_be_added_after_the_first_run(tmp_path, rows):
     for _ in range(2):
         assert run_script(tmp_path, script, Data(links={"data": rows.parent}), files) is None
     assert (rows.parent / "sample.csv").exists()
+
+
+def test_file_of_the_bundle_returns_when_its_link_is_removed(tmp_path, rows):
+    script = "open('data/rows.csv')"
+    files = {"data/rows.csv": "sample"}
+    assert run_script(tmp_path, script, Data(links={"data": rows.parent}), files) is None
+    assert run_script(tmp_path, script, Data(), files) is None
+    assert rows.read_text() == "rows"
