@@ -23,6 +23,7 @@ from appliance.site.payloads import encode_metrics, to_count
 from appliance.site.work_orders import EVALUATION_FAILURE
 from appliance.trainer.flower import exchange_files as files
 from appliance.trainer.flower.plan import is_fedavg, read_plan, scalar_metrics
+from appliance.trainer.loading.scratch_directory import copy_working_files
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.failures import Failure
 from appliance.trainer.programs.program import describe_exit
@@ -72,7 +73,9 @@ class FlowerSite:
 
         directory = self._scratch / "initial"  # it gets the dataset's links, which may be named like our files
         directory.mkdir(exist_ok=True)
+        copy_working_files(Path(self._setup["code"]), directory)
         failure = self._run_module(work, "recording", "initial", self._plan["sites"], cwd=directory)
+        shutil.rmtree(directory, ignore_errors=True)  # pinned weights may be large
         if failure is not None:
             self._exit_with(failure)
 

@@ -123,6 +123,13 @@ class ScratchDirectory:
                 shutil.rmtree(self.path, ignore_errors=True)
 
 
+def copy_working_files(code: Path, directory: Path) -> None:
+    """Give another working directory the copies that a running program's workspace got. Raises OperatorError."""
+    with state_errors("write", directory):
+        manifest = _manifest_decoder.decode((code.parent / _MANIFEST_FILE).read_bytes())
+        add_working_copies(manifest.working_copies, code, directory)
+
+
 def remove_abandoned(parent: Path) -> None:
     """Close the scratch directories whose processes have exited. Everything else in ``parent`` stays."""
     for path in parent.resolve().glob(f"run-*/{_MANIFEST_FILE}"):

@@ -18,13 +18,18 @@ from appliance.protocol.settings import TaskSettings
 
 
 def select_working_copies(task: TaskSettings, bundle: Bundle) -> list[str]:
-    """Return the pinned files, and the bundle's files in the same subdirectories, such as a model's config.yaml."""
+    """Return the pinned files, and the bundle's files in the same subdirectories, such as a model's config.yaml.
+
+    A Flower app also gets the bundle's other data files, which it may open relative to its own directory.
+    """
     if not task_type(task).runs_program:  # only a program has the workspace as its working directory
         return []
 
     directories = {Path(name).parent for name in task.files if "/" in name}
-    neighbours = [name for name in bundle.paths if Path(name).parent in directories]
-    return [*task.files, *neighbours]
+    bundled = {name for name in bundle.paths if Path(name).parent in directories}
+    if task_type(task).has_server_app:
+        bundled.update(name for name in bundle.paths if not name.endswith(".py"))
+    return [*task.files, *sorted(bundled)]
 
 
 def replace_links(names: Collection[str], code: Path) -> None:

@@ -6,14 +6,18 @@ import numpy as np
 
 from appliance.common.ids import compute_digest
 from appliance.config.study_file import load_study
-from tests.end_to_end.flower.environments import CASES
-from tests.end_to_end.flower.test_capture import new
+from tests.end_to_end.flower.environments import CASES, OLDEST, run_config_option
+from tests.end_to_end.flower.test_capture import new, run
 
 LOADING = """\
     import pathlib
     assert np.load(pathlib.Path(__file__).with_name("pretrained.npy")).tolist() == [1, 2]
     assert np.load("pretrained.npy").tolist() == [1, 2]
     np.save("pretrained.npy", np.zeros(2))
+"""
+RELATIVE_PATHS = """
+assert open("pretrained.bin").read() == "pinned"
+assert open("settings.yaml").read() == "bundled"
 """
 
 
@@ -31,3 +35,22 @@ def test_recording_sees_the_pinned_file_and_names_the_option_without_it(tmp_path
     assert status == 0, output
     assert load_study(tmp_path / "app.toml").task.files == {"pretrained.npy": compute_digest(content)}
     assert (app / "pretrained.npy").read_bytes() == content
+
+
+def test_initial_model_and_clients_find_pinned_and_bundled_files_by_relative_paths(tmp_path):
+    app = shutil.copytree(CASES, tmp_path / "source")
+    (app / "pretrained.bin").write_text("pinned")
+    (app / "settings.yaml").write_text("bundled")
+    for module in app.glob("*.py"):
+        with module.open("a") as file:
+            file.write(RELATIVE_PATHS)
+
+    one_round = run_config_option({"case": "FedAvg", "rounds": 1})
+    status, output = new(tmp_path, "FedAvg", "--flower", app, "--weights", app / "pretrained.bin", *one_round)
+    assert status == 0, output
+
+    study = tmp_path / "app.toml"
+    study.write_text(study.read_text().replace('sites = ["a", "b", "c", "d"]', ""))
+    sites = [part for site in range(3) for part in ("--node-config", f"partition-id={site}")]
+    status, output = run(tmp_path, "simulate", "app.toml", "--python", OLDEST, *sites)
+    assert status == 0, output
