@@ -5,6 +5,7 @@ A copy has its original's modification time, which shows whether the program has
 """
 
 import contextlib
+import filecmp
 import os
 import shutil
 import tempfile
@@ -50,6 +51,8 @@ def add_working_copies(names: Collection[str], code: Path, workspace: Path) -> N
     for name in names:
         target = workspace / name
         if os.path.lexists(target):
+            if not _find_linked_parent(workspace, name):
+                _mark_if_unchanged(code / name, target)
             continue
         if link := _find_linked_parent(workspace, name):
             raise OperatorError(f"task.files: the working directory can't have {name}, because {link} is a link")
@@ -57,6 +60,13 @@ def add_working_copies(names: Collection[str], code: Path, workspace: Path) -> N
         workspace.mkdir(mode=0o700, parents=True, exist_ok=True)
         target.parent.mkdir(parents=True, exist_ok=True)
         _copy(code / name, target)
+
+
+def _mark_if_unchanged(source: Path, copy: Path) -> None:
+    """Give an identical copy its original's modification time again, which it loses in a backup."""
+    if not copy.is_symlink() and filecmp.cmp(source, copy):
+        original = source.stat()
+        os.utime(copy, ns=(original.st_atime_ns, original.st_mtime_ns))
 
 
 def _copy(source: Path, target: Path) -> None:

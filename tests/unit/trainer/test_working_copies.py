@@ -1,5 +1,7 @@
 """A program's working directory has the pinned files while it runs, and keeps only what the program has written."""
 
+import os
+
 import pytest
 
 from appliance.common.errors import OperatorError
@@ -67,3 +69,16 @@ def test_pinned_file_that_is_saved_beside_the_code_is_output_and_the_original_st
         save()
         assert {path.name: path.read_text() for path in workspace.rglob("*.pt")} == {"model.pt": "trained"}
     assert (tmp_path / "model.pt").read_text() == "pinned"
+
+
+def test_copy_from_a_backup_does_not_pass_for_output(unpack, tmp_path):
+    workspace = tmp_path / "workspace"
+    workspace.mkdir()
+    (workspace / "model.pt").write_text("pinned")
+    os.utime(workspace / "model.pt", (1, 1))
+
+    scratch = unpack()
+    scratch.set_workspace(workspace)
+    (scratch.code / "model.pt").write_text("trained")
+    scratch.close()
+    assert {path.name: path.read_text() for path in workspace.rglob("*.pt")} == {"model.pt": "trained"}
