@@ -222,7 +222,7 @@ def _index_notes(plan: Plan, runs: Sequence[Recording]) -> Iterator[str]:
     if not numbered:
         return
 
-    keys = set()
+    keys: set[str] = set()
     for message_type, reply in numbered[0]["real"].items():
         shared = {plan["weight_key"]}
         if message_type.startswith("evaluate"):
