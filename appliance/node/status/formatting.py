@@ -356,7 +356,7 @@ def _compare_with_best(status: Status) -> str:
 def build_quality_view(status: Status) -> QualityView | None:
     """Summarize the metric that selects the best model, plus F1: accuracy can be high despite missing a rare class."""
     if status.judged is None:
-        return None
+        return _local_quality_view(status)
     metrics = status.judged.metrics
     watched = MetricSpec(name=status.watch, better=status.better)
     metric = select_metric(metrics, watched)
@@ -382,6 +382,24 @@ def build_quality_view(status: Status) -> QualityView | None:
         detail="; ".join(details),
         here=here,
         local_score=local_score,
+    )
+
+
+def _local_quality_view(status: Status) -> QualityView | None:
+    """Return this site's own comparison, for a study in which no site shares metrics; None if it has none."""
+    if status.here is None or status.here.gain is None:
+        return None
+
+    metrics = status.here.metrics
+    metric = select_metric(metrics, MetricSpec(name=status.watch, better=status.better))
+    score = f"{_format_metric(metric, metrics)} on this site's {metrics.samples:,} samples"
+    score += f", version {status.here.version}"
+    return QualityView(
+        name=metric_display_name(metric.name),
+        value="unknown",
+        detail="no site has shared metrics",
+        here=score + _describe_gain(status.here.gain, metric),
+        local_score=score,
     )
 
 
