@@ -85,13 +85,18 @@ def to_predictions(outputs: Tensor) -> Tensor:
 
 
 def loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return the batch mean of the squared error plus both quantile (pinball) losses (Koenker and Bassett 1978)."""
+    """Return the batch mean of ``row_losses``."""
+    return row_losses(outputs, targets).mean()
+
+
+def row_losses(outputs: Tensor, targets: Tensor) -> Tensor:
+    """Return each row's squared error plus both quantile (pinball) losses (Koenker and Bassett 1978)."""
     standardized_targets = _standardize_targets(outputs, targets)
     residuals = standardized_targets[:, None] - outputs[:, _PREDICTIONS]
     lower_loss = _pinball_loss(residuals, column=1, quantile=LOWER_QUANTILE)
     upper_loss = _pinball_loss(residuals, column=2, quantile=UPPER_QUANTILE)
     squared_error = residuals[:, 0].square()
-    return (squared_error + lower_loss + upper_loss).mean()
+    return squared_error + lower_loss + upper_loss
 
 
 def _pinball_loss(residuals: Tensor, *, column: int, quantile: float) -> Tensor:

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -36,6 +36,13 @@ def is_builtin_mlp(task: Task) -> bool:
     if any(callable(value) for value in vars(task).values()):  # such an attribute may replace a method
         return False
     return type(task.training) is Samples and type(task.held_out) is Samples
+
+
+def find_row_losses(task: Task) -> Callable[[Tensor, Tensor], Tensor] | None:
+    """Return the function that gives all of a batch's per-sample losses at once; None unless a built-in MLP has one."""
+    if not is_builtin_mlp(task):
+        return None
+    return getattr(task, "row_losses", None)
 
 
 def read_batches(dataset: Rows, places: Sequence[Tensor], seed: int) -> Iterator[Batch | None]:
