@@ -71,7 +71,7 @@ def _task_limits(study: Study, sites: SimulatedSites) -> Iterator[str]:
 
     if study.privacy.epsilon is not None:
         yield "The noise of privacy.epsilon has no seed, so every run gives other results."
-    if study.kind.sums_histograms and not study.is_evaluation_only:
+    elif study.kind.sums_histograms and not study.is_evaluation_only:
         yield "The noise in the sites' histograms has no seed, so every run gives slightly different trees."
     if study.kind.has_model and not study.task.is_built_in:
         yield "Simulated sites share processes, and so any global variables of the task's module, and its imports."

@@ -23,6 +23,7 @@ COLUMNS_FRACTION = 0.04
 """The budget fraction for column statistics."""
 EVALUATION_FRACTION = 0.1
 """The budget fraction for all evaluations together."""
+QUERIES_FRACTION = SIZES_FRACTION + COLUMNS_FRACTION + EVALUATION_FRACTION
 
 ACCURACY_FRACTION = 0.8
 """Fraction of an evaluation's budget for the number of correct predictions. The loss gets the remainder."""
@@ -127,6 +128,20 @@ def metric_noise(study: Study) -> MetricNoise | None:
     return MetricNoise(evaluation=evaluation_sigma, size=size_sigma)
 
 
+def min_validation_rows(study: Study) -> int:
+    """Approximate the noisy number of validation rows from which a site reports metrics; 0 without privacy."""
+    noise = metric_noise(study)
+    if noise is None:
+        return 0
+    return math.ceil(noise.evaluation / math.sqrt(ACCURACY_FRACTION) / MAX_RELATIVE_NOISE)
+
+
+def tree_round_sigma(study: Study) -> float:
+    """Approximate the noise multiplier of each round of private trees, by which the nodes regularize the leaves."""
+    sigma = _gaussian_sigma(study.privacy.epsilon or 0.0, study.privacy.delta)
+    return sigma * math.sqrt((study.rounds.last or 1) / (1 - QUERIES_FRACTION))
+
+
 def with_margins(study: Study, metrics: Metrics, sites: int = 1) -> tuple[Metrics, Margins]:
     """Return metrics for display, with their margins. A loss that noise may have made negative becomes 0."""
     noise = metric_noise(study)
@@ -157,7 +172,7 @@ def margin_columns(margins: Margins) -> dict[str, float]:
 def _gaussian_sigma(epsilon: float, delta: float) -> float:
     """Approximate the sigma of the analytic Gaussian mechanism (Balle and Wang 2018), by bisection.
 
-    The result is used only for margins, never to calibrate noise.
+    The result is never used to calibrate noise.
     """
     low = 1e-6
     high = 1e12

@@ -371,6 +371,11 @@ class TaskSettings(Section, frozen=True):
         """Whether the options select gradient-boosted trees. It decides the task's type and the study's kind."""
         return self.name == "tabular" and self.options.get("model") == "trees"
 
+    @property
+    def has_logarithm_columns(self) -> bool:
+        """Whether the column statistics describe the numeric features, and then their signed logarithms."""
+        return self.name == "tabular"
+
     def has_built_in_fingerprint(self, fingerprint: str) -> bool:
         """Return whether the task is built in, and an initial model's fingerprint has a built-in task's form."""
         # The form is the task's name, one word, and twelve hexadecimal digits in parentheses.

@@ -55,6 +55,11 @@ class Study(Section, frozen=True):
         return BOOSTING if self.task.has_trees else TRAINING
 
     @property
+    def has_private_trees(self) -> bool:
+        """Whether the study has trees with differential privacy, of which each splits one feature at random."""
+        return self.task.has_trees and self.privacy.epsilon is not None
+
+    @property
     def tree_settings(self) -> TreeSettings:
         """The table ``task.options.trees``. Raises ``msgspec.ValidationError`` only if the study can't be started."""
         return msgspec.convert(self.task.options.get("trees", {}), TreeSettings)
@@ -150,6 +155,8 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
         has_roles: true, and otherwise unset, if the model describes which of its tensors are statistics.
         bundle: the digest of the archive with the study's code. Each reader verifies its files against ``task.bundle``.
         has_own_loop: whether a plug-in overrides ``Task.fit``. Unset for other tasks, and before protocol 4.
+        has_column_counts: true, and otherwise unset, if the statistics round adds up noisy counts instead of sums
+            (``appliance.aggregation.column_counts``). From protocol 4.
     """
 
     digest: Digest
@@ -163,6 +170,7 @@ class InitialModel(Struct, frozen=True, forbid_unknown_fields=True):
     has_roles: bool | UnsetType = UNSET
     bundle: Digest | UnsetType = UNSET
     has_own_loop: bool | UnsetType = UNSET
+    has_column_counts: bool | UnsetType = UNSET
 
     @property
     def is_multi_label(self) -> bool:

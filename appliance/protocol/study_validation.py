@@ -19,7 +19,12 @@ from appliance.protocol.strategies import STRATEGIES
 from appliance.protocol.study import InitialModel, Study
 from appliance.protocol.study_kind import BOOSTING
 from appliance.protocol.transcript import Transcript
-from appliance.protocol.versioning import COMPRESSED_SUM_VERSION, PROTOCOL_VERSION, STUDY_SITES_VERSION
+from appliance.protocol.versioning import (
+    COMPRESSED_SUM_VERSION,
+    PRIVATE_TREES_VERSION,
+    PROTOCOL_VERSION,
+    STUDY_SITES_VERSION,
+)
 
 MAX_STUDY_BYTES = 16 * 1024
 """The size limit of an encoded study, which is stored in the consensus log and sent to each new member."""
@@ -69,7 +74,7 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
     rounds = study.rounds
     privacy = study.privacy
 
-    yield from _task_errors(study)
+    yield from _task_errors(study, protocol)
     if study.validation_sites:
         yield from _validation_site_errors(study)
     yield from _size_errors(study, members)
@@ -134,13 +139,13 @@ def _encoding_errors(study: Study) -> Iterator[str]:
         yield f"is longer than {limit_kib} KiB: every member keeps it in its log; shorten task.options"
 
 
-def _task_errors(study: Study) -> Iterator[str]:
+def _task_errors(study: Study, protocol: int) -> Iterator[str]:
     if study.kind.has_model:
         yield from _site_errors(study)
     else:
         yield from _analysis_errors(study)
     if study.task.has_trees:
-        yield from _tree_errors(study)
+        yield from _tree_errors(study, protocol)
     if study.task.bundle:
         yield from _bundle_errors(study)
 
@@ -220,13 +225,15 @@ def _size_errors(study: Study, members: int | None) -> Iterator[str]:
         yield f"rounds.quorum: {problem}"
 
 
-def _tree_errors(study: Study) -> Iterator[str]:
+def _tree_errors(study: Study, protocol: int) -> Iterator[str]:
     privacy = study.privacy
-    if privacy.epsilon is not None:
+    if privacy.epsilon is not None and protocol < PRIVATE_TREES_VERSION:
         yield (
             "privacy.epsilon: is not available with trees: their bins and splits come from histograms whose noise is "
             "too small for differential privacy; use a network (study new without --model trees)"
         )
+    elif privacy.epsilon is not None:
+        yield from _private_tree_errors(study)
 
     leader_reads_histograms = privacy.exchange != "sum" and not study.is_evaluation_only
     if leader_reads_histograms and not privacy.trusted_sites:
@@ -257,6 +264,16 @@ def _tree_errors(study: Study) -> Iterator[str]:
         if isinstance(table, dict) and "monotone" in table:  # otherwise the text must be that of release 0.4
             message += ', and monotone, such as { age = "increasing", income = "decreasing" }'
         yield message
+
+
+def _private_tree_errors(study: Study) -> Iterator[str]:
+    if not study.task.options.get("classes"):
+        yield (
+            "privacy.epsilon: is not available for a regression with trees; use a network (study new without "
+            "--model trees)"
+        )
+    if study.initial is not None and study.rounds.last == 1:
+        yield "rounds.last: must be at least 2, because with privacy.epsilon the first round only counts rows"
 
 
 def _bundle_errors(study: Study) -> Iterator[str]:

@@ -116,6 +116,7 @@ class WorkOrder(Struct, frozen=True):
         last_rounds: by ``start_id``, the latest round to which this site is known to have contributed, for this study
             and its origins. A trainer's record that ends earlier comes from a backup.
         variant_of: the digest of the original, if the node has approved the study only as a variant.
+        has_column_counts: see ``InitialModel.has_column_counts``.
     """
 
     kind: WorkKind
@@ -139,6 +140,7 @@ class WorkOrder(Struct, frozen=True):
     recorded_studies: tuple[RecordedStudy, ...] | UnsetType = UNSET
     last_rounds: dict[str, Round] | UnsetType = UNSET
     variant_of: Digest | UnsetType = UNSET
+    has_column_counts: bool | UnsetType = UNSET
 
 
 class WorkResult(Struct, frozen=True):

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from appliance.aggregation import column_grid
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.trees import binning
-from appliance.trainer.privacy import noisy_statistics
 from appliance.trainer.privacy.dp_sgd import PerSampleClipper
 from appliance.trainer.privacy.secure_random import SecureRandom
 from tests.results.quality import MODELS, measure
@@ -63,10 +63,9 @@ def skip_standardization(monkeypatch):
     monkeypatch.setattr(ColumnSums, "pooled_statistics", without_scales)
 
 
-def scale_by_extreme_quantiles(monkeypatch):
-    """With few rows beyond a quantile, noise leads its search far outside the data."""
-    monkeypatch.setattr(noisy_statistics, "_MIN_TAIL", 0.01)
-    monkeypatch.setattr(noisy_statistics, "_MAX_TAIL", 0.01)
+def scale_by_noise(monkeypatch):
+    """With a low threshold, the noise of empty cells passes for values far outside the data."""
+    monkeypatch.setattr(column_grid, "_ISOLATED_Z", 1.0)
 
 
 def clip_plainly(monkeypatch):
@@ -84,7 +83,7 @@ def clip_plainly(monkeypatch):
 @pytest.mark.parametrize(
     ("model", "defect"),
     [
-        ("private", scale_by_extreme_quantiles),
+        ("private", scale_by_noise),
         ("private", clip_plainly),
         ("network", skip_standardization),
         ("trees", add_tenfold_noise),

@@ -6,7 +6,7 @@ a split sends all rows left. One tree serves all classes, with a vector in each 
 
 import functools
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +24,8 @@ MAX_BINS = 128
 DENSE_CELLS = 16
 TREES_PER_ROUND = 6
 GROWING_TREES = MAX_DEPTH * TREES_PER_ROUND
+COUNTING_ROUNDS = 3
+"""The number of rounds in which private trees choose their bins."""
 NO_SPLIT = -1
 """The value of ``Forest.columns`` for a node without a split."""
 UNDECIDED = -2
@@ -56,6 +58,8 @@ class Forest:
         gains: [trees, nodes]: each split's reduction of the loss.
         values: [finished trees, leaves, outputs]: what each leaf adds to the outputs.
         leaf_rows: [finished trees, leaves]: noisy row counts, which SHAP needs; 0 for a leaf that no row can reach.
+        bin_rows: [features, MAX_BINS]: noisy row counts; None unless the next trees are private (``trees.private``).
+        counting_rounds: the number of rounds that still count rows before the next private trees.
     """
 
     pooled: Array
@@ -71,6 +75,8 @@ class Forest:
     gains: Array
     values: Array
     leaf_rows: Array
+    bin_rows: Array | None = None
+    counting_rounds: int = 0
 
     @classmethod
     def empty(cls, numbers: int, code_counts: Sequence[int], classes: int) -> "Forest":
@@ -146,6 +152,18 @@ class Forest:
     def has_bins(self) -> bool:
         return bool(self.bin_counts.any())
 
+    @property
+    def is_private(self) -> bool:
+        """Whether the next trees are private. It says nothing about the finished trees."""
+        return self.bin_rows is not None
+
+    def rows_by_bin(self, feature: int) -> Floats:
+        """Return the used entries of a feature's ``bin_rows``; zeros unless the forest is private."""
+        bin_count = self.bin_counts[feature]
+        if self.bin_rows is None:
+            return np.zeros(bin_count)
+        return self.bin_rows[feature, :bin_count].astype(np.float64)
+
     def goes_right(self) -> NDArray[np.uint8]:
         """Return ``right_bins`` as 0 and 1, [trees, nodes, MAX_BINS]."""
         bits = np.unpackbits(self.right_bins.view(np.uint8), bitorder="little")
@@ -188,6 +206,9 @@ class Forest:
             "splits": np.column_stack(splits),
             "leaves": np.column_stack(leaves),
         }
+        if self.bin_rows is not None:
+            arrays["bin_rows"] = self.bin_rows
+            arrays["counting_rounds"] = [self.counting_rounds]
         return {name: np.asarray(array, np.float32) for name, array in arrays.items()}
 
 
@@ -213,7 +234,13 @@ def _from_arrays(arrays: Arrays) -> Forest:
     trees, finished = _to_integers(sizes[:2], low=0, high=empty.max_trees).tolist()
     rows, binned_rows = sizes[2:].tolist()
     growing = trees - finished
-    if bin_counts.any() or trees:
+    counting_rounds = 0
+    if empty.is_private:
+        counting_rounds = _to_integers(arrays["counting_rounds"], low=0, high=COUNTING_ROUNDS).item()
+        _require(empty.classes > 0 and growing == 0)
+        _require(bin_counts.min() >= 2)
+        _require((arrays["bin_rows"] >= 0).all())
+    elif bin_counts.any() or trees:
         _require(bin_counts.min() >= 2)
         _require(growing in (GROWING_TREES, GROWING_TREES + TREES_PER_ROUND))
     _require(finished <= trees)
@@ -235,6 +262,8 @@ def _from_arrays(arrays: Arrays) -> Forest:
         gains=gains,
         values=values,
         leaf_rows=leaf_rows,
+        bin_rows=arrays.get("bin_rows"),
+        counting_rounds=counting_rounds,
     )
 
 
@@ -251,7 +280,10 @@ def _matching_empty_forest(arrays: Arrays, code_counts: Integers) -> Forest:
     # The statistics have two columns for each numeric feature, and one for a regression's target.
     is_regression = arrays["pooled"].shape[1] % 2 == 1
     classes = 0 if is_regression else max(2, outputs)
-    return Forest.empty(numbers, code_counts.tolist(), classes)
+    empty = Forest.empty(numbers, code_counts.tolist(), classes)
+    if "bin_rows" in arrays:
+        return replace(empty, bin_rows=np.zeros((features, MAX_BINS), np.float32))
+    return empty
 
 
 def _validate_tensors(arrays: Arrays, empty: Forest) -> None:

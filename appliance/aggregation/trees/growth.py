@@ -6,6 +6,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.aggregation.serialization import Array
 from appliance.aggregation.trees import binning
 from appliance.aggregation.trees.forest import (
     GROWING_TREES,
@@ -26,7 +27,7 @@ MISS_RATE = 0.2
 """The share of rows outside a prediction interval."""
 _WARM_UP_TREES = 60
 """The learning rate rises over this many trees. A table with a weak signal has its best model soon after."""
-_MAX_STEP = 3.0
+MAX_STEP = 3.0
 """The limit on a leaf's Newton step, like XGBoost's ``max_delta_step``."""
 _MIN_BINARY_GAIN = 1.0
 """A smaller gain is usually noise."""
@@ -40,7 +41,7 @@ _WIDTH_PRIOR_ROWS = 100.0
 """The regularization of the interval's widths, as a number of rows that is added to each leaf."""
 _COVERAGE_SLOPE = 0.6
 """The slope of the coverage in the logarithm of both widths: between the slopes for normal and for uniform errors."""
-_MAX_GAIN = 1e30
+MAX_GAIN = 1e30
 
 _Scalar = TypeVar("_Scalar", bound=np.generic)
 
@@ -59,7 +60,7 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings, dire
         return replace(grown, dense_cells=binning.find_dense_cells(forest, sums.counts))
 
     new_trees = TREES_PER_ROUND if forest.has_bins else GROWING_TREES
-    grown = _start_trees(grown, new_trees)
+    grown = start_trees(grown, new_trees)
     for histogram_query, histograms in zip(query.histograms, sums.histograms, strict=True):
         _add_level(grown, histogram_query, histograms, settings, directions)
     if query.trees_to_finish:
@@ -70,17 +71,22 @@ def grow(forest: Forest, totals: Floats, rows: int, settings: TreeSettings, dire
         grown = replace(grown, bin_counts=bin_counts, bins=bins, binned_rows=weight)
 
     if len(sums.classes):
-        frequencies = sums.classes.clip(0.5, weight) / weight
-        logits = binning.log(frequencies)
-        if forest.classes == 2:  # the only output is the log-odds of class 1
-            logits = np.diff(logits)
-        grown = replace(grown, base=logits.astype(np.float32))
+        grown = replace(grown, base=base_logits(grown, sums.classes))
 
     if query.trees_to_finish and not forest.classes:
         # Errors on training rows are too small, so the new trees would narrow the prediction interval too much. Undo
         # their mean effect on its width, and keep only how they vary the width between rows.
         grown = _shift_widths(grown, -_mean_width_change(grown))
     return grown
+
+
+def base_logits(forest: Forest, class_rows: Floats) -> Array:
+    """Return ``Forest.base`` for classes with these numbers of rows."""
+    frequencies = class_rows.clip(0.5, forest.rows) / forest.rows
+    logits = binning.log(frequencies)
+    if forest.classes == 2:  # the only output is the log-odds of class 1
+        logits = np.diff(logits)
+    return logits.astype(np.float32)
 
 
 def _mean_width_change(forest: Forest) -> float:
@@ -106,18 +112,18 @@ def _shift_widths(forest: Forest, step: float) -> Forest:
     return replace(forest, base=base.astype(np.float32))
 
 
-def _start_trees(forest: Forest, count: int) -> Forest:
+def start_trees(forest: Forest, count: int) -> Forest:
     """Return a forest with ``count`` more trees. Its arrays of splits are copies, which the caller may change."""
-    columns = _append_zeros(forest.columns, count)
-    right_bins = _append_zeros(forest.right_bins, count)
-    gains = _append_zeros(forest.gains, count)
+    columns = append_zeros(forest.columns, count)
+    right_bins = append_zeros(forest.right_bins, count)
+    gains = append_zeros(forest.gains, count)
 
     is_root = np.arange(LEAVES) == 1
     columns[-count:] = np.where(is_root, UNDECIDED, NO_SPLIT)
     return replace(forest, columns=columns, right_bins=right_bins, gains=gains)
 
 
-def _append_zeros(array: NDArray[_Scalar], count: int) -> NDArray[_Scalar]:
+def append_zeros(array: NDArray[_Scalar], count: int) -> NDArray[_Scalar]:
     """Return a copy that has ``count`` more entries of zeros along the first axis."""
     zeros = np.zeros((count, *array.shape[1:]), array.dtype)
     return np.concatenate([array, zeros])
@@ -135,7 +141,7 @@ def _add_level(
     nodes = query.nodes[is_split]
     right_bins = np.packbits(splits.goes_right, axis=1, bitorder="little").view(np.uint16)
     forest.columns[tree, query.nodes] = np.where(is_split, splits.columns, NO_SPLIT)
-    forest.gains[tree, nodes] = np.minimum(splits.gains[is_split], _MAX_GAIN)
+    forest.gains[tree, nodes] = np.minimum(splits.gains[is_split], MAX_GAIN)
     forest.right_bins[tree, nodes] = right_bins[is_split]
 
     children = np.stack([2 * nodes, 2 * nodes + 1])
@@ -149,7 +155,7 @@ def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings, directio
     """Give the oldest growing trees their leaf values.
 
     Args:
-        forest: a result of ``_start_trees``. Its ``columns`` are changed in place.
+        forest: a result of ``start_trees``. Its ``columns`` are changed in place.
         sums: ``Sums.leaves``, [trees, channels, leaves].
     """
     finished = forest.finished_trees + len(sums)
@@ -168,7 +174,7 @@ def _finish_trees(forest: Forest, sums: Floats, settings: TreeSettings, directio
         hessians = np.stack([rows + settings.l2, width_hessians, width_hessians], axis=1)
 
     rate = settings.learning_rate * min(1, finished / _WARM_UP_TREES)
-    newton_steps = (gradients / hessians).clip(-_MAX_STEP, _MAX_STEP)
+    newton_steps = (gradients / hessians).clip(-MAX_STEP, MAX_STEP)
     # The splits were chosen from earlier gradients with other noise, so only the leaves can guarantee a constraint.
     for index, tree in enumerate(range(forest.finished_trees, finished)):
         order = leaf_order(forest, tree, directions)

@@ -128,6 +128,8 @@ class CountTotals:
     @classmethod
     def from_mean(cls, base: Forest, mean: Floats, rows: int) -> "CountTotals | None":
         """Return the totals, given the mean of a round's updates; None if the round counts no rows."""
+        if base.is_private:  # its counts are too noisy to compare a site with the others
+            return None
         sums = round_query(base).split(mean)
         if not len(sums.counts):
             return None
@@ -136,6 +138,9 @@ class CountTotals:
 
 def estimate_histogram_values(forest: Forest, depth: int) -> int:
     """Estimate the values in a round's histograms once full trees of every depth are growing. Needs no bins yet."""
+    if forest.is_private:
+        return TREES_PER_ROUND * 2 * forest.outputs * LEAVES
+
     # Each feature has a further cell for its missing values.
     numeric_cells = forest.numeric_features * (_NUMERIC_CELLS + 1)
     category_cells = int(np.minimum(forest.code_counts + 1, MAX_BINS).sum())
@@ -168,7 +173,7 @@ def _histogram_queries(forest: Forest, first: int) -> list[HistogramQuery]:
         if len(nodes) == 0:
             continue
 
-        keys = _random_keys(tree, node=int(nodes[0]), count=all_outputs + forest.features)
+        keys = random_keys(tree, node=int(nodes[0]), count=all_outputs + forest.features)
         output_keys, feature_keys = np.split(keys, [all_outputs])
         output_order = np.argsort(output_keys[:output_count], kind="stable")
         outputs = (tree * output_count + output_order) % all_outputs
@@ -183,7 +188,7 @@ def _histogram_queries(forest: Forest, first: int) -> list[HistogramQuery]:
     return queries
 
 
-def _random_keys(tree: int, node: int, count: int) -> Integers:
+def random_keys(tree: int, node: int, count: int) -> Integers:
     """Return ``count`` pseudorandom 32-bit integers, which depend only on the tree and the node."""
     # All nodes need the same numbers, and the stream of a library's generator may change between its releases.
     stream = hashlib.shake_128(b"%d %d" % (tree, node))

@@ -10,13 +10,14 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from appliance.aggregation.column_counts import empty_column_report
 from appliance.cli.check.environment import report_environment
 from appliance.cli.check.participation import budget_warning, find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
 from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.model_options import trainer_dir
-from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
+from appliance.cli.shared.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
 from appliance.cli.shared.run_warnings import describe_removed
 from appliance.common.errors import OperatorError, StateError
 from appliance.config.base_model import BaseModel, Producer
@@ -150,7 +151,8 @@ def dry_run_training(
             trainer = site.trainer
             report = trainer.dry_run(model)
             if trainer.account is not None and metadata.columns:
-                trainer.column_sums()  # these sums spend privacy budget before the first training round
+                empty = empty_column_report(study, metadata.columns, has_counts=metadata.has_column_counts is True)
+                trainer.column_report(empty)  # it spends privacy budget before the first training round
 
             lines = [report]
             if task_type(study.task).has_feature_columns:
@@ -158,7 +160,10 @@ def dry_run_training(
             training_rows = len(trainer.task.training)
             validation_rows = len(trainer.task.held_out)
             lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
-            lines.append(no_metrics_warning(study.privacy, validation_rows, MIN_VALIDATION_SAMPLES))
+            if trainer.account is None:
+                lines.append(no_metrics_warning(study.privacy, validation_rows, MIN_VALIDATION_SAMPLES))
+            else:
+                lines.append(noisy_metrics_warning(study, validation_rows))
             if site.history.rows:
                 descriptions = site.history.describe_rows(trainer.task)
                 lines += report_rows("evaluation", [line for text in descriptions for line in textwrap.wrap(text, 66)])

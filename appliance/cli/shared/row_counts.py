@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
 from appliance.cli.shared.disclosure import format_warning
+from appliance.protocol.metric_noise import min_validation_rows
 from appliance.protocol.settings import Privacy
+from appliance.protocol.study import Study
 from appliance.tables.report_lines import WarningLine
 
 _SETTING = re.compile(r'\S+ = (\{.*?\}|".*?")')
@@ -46,6 +48,17 @@ def rounding_report(privacy: Privacy, training: int, validation: int) -> Iterato
     omitted_validation = evaluated - round_down_count(evaluated)
     yield f"the metrics leave out {omitted_validation} of {evaluated} validation rows"
     yield 'privacy.site_metrics = "shared" counts all rows'
+
+
+def noisy_metrics_warning(study: Study, validation: int) -> str:
+    """Return a warning if differential privacy leaves this many validation rows no metrics; otherwise ""."""
+    needed = min_validation_rows(study)
+    if validation >= needed:
+        return ""
+    return format_warning(
+        f"this site will probably share no metrics: it has {validation} validation rows, and the noise of "
+        f"privacy.epsilon needs about {needed}."
+    )
 
 
 def no_metrics_warning(privacy: Privacy, validation: int, minimum: int) -> str:

@@ -13,7 +13,16 @@ def _has_only_unused_settings(study: Study) -> bool:
     return study.is_evaluation_only and not has_constraints
 
 
+def _sets_depth_of_private_trees(study: Study) -> bool:
+    settings = study.task.options.get("trees")
+    return study.has_private_trees and isinstance(settings, dict) and "max_depth" in settings
+
+
 _NEEDS_USE = KeyRule(text=NEEDS_TRAINING.text, holds=_has_only_unused_settings)
+_NO_DEPTH = KeyRule(
+    text="has max_depth, which has no effect with privacy.epsilon, where each tree splits one column",
+    holds=_sets_depth_of_private_trees,
+)
 _NOT_SEEDED = KeyRule(text="has no effect on the global trees; it seeds at most each site's local model")
 _NO_NORM_LIMITS = KeyRule(text="does not protect trees, which have neither a robust strategy nor norm limits")
 
@@ -32,7 +41,7 @@ class Trees(Tabular):
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
-        rules["task.options.trees"] = (_NEEDS_USE,)
+        rules["task.options.trees"] = (_NEEDS_USE, _NO_DEPTH)
         rules["training.seed"] = (_NOT_SEEDED,)
         rules["aggregation.attackers"] = (_NO_NORM_LIMITS,)
         return rules

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.column_counts import ColumnReport, empty_column_report
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.model_description import read_description
 from appliance.aggregation.serialization import read_layout
@@ -47,10 +47,10 @@ def _expected_layout(order: WorkOrder, weights: Buffer, open_model: Callable[[Di
     return update_layout(order.study, base_model, PROTOCOL_VERSION)
 
 
-def empty_statistics(order: WorkOrder) -> Counts | ColumnSums:
+def empty_statistics(order: WorkOrder) -> Counts | ColumnReport:
     """Return the statistics of a site without rows."""
     if order.kind == STATISTICS_ROUND:
-        return ColumnSums.zeros(order.columns)
+        return empty_column_report(order.study, order.columns, has_counts=order.has_column_counts is True)
     return Counts.empty_for(order)
 
 

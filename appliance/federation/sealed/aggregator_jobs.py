@@ -8,7 +8,7 @@ import itertools
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.column_counts import ColumnReport
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import Weights
 from appliance.aggregation.strategies.strategy import Strategy
@@ -52,7 +52,7 @@ class _DecryptedUpdate:
     samples: int
     reply_to: RecipientKey
     stored: tuple[SealedUpdate, Weights] | None
-    statistics: Counts | ColumnSums
+    statistics: Counts | ColumnReport
 
 
 class SealedAggregatorJobs:
@@ -90,7 +90,7 @@ class SealedAggregatorJobs:
         self._decrypted: dict[int, _DecryptedUpdate] = {}
         self._added_updates: list[SealedUpdate] = []
         self._base: Digest = ""
-        self._site_statistics: list[Counts | ColumnSums] = []
+        self._site_statistics: list[Counts | ColumnReport] = []
 
     def end_term(self) -> None:
         """Discard the round's keys and updates."""
@@ -165,7 +165,7 @@ class SealedAggregatorJobs:
         handle = next(self._handles)
         aggregation = self._aggregation
 
-        statistics: Counts | ColumnSums = Counts.none(0)
+        statistics: Counts | ColumnReport = Counts.none(0)
         stored = None
         rejection = ""
         token = b""

@@ -3,7 +3,8 @@
 import functools
 from collections.abc import Callable
 
-from appliance.aggregation.column_statistics import ColumnSums, with_statistics
+from appliance.aggregation.column_counts import ColumnReport, add_column_reports, empty_column_report
+from appliance.aggregation.column_statistics import with_statistics
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.lazy_arrays import Weights, flatten_arrays
 from appliance.aggregation.serialization import Metadata, parse_model, read_metadata, serialize_arrays, with_metadata
@@ -46,9 +47,10 @@ class RoundAggregation:
         self.layout: ModelLayout = ()
         self.base_weights: Weights = {}
 
-        self.empty_statistics: ColumnSums | Counts
+        self.empty_statistics: ColumnReport | Counts
         if kind == STATISTICS_ROUND:
-            self.empty_statistics = ColumnSums.zeros(initial.columns)
+            has_counts = initial.has_column_counts is True
+            self.empty_statistics = empty_column_report(study, initial.columns, has_counts=has_counts)
         else:
             self.empty_statistics = Counts.empty_for(initial)
 
@@ -79,13 +81,12 @@ class RoundAggregation:
         return parse_encoded(weights, self.layout, self.encoding)
 
     def finish(
-        self, strategy: Strategy, statistics: list[Counts | ColumnSums], read_base: Callable[[], bytes]
+        self, strategy: Strategy, statistics: list[Counts | ColumnReport], read_base: Callable[[], bytes]
     ) -> tuple[bytes | None, Metrics | None]:
         """Return the new model, which is None if the round only evaluates, and the base model's metrics."""
         empty = self.empty_statistics
-        if isinstance(empty, ColumnSums):
-            site_sums = [entry for entry in statistics if isinstance(entry, ColumnSums)]
-            sums = sum(site_sums, start=empty)
+        if isinstance(empty, ColumnReport):
+            sums = add_column_reports(empty, statistics)
             return self._with_column_sums(read_base(), sums), None
 
         site_counts = [entry for entry in statistics if isinstance(entry, Counts)]
@@ -95,7 +96,7 @@ class RoundAggregation:
             return None, metrics
         return serialize_arrays(strategy.result(), self._metadata), metrics
 
-    def _with_column_sums(self, base: bytes, sums: ColumnSums) -> bytes:
+    def _with_column_sums(self, base: bytes, sums: ColumnReport) -> bytes:
         """Return the model that results from a statistics round."""
         model = with_statistics(base, sums.pooled_statistics())
         if self._protocol >= EXACT_ROUNDS_VERSION:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from appliance.aggregation.column_statistics import ColumnSums
+from appliance.aggregation.column_counts import ColumnReport
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import Arrays, parse_model
 from appliance.aggregation.update_validation import parse_update
@@ -29,7 +29,7 @@ class SealedRound:
         self._base = base
         self._aggregation = RoundAggregation(plan.study, plan.initial, plan.kind, plan.protocol)
         self._strategy = self._aggregation.start(open_base=lambda: base, read_base=lambda: base)
-        self._statistics: list[Counts | ColumnSums] = []
+        self._statistics: list[Counts | ColumnReport] = []
 
     def add(self, site: NodeName, result: LocalResult) -> None:
         """Add a site's result to the round, or record why its update is rejected."""

@@ -76,7 +76,7 @@ def create_initial_model(site: SiteTrainer, study: Study, base: BaseModel | None
         raise OperatorError(f"initial: it is not a model of this task: {error.reason}") from None
 
     result = submission.result
-    description = describe_initial_model(model, compute_digest(model), result.task, result)
+    description = describe_initial_model(study, model, compute_digest(model), result.task, result)
     return description, model
 
 

@@ -43,6 +43,7 @@ def build_work_order(
         task=initial.task,
         classes=initial.classes,
         columns=initial.columns,
+        has_column_counts=initial.has_column_counts,
         metrics=initial.metrics,
         is_multi_label=initial.is_multi_label,
         study_round=study_round,

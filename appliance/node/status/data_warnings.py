@@ -49,9 +49,11 @@ def column_warnings(study: Study, own: ColumnSums, pooled: Array, *, is_included
     empty = [column.name for column in columns if not value_counts[column.position]]
 
     warnings = []
-    if empty:
+    if empty and not study.has_private_trees:  # their bins need no statistics
         finding = f"the study {study.name} can't standardize {_list_briefly(empty)}"
         advice = f"no site has reported {MIN_ROWS} values, so the model may be poor; add rows and start a new study"
+        if study.privacy.epsilon is not None:
+            advice = "the sites have too few values for the noise; use fewer columns, or a larger privacy.epsilon"
         warnings.append(DataWarning(finding=finding, advice=advice))
     if study.privacy.epsilon is not None:  # the noise can exceed any threshold
         return warnings

@@ -13,11 +13,15 @@ def table_model_facts(study: Study, options: Options) -> Iterator[Fact]:
     """Yield the type of a tabular model, and its treatment of missing values."""
     if study.kind.sums_histograms:
         yield "Type", "gradient-boosted trees"
+        shape = f"depth up to {study.tree_settings.max_depth}"
+        missing = "each split learns the side to which they go"
+        if study.has_private_trees and not study.is_evaluation_only:
+            shape = "one column each, with random cuts and Gaussian noise on the sums of the leaves"
+            missing = "a leaf of their own, unless they are too rare for the noise"
         if not study.is_evaluation_only:
             trees = study.tree_settings
             settings = f"learning rate {trees.learning_rate:g}, L2 regularization {trees.l2:g}"
-            yield "Trees", f"depth up to {trees.max_depth}, {settings}"
-        missing = "each split learns the side to which they go"
+            yield "Trees", f"{shape}, {settings}"
     else:
         yield "Type", _describe_network(options)
         yield "Inputs", "each number and its logarithm, standardized over all sites; one-hot categories"

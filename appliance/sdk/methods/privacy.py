@@ -32,7 +32,9 @@ def _describe_sent(details: StudyDetails) -> str:
 
     update = "noisy histograms of gradients and row counts" if study.kind.sums_histograms else "trained weights"
     text = f"{update}, and evaluation statistics, in each round"
-    if details.columns:
+    if details.columns and study.privacy.epsilon is not None:
+        text += "; noisy statistics of columns, once"
+    elif details.columns:
         text += "; the sums, sums of squares and counts of columns, once"
     return text
 

@@ -21,7 +21,7 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
         yield f"The epsilon is {AS_REPORTED}: nobody can verify that the noise is added."
     if sends_update(study, site):
         yield from _update_risks(study)
-        if study.kind.sums_histograms:
+        if study.kind.sums_histograms and not study.has_private_trees:
             yield from _tree_risks(study)
 
     if not privacy.shares_site_metrics:

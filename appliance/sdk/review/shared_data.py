@@ -37,6 +37,11 @@ def _sent_each_round(study: Study, site: NodeName) -> Iterator[str]:
 
     if not sends_update(study, site):
         yield "This site only tests the model. It sends no weights, and no statistics of its columns."
+    elif study.has_private_trees:
+        yield (
+            "This site's update: for ranges of one column's values at a time, how many rows there are, or how wrong "
+            "the model is for them (the gradients). The noise of differential privacy is added."
+        )
     elif study.kind.sums_histograms:
         yield (
             "This site's update: histograms that say, for ranges of each column's values, how many rows there are "
@@ -71,6 +76,8 @@ def _column_statistics(details: StudyDetails) -> Iterator[str]:
     else:
         columns = "each numeric column and the outcome, and of their logarithms"
     text = f"count, sum and sum of squares of {columns}. They give the column's average and spread."
+    if study.privacy.epsilon is not None:
+        text = f"distribution of {columns}, as noisy counts or sums. It gives the column's average and spread."
 
     # The initial model says whether there is a statistics round, and a proposal has none yet.
     is_unknown = bool(details.view.proposal) and (is_table or not study.task.is_built_in)

@@ -5,11 +5,12 @@ releases about its data, and records the cost in its ledger before the result le
 
 - **Trained weights**: DP-SGD (Abadi et al. 2016). Each step draws a batch by Poisson sampling, clips each sample's
   gradient to L2 norm 1, and adds Gaussian noise to the sum (``dp_sgd``).
+- **Trees**: each round's sums are one Gaussian query (``trees.private_sums``).
 - **Dataset sizes** (training and validation): released once per study, with noise. Everything that would reveal them is
   derived from the noisy sizes: a round's steps and sampling rate, the update's aggregation weight, and that
   weight's order of magnitude.
 - **Evaluation**: the number of correct predictions and the loss, with noise; nothing per class (``noisy_statistics``).
-- **Column statistics**: noisy 5% and 95% quantiles instead of exact sums (``noisy_statistics``).
+- **Column statistics**: noisy counts on a fixed grid instead of exact sums (``noisy_columns``).
 
 Only the site's operator sees exact figures, in the node's status.
 

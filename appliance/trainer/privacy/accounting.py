@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from appliance.protocol.metric_noise import COLUMNS_FRACTION, EVALUATION_FRACTION, SIZES_FRACTION, evaluation_fraction
+from appliance.protocol.metric_noise import QUERIES_FRACTION, SIZES_FRACTION, evaluation_fraction
 from appliance.protocol.study import Study
 
 if TYPE_CHECKING:
     from dp_accounting import NeighboringRelation
 
-_QUERIES_FRACTION = SIZES_FRACTION + COLUMNS_FRACTION + EVALUATION_FRACTION
 _MIN_NOISE_MULTIPLIER = 0.3
 """With a smaller noise multiplier, epsilon is too large to offer any protection."""
 _NOISE_TOLERANCE = 0.002
@@ -37,7 +36,7 @@ class PrivacyPlan(Struct, frozen=True, forbid_unknown_fields=True):
         rows: the noisy size of the training set, as released by this site.
         cases: the noisy size of the validation set, as released by this site.
         rounds: the number of training rounds.
-        steps: the number of DP-SGD steps per round.
+        steps: the number of DP-SGD steps per round. A round of trees is one step with a sampling rate of 1.
         rate: the Poisson sampling rate.
         noise: the noise multiplier of DP-SGD.
     """
@@ -85,7 +84,7 @@ class PrivacySpent(Struct, frozen=True, forbid_unknown_fields=True):
 
     def exhausted(self) -> "PrivacySpent":
         """Return the most that the study can spend. Without training, queries may use the entire budget."""
-        fraction = _QUERIES_FRACTION if self.plan.rounds else 1.0
+        fraction = QUERIES_FRACTION if self.plan.rounds else 1.0
         return PrivacySpent(plan=self.plan, rounds=self.plan.rounds, shares=fraction)
 
     def since(self, earlier: "PrivacySpent") -> "PrivacySpent":
@@ -110,9 +109,15 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
     training = study.training
     epsilon = study.privacy.epsilon or 0.0
     rounds = study.rounds.last or 0
-    steps_per_epoch = max(1, round(train_size / training.batch_size))
-    steps = training.epochs * steps_per_epoch
-    sample_rate = min(1.0, training.batch_size / train_size)
+    if study.has_private_trees:  # a round is one Gaussian query on all rows
+        steps = 1
+        sample_rate = 1.0
+        min_noise = max(_MIN_NOISE_MULTIPLIER, sigma * math.sqrt(rounds))
+    else:
+        steps_per_epoch = max(1, round(train_size / training.batch_size))
+        steps = training.epochs * steps_per_epoch
+        sample_rate = min(1.0, training.batch_size / train_size)
+        min_noise = _MIN_NOISE_MULTIPLIER
 
     def plan(noise_multiplier: float) -> PrivacyPlan:
         return PrivacyPlan(
@@ -127,16 +132,16 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
         )
 
     def excess_epsilon(noise_multiplier: float) -> float:
-        spent = PrivacySpent(plan=plan(noise_multiplier), rounds=rounds, shares=_QUERIES_FRACTION)
+        spent = PrivacySpent(plan=plan(noise_multiplier), rounds=rounds, shares=QUERIES_FRACTION)
         return compute_epsilon((spent,)) - epsilon
 
-    low = _MIN_NOISE_MULTIPLIER
-    high = _MIN_NOISE_MULTIPLIER
+    low = min_noise
+    high = min_noise
     while excess_epsilon(high) > 0:
         low = high
         high = 2 * high
-    if high == _MIN_NOISE_MULTIPLIER:
-        return plan(_MIN_NOISE_MULTIPLIER)
+    if high == min_noise:
+        return plan(min_noise)
 
     root = brentq(excess_epsilon, low, high, xtol=_NOISE_TOLERANCE)
     noise_multiplier = min(root + 2 * _NOISE_TOLERANCE, high)  # the search may end slightly below the true root

@@ -14,9 +14,12 @@ from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.model_schema import Schema, find_schema_difference, read_schema
 from appliance.aggregation.serialization import serialize_arrays
 from appliance.aggregation.strategies.tree_boosting import SUMS_TENSOR
-from appliance.aggregation.trees.forest import GROWING_TREES, TREES_PER_ROUND, Forest
+from appliance.aggregation.trees.forest import GROWING_TREES, TREES_PER_ROUND, Floats, Forest
 from appliance.aggregation.trees.monotone_check import find_violation
+from appliance.aggregation.trees.private.conversion import to_greedy, to_private
+from appliance.aggregation.trees.private.queries import private_query
 from appliance.common.errors import OperatorError, RemoteError
+from appliance.common.ids import compute_digest
 from appliance.config.tabular_options import Options, parse_options
 from appliance.config.value_counts import count_own_values
 from appliance.protocol.data_reports import ValueCounts
@@ -32,6 +35,7 @@ from appliance.trainer.task import Task
 from appliance.trainer.trainer import Trainer, TrainingResult
 from appliance.trainer.training.local_layer_store import LocalLayerStore
 from appliance.trainer.trees.model import TreeModel, load_model
+from appliance.trainer.trees.private_sums import PrivateSiteSums, add_noise
 from appliance.trainer.trees.score_cache import CHUNK_ROWS, CachingModel
 from appliance.trainer.trees.site_sums import SiteSums
 
@@ -99,7 +103,12 @@ class TreeTrainer(Trainer):
         self.evaluator.batch_size = CHUNK_ROWS
         self._sums = SiteSums(self.task, self.options)
         training = self.task.training
-        self._value_counts = count_own_values(self.options, training.features.numpy(), training.targets.numpy())
+        self._private_sums = PrivateSiteSums(training)
+        self._value_counts: ValueCounts = {}
+        if account is None:
+            self._value_counts = count_own_values(self.options, training.features.numpy(), training.targets.numpy())
+        else:
+            self._private_evaluator.batch_size = CHUNK_ROWS
 
     def value_counts(self) -> ValueCounts:
         """See ``Trainer.value_counts``."""
@@ -112,6 +121,12 @@ class TreeTrainer(Trainer):
         """See ``Trainer.initial_model``."""
         schema = self.task.model_schema()
         forest = self.network.empty if given is None else self._parse_initial_model(given, schema)
+        if self.has_privacy_budget:
+            vocabularies = self.options.categories.values()
+            listed_codes = [0 if isinstance(values, int) else len(values) for values in vocabularies]
+            forest = to_private(forest, listed_codes)
+        else:
+            forest = to_greedy(forest)
 
         used_trees = max(len(forest.columns), GROWING_TREES)
         max_rounds = (forest.max_trees - used_trees) // TREES_PER_ROUND
@@ -151,29 +166,55 @@ class TreeTrainer(Trainer):
                 raise InterruptedError
 
         self._require_training_site()
+        account = self.account
+        if account is not None:
+            account.check_round_budget()
         counts = self.evaluate_shared(base, stop, heartbeat)
         withheld = self.evaluate_withheld(stop, heartbeat)
 
+        model = self.network.module.model
+        if model.forest.is_private != self.has_privacy_budget:
+            raise RemoteError("its kind of trees does not match the study's privacy.epsilon")
         try:
             check_stop()
-            sums, row_sizes = self._sums.compute(self.network.module.model, check_stop)
+            if account is None:
+                update = self._histogram_update(model, check_stop)
+            else:
+                update = self._private_update(model, account, check_stop)
         except InterruptedError:
             return None
 
+        weights = serialize_arrays({SUMS_TENSOR: update.astype(np.float32)})
+        if account is not None:
+            account.charge_round(compute_digest(weights))
+        return TrainingResult(weights=weights, samples=self.samples, counts=counts.encode(), withheld_counts=withheld)
+
+    def _histogram_update(self, model: TreeModel, heartbeat: HeartbeatCallback) -> Floats:
+        sums, row_sizes = self._sums.compute(model, heartbeat)
         # Whichever sites close the round, and whatever their weights, their variances add up to at least one row's.
         noise = SecureRandom().normal(len(sums)) * row_sizes / math.sqrt(self.min_updates)
-        update = sums / self.samples + noise / update_weight(self.study, self.samples)
-        weights = serialize_arrays({SUMS_TENSOR: update.astype(np.float32)})
-        return TrainingResult(weights=weights, samples=self.samples, counts=counts.encode(), withheld_counts=withheld)
+        return sums / self.samples + noise / update_weight(self.study, self.samples)
+
+    def _private_update(self, model: TreeModel, account: PrivacyAccount, heartbeat: HeartbeatCallback) -> Floats:
+        sums = self._private_sums.compute(model, heartbeat)
+        noisy = add_noise(model.forest, sums, account.plan.noise, account.rng)
+
+        # The total has each value of ``noisy`` times this factor, and therefore the factor's square as the variance.
+        factor = update_weight(self.study, self.samples) / self.samples
+        private_query(model.forest).split(noisy).variance[:] = factor
+        return noisy / self.samples
 
     def dry_run(self, model: bytes) -> str:
         """See ``Trainer.dry_run``."""
         if len(self.task.held_out):
             self.evaluate(model)
-        if self.may_train:
+        if self.may_train and not self.has_privacy_budget:  # a private round would be charged, and no row can fail it
             self.train(model, stop=Event())
 
-        text = f"boosted trees: {TREES_PER_ROUND} per round, of depth up to {self.study.tree_settings.max_depth}"
+        shape = f"of depth up to {self.study.tree_settings.max_depth}"
+        if self.has_privacy_budget:
+            shape = "each on one column"
+        text = f"boosted trees: {TREES_PER_ROUND} per round, {shape}"
         rows = describe_task(self.task, self.fingerprint)
         rows.append(("model", text))
         return format_rows(rows)

@@ -187,6 +187,7 @@ MESSAGES: dict[str, list[Message]] = {
         NodeReport("c", "0.5.0", 1.8e9, 1.9e9, programs=SitePrograms(("loans",), "trainer")),
         ForwardedRequest(ID, RollBack(6, "loans")),
         ForwardedRequest(ID, StartStudy(START.study, InitialModel(DIGEST, has_own_loop=True))),
+        ForwardedRequest(ID, StartStudy(START.study, InitialModel(DIGEST, columns=2, has_column_counts=True))),
     ],
     "blob request": [BlobRequest("masked", SECRET, 1000, 4000)],
     "shard": [ShardDigest(DIGEST, b"certificate", b"signature")],

@@ -12,7 +12,8 @@ from appliance.aggregation.counts import Counts
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.privacy.accounting import PrivacyPlan
-from appliance.trainer.privacy.noisy_statistics import can_report_evaluation, column_noise_warning, private_column_sums
+from appliance.trainer.privacy.noisy_statistics import can_report_evaluation
+from appliance.trainer.privacy.quantile_search import private_column_sums
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.privacy.study_setup import open_account
 from appliance.trainer.tabular.task import tabular
@@ -47,20 +48,6 @@ def test_shared_evaluation_is_noisy_and_has_no_per_class_counts(tmp_path: Path) 
     assert (noisy.accuracy, noisy.loss) != (exact.accuracy, exact.loss)
     assert site.samples != 5000 or shared.cases != 5000, "one of them may be exact by chance"
     assert abs(site.samples - 5000) < 40
-
-
-@pytest.mark.parametrize(("rows", "is_too_small"), [(300, True), (1800, False), (8000, False)])
-def test_warning_is_given_where_noise_ruins_column_statistics(rows: int, is_too_small: bool) -> None:
-    table = np.random.default_rng(0).normal(size=(rows, 4))
-    means = [private_column_sums(table, plan(rows), SecureRandom()).pooled_statistics()[2] for _ in range(10)]
-    assert (np.abs(means).max() > 10) == is_too_small == bool(column_noise_warning(4, plan(rows), has_bounds=False))
-
-
-def test_many_columns_are_usable_just_above_the_warning() -> None:
-    rows = next(rows for rows in range(500, 20_000, 100) if not column_noise_warning(20, plan(rows), has_bounds=False))
-    table = np.random.default_rng(0).normal(50, 10, size=(rows, 20))
-    spreads = [private_column_sums(table, plan(rows), SecureRandom()).pooled_statistics()[3] for _ in range(25)]
-    assert np.max(spreads) < 100
 
 
 def test_site_with_few_samples_shares_no_evaluation(tmp_path: Path) -> None:

@@ -84,6 +84,15 @@ def test_edited_rows_only_train_and_their_columns_are_reported_for_the_checks(tm
     assert site.report.warnings
 
 
+def test_private_round_of_trees_is_sent_again_for_free(tmp_path):
+    task = replace(STUDY.task, options={**TASK["options"], "model": "trees"})
+    site = Site(tmp_path, Study("s", task=task, rounds=Rounds(last=4), privacy=Privacy("sum", epsilon=8.0)))
+    spent = site.trainer.epsilon
+    export(site.table, 200)
+    assert site.execute("train", site.base) == site.first
+    assert site.trainer.epsilon == spent
+
+
 def test_private_round_is_sent_again_for_free_and_the_row_count_stays(tmp_path):
     site = Site(tmp_path, replace(STUDY, privacy=Privacy(epsilon=8.0)))
     spent = site.trainer.epsilon

@@ -159,7 +159,7 @@ def test_late_site_gets_bins_and_cached_scores_follow_rollbacks(sites):
     trainers, tester = [make_trainer(study, site) for site in sites[:2]], make_trainer(study, sites[3])
     models, rows = [tester.initial_model()], tester.task.held_out.features
     for round_ in range(24):
-        strategy = TreeBoosting(parse_forest(models[-1]), study.tree_settings, {})
+        strategy = TreeBoosting(parse_forest(models[-1]), study)
         for trainer in trainers[: 1 if round_ < 5 else 2]:
             strategy.add(send(trainer, models[-1]), trainer.samples)
         models.append(serialize_arrays(strategy.result()))

@@ -1,0 +1,85 @@
+"""Computes a site's noisy answer to a round of private trees (``aggregation.trees.private.queries``).
+
+A row's contribution is bounded for any base model, also one that a Byzantine leader has made up.
+"""
+
+from collections.abc import Callable
+
+import numpy as np
+
+from appliance.aggregation.trees.forest import Floats, Forest, Integers
+from appliance.aggregation.trees.private.binning import count_rows
+from appliance.aggregation.trees.private.queries import channel_scales, private_query
+from appliance.trainer.privacy.secure_random import SecureRandom
+from appliance.trainer.task import Samples
+from appliance.trainer.trees.model import TreeModel
+from appliance.trainer.trees.score_cache import CHUNK_ROWS, ScoredRows
+
+_GRID = 2.0**20
+"""Contributions and noise are multiples of 1 / ``_GRID``. Their sums are then exact, so the low-order bits reveal
+nothing (Mironov 2012)."""
+
+
+class PrivateSiteSums:
+    """Computes the sums over one site's training rows."""
+
+    def __init__(self, training: Samples) -> None:
+        self._training = training
+        self._scored = ScoredRows()
+
+    def compute(self, model: TreeModel, heartbeat: Callable[[], object]) -> Floats:
+        """Return the exact sums of the model's next round, as a flat array."""
+        forest = model.forest
+        query = private_query(forest)
+        values = np.zeros(query.size)
+        sums = query.split(values)  # views, through which ``values`` is filled
+        features = self._training.features
+        targets = self._training.targets.numpy()
+
+        if len(sums.classes):
+            sums.classes[:] = np.bincount(targets, minlength=forest.classes)
+        for feature, counts in sums.counts.items():
+            heartbeat()
+            counts[:] = count_rows(forest, feature, features[:, feature].numpy())
+        if not query.trees:
+            return values
+
+        scores = self._scored.update(model, features, heartbeat).numpy()
+        bins = self._scored.bins.numpy()
+        for start in range(0, len(targets), CHUNK_ROWS):
+            heartbeat()
+            chunk = slice(start, start + CHUNK_ROWS)
+            channels = _channels(forest, scores[chunk], targets[chunk])
+            for tree, totals in zip(query.trees, sums.leaves, strict=True):
+                leaves = tree.leaf_by_bin[bins[chunk, tree.feature]]
+                by_channel = [np.bincount(leaves, channel, minlength=tree.leaf_count) for channel in channels]
+                totals[:] += np.reshape(by_channel, totals.shape)
+        return values
+
+
+def add_noise(forest: Forest, sums: Floats, sigma: float, rng: SecureRandom) -> Floats:
+    """Return a round's sums as one Gaussian query with this noise multiplier."""
+    noise = rng.normal(len(sums)) * sigma * private_query(forest).noise_factors
+    noisy: Floats = sums + np.rint(noise * _GRID) / _GRID
+    return noisy
+
+
+def _channels(forest: Forest, scores: Floats, targets: Integers) -> Floats:
+    """Return each row's scaled gradients and Hessians, [2 * outputs, rows], with a norm of at most 1."""
+    logits = scores + forest.base  # in float64, where no sum of float32 values overflows
+    if forest.classes == 2:
+        logits = np.hstack([np.zeros_like(logits), logits])
+    powers = np.exp(logits - logits.max(axis=1, keepdims=True))
+    probabilities = powers / powers.sum(axis=1, keepdims=True)
+    is_target = targets[:, None] == np.arange(forest.classes)
+
+    gradient_scale, hessian_scale = channel_scales(forest)
+    gradients = gradient_scale * (probabilities - is_target)
+    hessians = hessian_scale * probabilities * (1 - probabilities)
+    # With two classes, only the last class has an output.
+    by_row = np.hstack([gradients[:, -forest.outputs :], hessians[:, -forest.outputs :]])
+
+    norms = np.linalg.norm(by_row, axis=1, keepdims=True)
+    clipped = by_row / norms.clip(min=1)
+    rounded = np.trunc(clipped * _GRID) / _GRID  # towards 0, so that the norm can't grow
+    return np.ascontiguousarray(rounded.T)
