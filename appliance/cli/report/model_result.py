@@ -9,19 +9,12 @@ import msgspec
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import Version
 from appliance.sdk.client import LONG_TIMEOUT_S, NodeApi
+from appliance.sdk.views.importance import Importance
 from appliance.sdk.views.models import EvaluationView, LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.sdk.views.summary import ResultSummary
 
 _MAX_ATTEMPTS = 5
-
-
-class Importance(msgspec.Struct, frozen=True):
-    """The response of ``/v1/importance``."""
-
-    version: Version | None
-    features: list[tuple[str, float]]
-    trees: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

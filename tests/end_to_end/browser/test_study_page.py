@@ -1,5 +1,6 @@
 """The console's pages of a study and of a comparison, in a real browser."""
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
 
@@ -13,6 +14,7 @@ from tests.end_to_end.browser import scenes, study_scenes
 from tests.end_to_end.browser.conftest import ConsolePage, open_console, open_node
 from tests.end_to_end.browser.study_scenes import LONG_NAME, MARKUP, StudiesNode, binary, history
 from tests.unit.node.api.entries import LOANS
+from tests.unit.trainer.trees import private_sites
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -340,3 +342,20 @@ async def test_comparison_warns_if_tasks_differ_on_one_dataset(browser: Browser)
     async with open_node(browser, node, "/compare") as view:
         assert await view.page.locator(".overlay polyline").count() == 2
         assert "The tasks differ" in await view.text()
+
+
+async def test_private_trees_show_a_curve_for_each_column(browser: Browser, tmp_path) -> None:
+    study = private_sites.make_study()
+    trainer = private_sites.make_trainer(study, private_sites.make_rows(5000), tmp_path)
+    models = await asyncio.to_thread(private_sites.train, trainer)
+    entries = history(4, scenes.classification_metrics)
+    node = StudiesNode()
+    node.put(study, entries)
+    node.stored = entries[-1].digest, models[-1]
+
+    async with open_node(browser, node, "/study/s") as view:
+        card = view.page.locator("#effects")
+        await expect(card.locator("polyline")).to_have_count(2)
+        assert set(await card.locator(".chart-title").all_inner_texts()) == {"x", "year", "kind"}
+        await expect(card.locator(".terms li").first).to_contain_text("hash code 9")
+        assert view.errors == []

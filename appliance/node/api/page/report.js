@@ -38,6 +38,7 @@ function body({ study, details, methods }) {
     sections.sites,
     sections.evaluation,
     sections.importance,
+    sections.effects,
     showsPooledMetrics && sections.curves,
     sections.digests,
   ];

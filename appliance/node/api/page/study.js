@@ -3,6 +3,7 @@
 import { analysisCards, analysisSites } from "./analysis.js";
 import { calibrationCard } from "./calibration.js";
 import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valueTable } from "./curves.js";
+import { effectCard } from "./effects.js";
 import { h } from "./elements.js";
 import { capitalize, count, number, plural } from "./format.js";
 import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard } from "./methods.js";
@@ -320,6 +321,7 @@ export function trainingSections(study, details) {
       predictorCard(methods),
       pair("training", modelCard(methods), privacyCard(methods)),
     ],
+    effects: effectCard(study, details),
     importance: importanceCard(study, details),
     digests: digestCard(methods, summary),
   };
@@ -337,6 +339,7 @@ function trainingPage(study, detailsEntry) {
     sections.curves,
     sections.performance,
     sections.evaluation,
+    sections.effects,
     sections.sites,
     sections.participation,
     sections.methods,
