@@ -15,6 +15,7 @@ from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.feature_choice import choose_features
 from appliance.cli.scaffold.label import Label, class_order_warnings
+from appliance.cli.scaffold.private_study import PrivateDraft
 from appliance.cli.scaffold.study_text import comment
 from appliance.cli.scaffold.tabular_plan import TableChoices, TabularPlan, fit_columns, format_columns, select_kinds
 from appliance.common.absence_reasons import format_names
@@ -72,6 +73,8 @@ class DescribedTableJob(DraftJob, frozen=True):
             cohort=cohort,
             rows=self._typical_rows(),
             has_trees=choices.has_trees,
+            epsilon=choices.epsilon,
+            bounds=choices.bounds,
             expect=expect,
             is_described=True,
             has_budget=bool(self.sites.with_budget),
@@ -85,7 +88,14 @@ class DescribedTableJob(DraftJob, frozen=True):
             *_type_warnings(pooled, columns),
             *unit_warnings,
         ]
-        return Draft(text=note + plan.render(self.name, self.target), report=report, warnings=warnings)
+        text = note + plan.render(self.name, self.target)
+        if choices.epsilon is not None:
+            rows = {site: each.rows for site, each in self.sites.descriptions.items() if each.rows is not None}
+            private = PrivateDraft(text, rows, validation_rows={})
+            report += private.report()
+            warnings += private.warnings()
+            warnings.append("epsilon does not cover the sites' descriptions, from which the study file is drafted.")
+        return Draft(text=text, report=report, warnings=warnings)
 
     def _infer(self, column: PooledColumn) -> Column:
         kind = column.common_kind()
@@ -105,12 +115,13 @@ class DescribedTableJob(DraftJob, frozen=True):
             f"descriptions don't show {_UNCHECKED}. Use --exclude for each column that is known only after the outcome."
         )
         yield from self.sites.warnings()
-        if sites := self.sites.with_budget:
+        sites = self.sites.with_budget
+        if sites and self.choices.epsilon is None:
             yield (
-                f"the dataset has a privacy budget at {format_names(sites)}, where the study can't run until you set "
-                "privacy.epsilon (docs/reference/private-tables.md)."
+                f"the dataset has a privacy budget at {format_names(sites)}, where the study can't run without "
+                "privacy.epsilon: add --epsilon."
             )
-        if not label.classes:
+        if not label.classes and self.choices.bounds is None:
             yield f"predictions of {label.name} have no bounds. If it has any, set task.options.range."
         if not self.choices.classes:
             yield from class_order_warnings(label.name, label.classes)

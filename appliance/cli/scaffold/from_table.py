@@ -15,6 +15,7 @@ from appliance.cli.scaffold.draft_job import DraftJob
 from appliance.cli.scaffold.feature_choice import TableFeatures, choose_features
 from appliance.cli.scaffold.label import Label, infer_label
 from appliance.cli.scaffold.leakage import leaks_label
+from appliance.cli.scaffold.private_study import UNCOVERED, PrivateDraft
 from appliance.cli.scaffold.split_choice import draft_split
 from appliance.cli.scaffold.study_text import Target
 from appliance.cli.scaffold.tabular_plan import (
@@ -88,7 +89,15 @@ def draft_from_table(
 
     rows = table.num_rows // data.shards
     plan = TabularPlan(
-        label=label, columns=columns, split=split, cohort=cohort, rows=rows, has_trees=has_trees, leaks=leaks
+        label=label,
+        columns=columns,
+        split=split,
+        cohort=cohort,
+        rows=rows,
+        has_trees=has_trees,
+        epsilon=choices.epsilon,
+        bounds=choices.bounds,
+        leaks=leaks,
     )
     text = plan.render(name, target)
 
@@ -101,7 +110,27 @@ def draft_from_table(
         *_spelling_warnings(table, label, features),
         *plan.warnings(target),
     ]
+    if choices.epsilon is not None:
+        private = _review_privacy(text, tables, [data, *others])
+        report += private.report()
+        warnings += private.warnings()
+        for each in tables:
+            warnings += private.format_warnings(each)
+        warnings.append(UNCOVERED)
     return Draft(text=text, report=report, warnings=warnings, copied=_copied_values(label, features, choices))
+
+
+def _review_privacy(text: str, tables: Sequence[Table], datasets: Sequence[Data]) -> PrivateDraft:
+    by_path = {data.path: data for data in datasets}
+    rows = {}
+    validation_rows = {}
+    for table in tables:
+        data = by_path[table.file.path]
+        name = str(short_path(table.file.path))
+        rows[name] = table.num_rows // data.shards
+        if data.held_out is not None:
+            validation_rows[name] = Table(data.held_out, mapping=table.mapping).num_rows // data.shards
+    return PrivateDraft(text, rows, validation_rows)
 
 
 def _draft_cohort(source: TableFeatures, choices: TableChoices, target: Target) -> Cohort:

@@ -25,6 +25,8 @@ ROUNDS = 30
 PATIENCE = 5
 TREE_ROUNDS = 100
 TREE_PATIENCE = 15
+PRIVATE_ROUNDS = 10
+PRIVATE_TREE_ROUNDS = 33
 _SUM_NOTE = (
     "Secure aggregation hides an update within one sum; against a member that compares sums, only epsilon protects."
 )
@@ -120,16 +122,41 @@ def render(
     return text + render_privacy(target, has_norms=not has_trees, is_binary=is_binary)
 
 
+def render_private(name: str, task: str, training: Training | None, epsilon: float, target: Target) -> str:
+    """Like ``render``, for a study with differential privacy. Its metrics are too noisy for early stopping."""
+    has_trees = training is None
+    last = PRIVATE_TREE_ROUNDS if has_trees else PRIVATE_ROUNDS
+    parts = [render_head(name, target), task]
+    if training is not None:
+        parts.append(_render_training(training))
+    parts += [
+        "\n[rounds]\n",
+        pair("last", last, "the rounds share the privacy budget"),
+        pair("watch", "loss", "the metric that selects the best model"),
+        _render_timing(target, has_trees=has_trees),
+        "\n[privacy]\n",
+        pair("epsilon", epsilon, "differential privacy for each row, at every site"),
+        render_privacy(target, has_norms=not has_trees),
+    ]
+    return "".join(parts)
+
+
 def _render_rounds(watch: str, target: Target, *, has_trees: bool) -> str:
     last = TREE_ROUNDS if has_trees else ROUNDS
     patience = TREE_PATIENCE if has_trees else PATIENCE
-    interval_s = 0.0 if has_trees else 1.0
-
     parts = [
         "\n[rounds]\n",
         pair("last", last, "the maximum number of rounds"),
         pair("watch", watch, "the metric that selects the best model"),
         pair("patience", patience, "early stopping: rounds without a better model"),
+        _render_timing(target, has_trees=has_trees),
+    ]
+    return "".join(parts)
+
+
+def _render_timing(target: Target, *, has_trees: bool) -> str:
+    interval_s = 0.0 if has_trees else 1.0
+    parts = [
         pair("interval_s", interval_s, "the minimum time between two rounds"),
         pair("deadline_s", 600.0, "how long a round waits for a slow site"),
     ]

@@ -12,7 +12,8 @@ from appliance.cli.scaffold.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column
 from appliance.cli.scaffold.feature_choice import FeatureChoices
 from appliance.cli.scaffold.label import Label
 from appliance.cli.scaffold.split_choice import SplitChoices, SplitDraft
-from appliance.cli.scaffold.study_text import Target, comment, pair, render, render_table
+from appliance.cli.scaffold.study_text import Target, comment, pair, render, render_private, render_table
+from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.protocol.settings import Training
 from appliance.protocol.study_validation import MAX_STUDY_BYTES
@@ -36,6 +37,10 @@ _TRAINING_BY_ROWS = (
 )
 """The settings for tables below each size, so that a round has enough steps. Coarse, because all members read them."""
 _LARGE_TABLE_TRAINING = Training(batch_size=256)
+_PRIVATE_BATCH_SIZES = ((3000, 128), (30_000, 512), (300_000, 2048))
+"""The batch size for tables below each size. Each step of DP-SGD adds noise, so a round has few steps."""
+_LARGE_PRIVATE_BATCH_SIZE = 8192
+_PRIVATE_TREE_RATE = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +52,8 @@ class TableChoices:
         is_regression: whether the label is a number to predict; None to infer that.
         hash_categories: whether to list no category's values.
         has_trees: whether the model is gradient-boosted trees instead of a network.
+        epsilon: the privacy budget; None without differential privacy.
+        bounds: the minimum and maximum of a regression's target; None if they are unknown.
         where: the conditions on the rows, as --where takes them.
     """
 
@@ -55,6 +62,8 @@ class TableChoices:
     is_regression: bool | None = None
     hash_categories: bool = False
     has_trees: bool = False
+    epsilon: float | None = None
+    bounds: tuple[float, float] | None = None
     where: Sequence[str] = ()
     features: FeatureChoices = dataclasses.field(default_factory=FeatureChoices)
     split: SplitChoices = dataclasses.field(default_factory=SplitChoices)
@@ -67,6 +76,7 @@ class TabularPlan:
     Attributes:
         columns: all columns but the label, including those that are left out.
         rows: the size of a typical site, which the training settings suit.
+        epsilon, bounds: as in ``TableChoices``.
         leaks: the features that were found to leak the label.
         expect: the content of ``task.options.expect``.
         has_budget: whether a site needs ``privacy.epsilon``, with which it reports only the loss and the accuracy.
@@ -79,22 +89,50 @@ class TabularPlan:
     cohort: Cohort
     rows: int
     has_trees: bool
+    epsilon: float | None = None
+    bounds: tuple[float, float] | None = None
     leaks: Sequence[Column] = ()
     expect: dict[str, Value] = dataclasses.field(default_factory=dict)
     has_budget: bool = False
     is_described: bool = False
 
     def render(self, name: str, target: Target) -> str:
+        """Return the study file. Raises OperatorError if the choices don't suit the label or the cluster."""
+        self._validate(target)
         task = _render_task(self, target) + self.split.render() + render_table("task.options.expect", self.expect)
+        if self.epsilon is not None:
+            training = None if self.has_trees else _choose_private_training(self.rows)
+            return render_private(name, task, training, self.epsilon, target)
+
         training = None if self.has_trees else _choose_training(self.rows)
         watch = "loss" if self.has_budget else _choose_metric(self.label, has_trees=self.has_trees)
         return render(name, task, training, watch, target, is_binary=len(self.label.classes) == _BINARY)
+
+    def _validate(self, target: Target) -> None:
+        label = self.label
+        if label.classes and self.bounds is not None:
+            raise OperatorError(f"--range is for a regression, but {label.name} has classes; add --regression")
+        if self.epsilon is None:
+            return
+
+        if not target.has_protocol_4:
+            raise OperatorError("--epsilon needs protocol 4; upgrade all nodes, and run p2pfl-node member finalize")
+        if not label.classes and self.has_trees:
+            raise OperatorError(
+                f"with --epsilon, trees only classify, and {label.name} is a number; use --model network with "
+                "--range MIN MAX, or --classification"
+            )
+        if not label.classes and self.bounds is None:
+            raise OperatorError(
+                f"with --epsilon, a regression needs the bounds of {label.name}; add --range MIN MAX, and choose them "
+                "without looking at the data"
+            )
 
     def report(self, target: Target) -> Iterator[tuple[str, str]]:
         yield from _report(self.label, self.columns)
         yield from self.cohort.report()
         yield "split", self.split.description
-        yield "model", _describe_model(target, has_trees=self.has_trees)
+        yield "model", _describe_model(self, target)
 
     def warnings(self, target: Target) -> Iterator[str]:
         columns = self.columns
@@ -119,16 +157,26 @@ def _choose_training(rows: int) -> Training:
     return _LARGE_TABLE_TRAINING
 
 
+def _choose_private_training(rows: int) -> Training:
+    fitting_sizes = (size for limit, size in _PRIVATE_BATCH_SIZES if rows < limit)
+    return Training(learning_rate=0.01, epochs=3, batch_size=next(fitting_sizes, _LARGE_PRIVATE_BATCH_SIZE))
+
+
 def _choose_metric(label: Label, *, has_trees: bool) -> str:
     if not label.classes:
         return "R2"
     return "loss" if has_trees else "auroc"
 
 
-def _describe_model(target: Target, *, has_trees: bool) -> str:
-    if has_trees:
+def _describe_model(plan: TabularPlan, target: Target) -> str:
+    is_private = plan.epsilon is not None
+    if plan.has_trees and is_private:
+        return "gradient-boosted trees, each on one column"
+    if plan.has_trees:
         return "gradient-boosted trees"
-    if target.has_protocol_3:
+
+    allows_trees = bool(plan.label.classes) or not is_private
+    if target.has_protocol_3 and allows_trees:
         return "a neural network; --model trees is more accurate on most tables"
     return "a neural network"
 
@@ -220,7 +268,7 @@ def _render_task(plan: TabularPlan, target: Target) -> str:
     has_trees = plan.has_trees
 
     parts = [pair("name", "tabular"), "\n[task.options]\n"]
-    parts += _render_label(label, target)
+    parts += _render_label(label, plan.bounds, target)
     parts += _render_column_lists(columns)
     if plan.cohort.where:
         parts.append(pair("where", plan.cohort.where, "selects the rows"))
@@ -228,7 +276,7 @@ def _render_task(plan: TabularPlan, target: Target) -> str:
     categories = select_kinds(columns, *_CATEGORICAL)
     vocabularies = [_vocabulary(column, has_trees=has_trees) for column in categories]
     has_lists = any(isinstance(vocabulary, list) for vocabulary in vocabularies)
-    parts += _render_model(label, target, has_trees=has_trees, has_lists=has_lists)
+    parts += _render_model(plan, target, has_lists=has_lists)
     if has_trees and target.has_protocol_4 and len(label.classes) <= _BINARY:
         parts.append('# trees.monotone = { COLUMN = "increasing" }  # or "decreasing"\n')
 
@@ -255,7 +303,7 @@ def _render_task(plan: TabularPlan, target: Target) -> str:
     return "".join(parts)
 
 
-def _render_label(label: Label, target: Target) -> Iterator[str]:
+def _render_label(label: Label, bounds: tuple[float, float] | None, target: Target) -> Iterator[str]:
     if label.classes:
         note = "Add any class that occurs only at other sites."
         if len(label.classes) == _BINARY:
@@ -265,7 +313,9 @@ def _render_label(label: Label, target: Target) -> Iterator[str]:
         yield pair("classes", [*label.classes])
     else:
         yield pair("label", label.name, "regression, because there are no classes")
-        if label.may_go_negative and target.has_protocol_2:
+        if bounds is not None:
+            yield pair("range", [*bounds], "the bounds of the target")
+        elif label.may_go_negative and target.has_protocol_2:
             yield pair("range", {"min": 0}, "remove it if a site has negative targets")
 
 
@@ -281,11 +331,14 @@ def _render_column_lists(columns: Sequence[Column]) -> Iterator[str]:
         yield pair("optional", [column.name for column in optional], "a site's table may lack these")
 
 
-def _render_model(label: Label, target: Target, *, has_trees: bool, has_lists: bool) -> Iterator[str]:
+def _render_model(plan: TabularPlan, target: Target, *, has_lists: bool) -> Iterator[str]:
+    has_trees = plan.has_trees
+    is_private = plan.epsilon is not None
     if has_trees:
         yield pair("model", "trees", "gradient-boosted trees")
     else:
-        yield pair("hidden", [64, 32], "the sizes of the hidden layers")
+        hidden: list[Value] = [32] if is_private else [64, 32]  # every weight gets noise
+        yield pair("hidden", hidden, "the sizes of the hidden layers")
 
     if target.has_protocol_3:
         yield pair("reader", 2, "the version of the rules for reading tables")
@@ -293,8 +346,10 @@ def _render_model(label: Label, target: Target, *, has_trees: bool, has_lists: b
         yield pair(
             "unlisted_buckets", buckets, "hash buckets for the category values of other sites", is_active=has_lists
         )
-        if not has_trees and not label.classes:
+        if not has_trees and not plan.label.classes and not is_private:
             yield pair("calibrate", True, "fits the prediction interval to the validation rows")
+    if has_trees and is_private:
+        yield f"trees.learning_rate = {_PRIVATE_TREE_RATE}\n"
 
 
 def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:

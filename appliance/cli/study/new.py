@@ -34,6 +34,14 @@ from appliance.config.config import Config, load
     type=click.Choice(["network", "trees"]),
     help="With --label: a neural network, or gradient-boosted trees.  [default: network]",
 )
+@click.option("--epsilon", type=float, metavar="E", help="With --label: train with differential privacy.")
+@click.option(
+    "--range",
+    "bounds",
+    type=(float, float),
+    metavar="MIN MAX",
+    help="The bounds of a regression's target. --epsilon needs them.",
+)
 @click.option(
     "--template",
     type=click.Choice([*TEMPLATES, *ANALYSIS_TEMPLATES]),

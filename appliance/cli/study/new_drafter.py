@@ -120,6 +120,8 @@ class Drafter:
             is_regression=self.options.is_regression,
             hash_categories=self.options.hash_categories,
             has_trees=self.options.model == "trees",
+            epsilon=self.options.epsilon,
+            bounds=self.options.bounds,
             where=self.options.where,
             features=FeatureChoices(**self.options.for_features),
             split=SplitChoices(**self.options.for_split),

@@ -14,6 +14,8 @@ from appliance.cli.shared.options import is_given
 from appliance.cli.study.code_options import CodeOptions
 from appliance.protocol.settings import IMAGE_TASK
 
+_MIN_EPSILON = 0.05
+_MAX_EPSILON = 100
 _TABLE_OPTIONS = ("is_regression", "hash_categories")
 _NETWORK_OPTIONS = ("architecture", "weights", "freeze")
 _IMAGE_OPTIONS = (*_NETWORK_OPTIONS, "size", "group")
@@ -41,6 +43,8 @@ class NewOptions:
 
     label: str | None
     model: str | None
+    epsilon: float | None
+    bounds: tuple[float, float] | None
     template: str | None
     task: str | None
     source: Path | None
@@ -76,6 +80,8 @@ class NewOptions:
         return cls(
             label=values["label"],
             model=values["model"],
+            epsilon=values["epsilon"],
+            bounds=values["bounds"],
             template=values["template"],
             task=values["task"],
             source=values["source"],
@@ -136,6 +142,7 @@ def validate_options(options: NewOptions, *, has_images: bool) -> None:
         _validate_evaluation_options(options)
         return
 
+    _validate_privacy_options(options, has_images=has_images)
     if not has_images:
         _validate_options_without_images(options)
     elif _is_any_given((*_TABLE_OPTIONS, *_FEATURE_OPTIONS, "model", "time", "no_group")):
@@ -154,6 +161,30 @@ def _validate_evaluation_options(options: NewOptions) -> None:
             raise click.UsageError(f"--evaluate keeps the finished study's task; remove {parameter.opts[0]}")
     if len(options.datasets) > 1:
         raise click.UsageError("--evaluate takes one --data, the name that the dataset has at every site")
+
+
+def _validate_privacy_options(options: NewOptions, *, has_images: bool) -> None:
+    if _is_any_given(("epsilon", "bounds")) and (has_images or not options.is_tabular_model):
+        raise click.UsageError(
+            "--epsilon and --range need a table's --label, and no --template; for another model, set privacy.epsilon "
+            "in the study file"
+        )
+    if options.bounds is not None:
+        low, high = options.bounds
+        if not -math.inf < low < high < math.inf:
+            raise click.UsageError("--range takes two finite numbers, the smaller one first")
+    if options.epsilon is None:
+        return
+
+    if not _MIN_EPSILON <= options.epsilon <= _MAX_EPSILON:
+        raise click.UsageError(f"--epsilon must be from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}; 1 to 8 is usual")
+    if options.where:
+        raise click.UsageError("--epsilon allows no --where; export the cohort as a dataset of its own")
+    if is_given("time"):
+        raise click.UsageError(
+            "with --epsilon, the rows must not decide when the validation period starts; remove --time, and set time "
+            "and start under [task.options.split] in the study file"
+        )
 
 
 def _validate_column_options(options: NewOptions, *, has_images: bool) -> None:

@@ -107,7 +107,7 @@ def _print_files_advice(draft: Draft, study: Study, out: Path) -> None:
     if directory is None:
         return
 
-    click.echo("Each other site needs the pinned files in the directory studies.code of its node.toml:")
+    click.echo("Each other site needs the pinned files in the directory studies.code:")
     click.echo(f"  cp -RL {shlex.quote(directory.name)}/* DIRECTORY  # or scp -r, or rsync -rL")
 
 
