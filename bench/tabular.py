@@ -61,11 +61,11 @@ def main():
     print(json.dumps(report, indent=2))
 
 
-def generate_study(table, label, model):
+def generate_study(table, label, model, *options):
     """Return the study that `study new` writes for a table."""
     with contextlib.chdir(table.parent):
         done = CliRunner().invoke(
-            cli, ["study", "new", "s", "--label", label, "--data", table.name, "--model", model, "-y"]
+            cli, ["study", "new", "s", "--label", label, "--data", table.name, "--model", model, "-y", *options]
         )
     assert done.exit_code == 0, done.output
     return load_study(table.with_name("s.toml"))

@@ -248,5 +248,6 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "quantization": Benchmark("python -m bench.quantization DATA", dict, opt_in=True),
     "compression": Benchmark("python -m bench.compression DATA --out OUT", _compression),
     "privacy": Benchmark("python -m bench.privacy DATA", _privacy),
+    "private_tables": Benchmark("python -m bench.private_tables DATA", dict, opt_in=True),
     "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 2 --out OUT", _peers, opt_in=True),
 }
