@@ -135,15 +135,16 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
         spent = PrivacySpent(plan=plan(noise_multiplier), rounds=rounds, shares=QUERIES_FRACTION)
         return compute_epsilon((spent,)) - epsilon
 
-    low = min_noise
-    high = min_noise
+    # Accounting for little noise is slow, so the search goes there only if it must.
+    high = 8 * min_noise
     while excess_epsilon(high) > 0:
-        low = high
-        high = 2 * high
+        high *= 2
+    while high > min_noise and excess_epsilon(high / 2) <= 0:
+        high /= 2
     if high == min_noise:
         return plan(min_noise)
 
-    root = brentq(excess_epsilon, low, high, xtol=_NOISE_TOLERANCE)
+    root = brentq(excess_epsilon, high / 2, high, xtol=_NOISE_TOLERANCE)
     noise_multiplier = min(root + 2 * _NOISE_TOLERANCE, high)  # the search may end slightly below the true root
     return plan(noise_multiplier)
 
