@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Array
 from appliance.aggregation.trees.binning import bin_codes
@@ -20,6 +21,8 @@ _FLOAT32_MAX = float(np.finfo(np.float32).max)
 _MIN_CELLS = 4
 _MAX_CELLS = 32
 _HEAVY_SHARE = 0.1
+_DOMINANT_SHARE = 0.4
+_DOMINANT_PARTS = 24
 _POINT_WIDTH = 0.1
 """A cell with many rows that is narrower than this, relative to its value, probably holds a single value."""
 _TINY = 1e-6
@@ -28,7 +31,9 @@ _TINY = 1e-6
 _KNOWN_CODE_Z = 1.0
 _MISSING_Z = 2.0
 _DENSE_Z = 3.0
-_NEW_CODE_Z = 3.5
+NEW_CODE_Z = 3.5
+_FURTHER_CODE_Z = 4.2
+"""For a feature whose usual values have bins already, so that nearly all of its hash buckets are empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +76,9 @@ def choose_bins(forest: Forest, feature: int, counts: Floats, sigma: float) -> F
         cell_rows = _without_isolated_noise(cell_rows, sigma)
     is_last = forest.counting_rounds == 1
     moved = _move_edges(edges, cell_rows, sigma, is_last=is_last)
+    if not is_last and len(moved) < _DOMINANT_PARTS:
+        is_dominant = cell_rows > max(_DENSE_Z * sigma, _DOMINANT_SHARE * (forest.rows - missing))
+        moved = _distinct_float32(np.append(moved, _subdivisions(edges, is_dominant)))
 
     ranks = np.append(0, cell_rows.cumsum())
     rows = np.diff(_interpolate(moved, edges, ranks)).clip(min=0)
@@ -121,6 +129,15 @@ def _move_edges(edges: Floats, cell_rows: Floats, sigma: float, *, is_last: bool
     return moved if len(moved) > 1 else edges
 
 
+def _subdivisions(edges: Floats, is_dominant: NDArray[np.bool_]) -> Floats:
+    """Divide the dominant cells evenly. With few rows, the quantiles alone close in on a narrow column too slowly."""
+    cells = np.flatnonzero(is_dominant & (edges[1:] != 0))[:, None]
+    parts = max(1, _DOMINANT_PARTS // max(1, len(cells)))
+    fractions = np.arange(1, parts) / parts
+    added: Floats = edges[cells] + (edges[cells + 1] - edges[cells]) * fractions
+    return added.ravel()
+
+
 def _interpolate(points: Floats, xs: Floats, ys: Floats) -> Floats:
     """Like ``np.interp``, whose bits depend on whether the compiler fuses a multiplication with an addition."""
     upper = np.searchsorted(xs, points).clip(1, len(xs) - 1)
@@ -140,7 +157,8 @@ def _category_bins(forest: Forest, feature: int, counts: Floats, sigma: float) -
     """Keep the existing bins, and add one for each frequent code. A bin whose count may be noise has no rows."""
     bin_count = forest.bin_counts[feature]
     is_in_shared_bin = bin_codes(forest, feature) == 1
-    candidates = np.flatnonzero(is_in_shared_bin & (counts > _NEW_CODE_Z * sigma))
+    threshold = _FURTHER_CODE_Z if bin_count > 2 else NEW_CODE_Z
+    candidates = np.flatnonzero(is_in_shared_bin & (counts > threshold * sigma))
     ranking = np.argsort(-counts[candidates], kind="stable")
     added = np.sort(candidates[ranking[: MAX_BINS - bin_count]])
     codes = np.append(forest.bins[feature, : bin_count - 2].astype(np.int64), added)

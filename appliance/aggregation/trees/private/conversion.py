@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from appliance.aggregation.trees.forest import COUNTING_ROUNDS, GROWING_TREES, LEAVES, MAX_BINS, Forest
+from appliance.aggregation.trees.forest import COUNTING_ROUNDS, GROWING_TREES, MAX_BINS, Forest
 from appliance.aggregation.trees.growth import start_trees
 
 
@@ -30,7 +30,7 @@ def to_private(forest: Forest, listed_codes: Sequence[int]) -> Forest:
     bins = empty.bins.copy()
     bin_counts = np.full(forest.features, 2)
     for feature, listed in enumerate(listed_codes, start=forest.numeric_features):
-        if listed <= LEAVES:  # of a longer list, the frequent values get bins as hashed values do
+        if listed <= MAX_BINS - 2:  # of a longer list, the frequent values get bins as hashed values do
             bins[feature, :listed] = 1 + np.arange(listed)
             bin_counts[feature] += listed
     return replace(empty, bins=bins, bin_counts=bin_counts, bin_rows=bin_rows, counting_rounds=COUNTING_ROUNDS)

@@ -90,6 +90,11 @@ def _fill_last_tree(forest: Forest, tree: RandomTree, sums: Floats, sigma: float
     weights[tree.positions] = hessians[0]
     order = leaf_order(forest, forest.finished_trees - 1, study.monotone_directions)
     steps[0] = fit_isotonic(steps[0], weights, order)
+    if tree.feature < forest.numeric_features and not forest.rows_by_bin(tree.feature)[0]:
+        # Too few values are missing to learn from, so they get the mean effect.
+        *intervals, missing = tree.positions
+        rows = forest.leaf_rows[-1, intervals].astype(np.float64)
+        steps[:, missing] = (steps[:, intervals] * rows).cumsum(axis=1)[:, -1] / math.fsum(rows)
     forest.values[-1] = settings.learning_rate * steps.T
 
     if tree.leaf_count > 1:

@@ -107,11 +107,7 @@ def _numeric_leaves(rows: Floats, turn: int) -> Integers:
     shares = (np.arange(_CUTS) + offset) / _CUTS
     cuts = np.unique(np.searchsorted(edge_ranks / edge_ranks[-1], shares))
     leaves = np.searchsorted(cuts, np.arange(len(rows) - 1))
-
-    intervals = len(cuts) + 1
-    missing_leaf = intervals
-    if not rows[0]:  # too few for a leaf; over many trees, they get the mean effect
-        missing_leaf = turn % intervals
+    missing_leaf = len(cuts) + 1
     return np.append(missing_leaf, leaves)
 
 

@@ -50,6 +50,13 @@ def test_curves_add_up_to_the_log_odds(tmp_path):
 
     log_odds = load_model(trainer.options, content)(rows.features)[:, 1].numpy()
     assert np.ptp(log_odds - total) < 1e-3
+    assert abs(curves["year"].effects["1"][0]) < 0.01  # no year is missing, so that has the mean effect
+
+
+def test_few_rows_suffice_to_find_the_range_of_a_year(tmp_path):
+    trainer = make_trainer(make_study(epsilon=0.5, last=4), make_rows(200), tmp_path)
+    edges = parse_forest(train(trainer)[-1]).bins[1]
+    assert ((edges > 2010) & (edges < 2020)).sum() >= 3
 
 
 def test_constraint_against_the_data_holds(tmp_path):
