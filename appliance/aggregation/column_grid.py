@@ -42,6 +42,9 @@ _ADJACENT_SHARE = 0.15
 """An adjacent cell with this share of the peak's rows needs only ``_MIN_ADJACENT_Z``."""
 _MIN_RESOLVED_SHARE = 0.8
 """The share of the rows that two cells must hold to be subdivided, and that their subdivision must find again."""
+_MAX_STEP = 2
+"""Coarse cells that are further apart than this belong to separate clusters."""
+_MAX_MINORITY_SHARE = 0.4
 _POINTS_PER_CELL = 8
 
 
@@ -101,6 +104,7 @@ def estimate_distribution(counts: _Floats, sigma: float) -> Distribution:
     coarse_sigma, *fine_sigmas = (sigma / math.sqrt(fraction) for fraction in _LEVEL_FRACTIONS)
     by_sign = coarse[2:].reshape(2, _MAGNITUDES)
     cells = _occupied_cells(by_sign, coarse_sigma, signs=(1, -1), shift=_COARSE_SHIFT, first=_FIRST_CELL)
+    cells = _without_distant_minority(cells)
 
     outliers: list[_Cell] = []
     for (shift, _), fine_counts, fine_sigma in zip(_FINE_LEVELS, fine_levels, fine_sigmas, strict=True):
@@ -110,7 +114,9 @@ def estimate_distribution(counts: _Floats, sigma: float) -> Distribution:
         cells, outside = subdivided
         outliers += [cell for cell in outside if cell.is_certain]
 
-    zeros = coarse[1] if coarse[1] > _PEAK_Z * coarse_sigma else 0.0
+    zeros = 0.0
+    if cells and coarse[1] > _PEAK_Z * coarse_sigma:  # zeros alone give no scale
+        zeros = coarse[1]
     values = [np.zeros(1)]
     rows = [np.full(1, zeros)]
     for cell in cells + outliers:
@@ -156,6 +162,16 @@ def _threshold_with_hysteresis(scores: _Floats) -> _Mask:
 def _with_neighbours(selected: _Mask) -> _Mask:
     padded = np.pad(selected, ((0, 0), (1, 1)))
     return padded[:, :-2] | selected | padded[:, 2:]
+
+
+def _without_distant_minority(cells: list[_Cell]) -> list[_Cell]:
+    """Leave out a cluster of much larger magnitudes, such as a placeholder, or one site's values in another unit."""
+    ordered = sorted(cells, key=lambda cell: cell.number)
+    for index in range(1, len(ordered)):
+        is_distant = ordered[index].number - ordered[index - 1].number > _MAX_STEP
+        if is_distant and _total_rows(ordered[index:]) < _MAX_MINORITY_SHARE * _total_rows(cells):
+            return ordered[:index]
+    return ordered
 
 
 def _subdivide(cells: list[_Cell], counts: _Floats, sigma: float, shift: int) -> tuple[list[_Cell], list[_Cell]] | None:

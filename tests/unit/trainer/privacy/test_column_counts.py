@@ -53,6 +53,12 @@ def test_check_warns_where_three_such_sites_lose_scales(rows, is_too_small):
     assert (stds == 0).any() == is_too_small == bool(column_noise_warning(20, plan, has_bounds=False))
 
 
+def test_site_with_another_unit_does_not_set_the_scale():
+    kilograms = np.random.default_rng(0).normal(70, 10, (4, 5000, 3))
+    stds = pool([*kilograms[:3], 1000 * kilograms[3]], ColumnCounts.zeros(3, logarithms=0))[3]
+    assert ((stds > 3) & (stds < 40)).all()
+
+
 def test_column_lost_in_the_noise_has_no_scale_and_model_counts_as_trained():
     statistics = pool([np.full((20, 1), 7.0)], ColumnCounts.zeros(1, logarithms=0))
     assert statistics[[0, 2, 3]].tolist() == [[0], [0], [0]]
