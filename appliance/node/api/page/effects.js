@@ -46,7 +46,7 @@ function classPlots(curves, className) {
   const categories = curves.filter(({ edges }) => !edges);
   return [
     h("div", { class: "plots" }, numbers.map(draw(numericPlot))),
-    h("div", { class: "forests" }, categories.map(draw(categoryPlot))),
+    h("div", { class: "forests narrow" }, categories.map(draw(categoryPlot))),
   ];
 }
 
@@ -63,6 +63,9 @@ export function effectCard(study, details) {
     { id: "effects", title: "Column curves", subtitle: `What each column adds to the ${output} of the class ${first}` },
     classPlots(curves, first),
     others.map((name) => disclosure(`The class ${name}`, classPlots(curves, name))),
-    note("0 is the mean over the rows. A number's axis follows its quantiles. Small steps may be only noise."),
+    note(
+      "0 is the mean over the rows. A number's axis is not linear: each step is one bin. Small steps may be only " +
+        "noise, and so may the effects of (missing), (other) and hash codes, which can have few rows or none.",
+    ),
   );
 }
