@@ -31,6 +31,8 @@ LOSS_BOUND = 5.0
 """Clipping bound for a sample's absolute loss. For reference, guessing among ten classes gives a loss of 2.3."""
 MAX_RELATIVE_NOISE = 0.05
 """Limit on sigma relative to the size of the validation set. Above it, the site reports no evaluation statistics."""
+MIN_ROWS_IN_SIGMAS = 15
+"""With this many rows for each standard deviation of the noise, a typical column's scale is found."""
 _Z = 2.6
 """The z-score for 99 % coverage. With 95 %, some pair among a few dozen rounds would often differ by noise alone."""
 _CLIPPED_MEAN = 0.4
@@ -134,6 +136,12 @@ def min_validation_rows(study: Study) -> int:
     if noise is None:
         return 0
     return math.ceil(noise.evaluation / math.sqrt(ACCURACY_FRACTION) / MAX_RELATIVE_NOISE)
+
+
+def min_column_rows(study: Study, columns: int, sites: int) -> int:
+    """Approximate the training rows that all sites together need for the noisy counts of this many numeric columns."""
+    sigma = _gaussian_sigma(study.privacy.epsilon or 0.0, study.privacy.delta)
+    return math.ceil(MIN_ROWS_IN_SIGMAS * sigma * math.sqrt(columns * sites / COLUMNS_FRACTION))
 
 
 def tree_round_sigma(study: Study) -> float:

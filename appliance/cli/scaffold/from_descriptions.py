@@ -91,7 +91,7 @@ class DescribedTableJob(DraftJob, frozen=True):
         text = note + plan.render(self.name, self.target)
         if choices.epsilon is not None:
             rows = {site: each.rows for site, each in self.sites.descriptions.items() if each.rows is not None}
-            private = PrivateDraft(text, rows, validation_rows={})
+            private = PrivateDraft(text, self.target.members, rows, validation_rows={})
             report += private.report()
             warnings += private.warnings()
             warnings.append("epsilon does not cover the sites' descriptions, from which the study file is drafted.")

@@ -111,7 +111,7 @@ def draft_from_table(
         *plan.warnings(target),
     ]
     if choices.epsilon is not None:
-        private = _review_privacy(text, tables, [data, *others])
+        private = _review_privacy(text, target, tables, [data, *others])
         report += private.report()
         warnings += private.warnings()
         for each in tables:
@@ -120,7 +120,7 @@ def draft_from_table(
     return Draft(text=text, report=report, warnings=warnings, copied=_copied_values(label, features, choices))
 
 
-def _review_privacy(text: str, tables: Sequence[Table], datasets: Sequence[Data]) -> PrivateDraft:
+def _review_privacy(text: str, target: Target, tables: Sequence[Table], datasets: Sequence[Data]) -> PrivateDraft:
     by_path = {data.path: data for data in datasets}
     rows = {}
     validation_rows = {}
@@ -130,7 +130,7 @@ def _review_privacy(text: str, tables: Sequence[Table], datasets: Sequence[Data]
         rows[name] = table.num_rows // data.shards
         if data.held_out is not None:
             validation_rows[name] = Table(data.held_out, mapping=table.mapping).num_rows // data.shards
-    return PrivateDraft(text, rows, validation_rows)
+    return PrivateDraft(text, target.members, rows, validation_rows)
 
 
 def _draft_cohort(source: TableFeatures, choices: TableChoices, target: Target) -> Cohort:

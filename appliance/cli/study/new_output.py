@@ -124,6 +124,9 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
     warnings = []
     if study.includes(config.node) and task.data not in config.data and not task_type(task).is_started_by_site:
         warnings.append(f"{file} has no dataset {task.data}: add [data.{task.data}] with its source and path.")
+    limit = config.data[task.data].epsilon if task.data in config.data else None
+    if limit is not None and (study.privacy.epsilon or 0) > limit:
+        warnings.append(f"{file} allows epsilon {limit:g} for all studies of {task.data}, so this site can't finish.")
     if is_plugin and config.studies.code is None:
         warnings.append(
             f'to find the code, each node.toml needs code = "{Path.cwd()}" under [studies], and a restart. '

@@ -9,14 +9,12 @@ from numpy.typing import NDArray
 from appliance.aggregation.column_counts import ColumnCounts
 from appliance.aggregation.column_grid import CELLS, NOISE_FACTORS, count_values
 from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
-from appliance.protocol.metric_noise import COLUMNS_FRACTION
+from appliance.protocol.metric_noise import COLUMNS_FRACTION, MIN_ROWS_IN_SIGMAS
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.trainer.privacy.accounting import PrivacyPlan
 from appliance.trainer.privacy.secure_random import SecureRandom
 
 _FIXED_POINT_SCALE = 1_000_000
-_MIN_ROWS_IN_SIGMAS = 15
-"""With this many rows for each standard deviation of the noise, a typical column's scale is found."""
 
 
 def private_column_counts(
@@ -47,7 +45,7 @@ def private_column_counts(
 def column_noise_warning(columns: int, plan: PrivacyPlan, *, has_bounds: bool) -> str:
     """Return a warning if a few sites like this one can't find the scales of this many columns; otherwise ""."""
     total_sigma = _count_sigma(columns, plan, has_bounds=has_bounds) * math.sqrt(MIN_UPDATES)
-    needed = _MIN_ROWS_IN_SIGMAS * total_sigma
+    needed = MIN_ROWS_IN_SIGMAS * total_sigma
     if MIN_UPDATES * plan.rows >= needed:
         return ""
     return (

@@ -49,6 +49,12 @@ def test_warnings_name_copied_values_and_only_the_small_site():
     assert "large.csv" not in warnings
 
 
+@pytest.mark.parametrize(("table", "is_warned"), [("tiny.csv", True), ("large.csv", False)])
+def test_sites_that_are_too_small_for_their_columns_are_warned(table, is_warned):
+    warnings = invoke(f"study new s --label y --model trees --data {table} --epsilon 1 --yes").stderr
+    assert ("numeric" in warnings) == is_warned
+
+
 def test_format_that_needs_a_setting_with_privacy_is_named():
     table = pd.read_csv("large.csv")
     days = pd.date_range("2000-01-01", periods=400).strftime("%d/%m/%Y")
