@@ -8,6 +8,7 @@ import contextlib
 import filecmp
 import os
 import shutil
+import stat
 import tempfile
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -74,6 +75,8 @@ def _copy(source: Path, target: Path) -> None:
     with tempfile.TemporaryDirectory(prefix=".", dir=target.parent) as staging:
         copy = Path(staging, target.name)
         shutil.copyfile(source, copy)
+        if original.st_mode & stat.S_IXUSR:  # a pinned tool
+            copy.chmod(copy.stat().st_mode | stat.S_IXUSR)
         os.utime(copy, ns=(original.st_atime_ns, original.st_mtime_ns))
         copy.rename(target)
 

@@ -82,3 +82,12 @@ def test_copy_from_a_backup_does_not_pass_for_output(unpack, tmp_path):
     (scratch.code / "model.pt").write_text("trained")
     scratch.close()
     assert {path.name: path.read_text() for path in workspace.rglob("*.pt")} == {"model.pt": "trained"}
+
+
+def test_copy_of_a_pinned_tool_stays_executable(unpack, tmp_path):
+    (tmp_path / "model.pt").chmod(0o555)
+    scratch = unpack()
+    scratch.set_workspace(tmp_path / "workspace")
+    assert os.access(tmp_path / "workspace/model.pt", os.X_OK)
+    assert not os.access(tmp_path / "workspace/base/deep/weights.pt", os.X_OK)
+    scratch.close()
