@@ -12,9 +12,8 @@ from dp_accounting import (
 from dp_accounting.pld import PLDAccountant
 from msgspec.structs import replace
 
+from appliance.protocol.metric_noise import COLUMNS_FRACTION, EVALUATION_FRACTION
 from appliance.trainer.privacy.accounting import (
-    COLUMNS_FRACTION,
-    EVALUATION_FRACTION,
     PrivacyPlan,
     PrivacySpent,
     calibrate_plan,
