@@ -13,7 +13,9 @@ from appliance.protocol.model_metadata import MAX_CLASSES
 from appliance.protocol.settings import Section, TaskSettings
 
 Augmentation = Literal["crop", "flip", "vertical-flip", "rotate", "color"]
+BatchNormMode = Literal["frozen", "adaptive"]
 BitDepth = Annotated[int, Meta(ge=8, le=16)] | Literal["min-max"]
+DEFAULT_ARCHITECTURE = "resnet18"
 NOT_SAFETENSORS = (
     "is not a safetensors file. A .pth file is a pickle, which no site loads; convert one that you trust: "
     'python -c "import torch, safetensors.torch as s; s.save_file({k: v.contiguous() for k, v in '
@@ -36,10 +38,12 @@ class ImageOptions(Section, frozen=True):
             table of labels.
         label: the classes' column in a table of labels.
         copies: with ``together``, an image's content decides its side of the split, and otherwise its path.
+        batch_norm: ``frozen`` normalizes with the initial model's running statistics, also in training. ``adaptive``
+            estimates them anew in each round. If unset, they follow the architecture's own momentum.
     """
 
     classes: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=2, max_length=MAX_CLASSES)]
-    architecture: str = "resnet18"
+    architecture: str = DEFAULT_ARCHITECTURE
     weights: str | None = None
     freeze: bool = False
     size: Annotated[int, Meta(ge=16, le=2048)] = 224
@@ -49,6 +53,14 @@ class ImageOptions(Section, frozen=True):
     group: str | None = None
     label: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
     copies: Literal["together", "separate"] | UnsetType = UNSET
+    batch_norm: BatchNormMode | UnsetType = UNSET
+
+
+def has_batch_norm(architecture: str) -> bool:
+    """Return whether one of torchvision's classifiers has BatchNorm, without importing PyTorch."""
+    if architecture.startswith("vgg"):
+        return architecture.endswith("_bn")
+    return not architecture.startswith(("alexnet", "convnext", "squeezenet", "swin", "vit_"))
 
 
 def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> ImageOptions:

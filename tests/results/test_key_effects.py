@@ -134,6 +134,7 @@ IMAGE_CHANGES = [
     Change("task.options.architecture", "mnasnet0_5"),
     Change("task.options.weights", WEIGHTS),
     Change("task.options.freeze", value=True, given={"task.options.weights": WEIGHTS}),
+    Change("task.options.batch_norm", "frozen", given={"task.options.weights": WEIGHTS}),
     Change("task.options.size", 20),
     Change("task.options.augment", ["flip"]),
     Change("task.options.bit_depth", 12),

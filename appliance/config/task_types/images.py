@@ -2,14 +2,18 @@
 
 from appliance.aggregation.model_schema import Schema
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import parse_image_options
-from appliance.config.study_keys import NEEDS_TRAINING, KeyRules, option_keys
+from appliance.config.image_options import DEFAULT_ARCHITECTURE, has_batch_norm, parse_image_options
+from appliance.config.study_keys import NEEDS_TRAINING, KeyRule, KeyRules, option_keys
 from appliance.config.task_types.base import TaskType
 from appliance.protocol.settings import SourceName
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import DATASET_RULES_VERSION
 
-_PROTOCOL_4_KEYS = ("label", "copies")
+_PROTOCOL_4_KEYS = ("label", "copies", "batch_norm")
+_NEEDS_BATCH_NORM = KeyRule(
+    text="has no effect, because task.options.architecture has no BatchNorm",
+    holds=lambda study: not has_batch_norm(str(study.task.options.get("architecture", DEFAULT_ARCHITECTURE))),
+)
 
 
 class Images(TaskType):
@@ -25,6 +29,11 @@ class Images(TaskType):
         has_trained_weights = options.weights is not None or study.initial is not None
         if options.freeze and not has_trained_weights:
             raise OperatorError("task.options.freeze: would keep a random backbone; set task.options.weights")
+        if options.batch_norm == "frozen" and not has_trained_weights:
+            raise OperatorError(
+                "task.options.batch_norm: an untrained network has no statistics to keep; set task.options.weights, "
+                'or use "adaptive"'
+            )
 
     def protocol_features(self) -> dict[str, int]:
         return {f"task.options.{key}": DATASET_RULES_VERSION for key in _PROTOCOL_4_KEYS if key in self.task.options}
@@ -44,6 +53,7 @@ class Images(TaskType):
         rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")
         rules |= option_keys(*_PROTOCOL_4_KEYS)
         rules["task.options.augment"] = (NEEDS_TRAINING,)
+        rules["task.options.batch_norm"] = (NEEDS_TRAINING, _NEEDS_BATCH_NORM)
         return rules
 
     def validate_source(self, source: SourceName) -> None:

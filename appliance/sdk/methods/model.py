@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from appliance.config.image_options import ImageOptions
+from appliance.config.image_options import ImageOptions, has_batch_norm
 from appliance.config.tabular_options import Options
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
@@ -51,6 +51,8 @@ def image_model_facts(options: ImageOptions) -> Iterator[Fact]:
         yield "Pretrained weights", options.weights
     if options.freeze:
         yield "Trained layers", "only the last"
+    if options.batch_norm == "frozen" and has_batch_norm(options.architecture):
+        yield "BatchNorm statistics", "frozen"
     if options.augment:
         yield "Augmentation", ", ".join(options.augment)
 

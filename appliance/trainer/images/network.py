@@ -11,11 +11,14 @@ from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.config.image_options import NOT_SAFETENSORS, ImageOptions
+from appliance.trainer.images.batch_norm import set_batch_norm_mode
 from appliance.trainer.images.directory import format_examples
 from appliance.trainer.vision import declare_operators
 
 _AUXILIARY = ("aux1.", "aux2.", "AuxLogits.")
 """The auxiliary classifiers of GoogLeNet and Inception, which are not built."""
+_FAN_OUT_HEADS = ("efficientnet", "mnasnet")
+"""torchvision scales their last layer by the number of classes. With few classes, the logits are far too large."""
 _OLD_DENSENET_NAME = re.compile(r"(denselayer\d+\.(?:norm|conv))\.(?=[12]\.)")
 """torchvision's DenseNet files have the names of an earlier release, such as norm.1 for norm1."""
 
@@ -42,6 +45,12 @@ def build_network(options: ImageOptions, weights: Path | None) -> nn.Module:
     for key, parameter in network.named_parameters():
         is_trainable = key.startswith(head_prefix) or not options.freeze
         parameter.requires_grad_(is_trainable)
+
+    if options.batch_norm:
+        set_batch_norm_mode(network, options.batch_norm)
+        head = network.get_submodule(layer_names[-1])
+        if name.startswith(_FAN_OUT_HEADS) and isinstance(head, nn.Linear):
+            head.reset_parameters()  # a study without the key keeps its initial model
     return network
 
 
