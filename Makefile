@@ -51,6 +51,7 @@ WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_s
 	tests/unit/tables/test_table.py
 # The trainer's tests that use the device. Those of whole architectures, clipping and tables take minutes on the simulated one.
 ON_GPU := tests/gpu $(addprefix tests/unit/trainer/,test_any_model.py test_bad_samples.py test_custom_task_results.py) \
+	tests/unit/trainer/images/test_batch_norm.py::test_mode_continues_a_study_without_the_key_and_resumes_and_exports \
 	$(addprefix tests/unit/trainer/,test_evaluation.py test_fedprox.py test_gradient_checkpointing.py test_local_layers.py) \
 	$(addprefix tests/unit/trainer/,privacy/test_sample_isolation.py tabular/test_task.py personalization/test_local_model.py)
 # These have no wheels, but are pure Python.

@@ -64,6 +64,8 @@ def train(work, name, sites, options, settings, *, tests=True):
     run(work, "init", name, *data, "--nodes", len(sites), "--base-port", port, "--task-folder", "weights")
     run(work, "study", "new", name, "--weights", "weights/resnet18.safetensors", *options, "--yes", config)
     study = work / f"{name}.toml"
+    # The learning rate is tuned for batch statistics. bench.label_skew measures the generated settings.
+    study.write_text(re.sub(r"(?m)^batch_norm = .*\n", "", study.read_text()))
     for key, value in settings.items():
         study.write_text(re.sub(rf"(?m)^{key} = \S+", f"{key} = {value}", study.read_text()))
     files = sorted((work / name).glob("node*/node.toml"))
@@ -109,6 +111,7 @@ def main():
         for name, count in (("few", MEMORY_IMAGES), ("many", 10 * MEMORY_IMAGES)):
             write_images(work / f"{name}-images", images, labels, range(count))
             options, settings = ["--size", MEMORY_SIZE, "--freeze"], {"last": 1, "batch_size": 4}
+            settings["augment"] = '["crop"]'
             results[name] = {"images": count, **train(work, name, [f"{name}-images"], options, settings, tests=False)}
     print(json.dumps(results))
 

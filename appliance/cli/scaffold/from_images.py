@@ -20,7 +20,7 @@ from appliance.cli.scaffold.from_code import render_plugin
 from appliance.cli.scaffold.label import class_order_warnings, order_classes
 from appliance.cli.scaffold.study_text import Target, pair, render
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import NOT_SAFETENSORS
+from appliance.config.image_options import DEFAULT_ARCHITECTURE, NOT_SAFETENSORS, BatchNormMode, has_batch_norm
 from appliance.protocol.settings import IMAGE_TASK, Data, Training
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.images.copies import describe_copies, read_ids
@@ -33,7 +33,6 @@ from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_datase
 _MIN_IMAGES_PER_ROUND = 800
 """About 20 steps. With fewer, early stopping ends a study before BatchNorm's running statistics are usable."""
 _MAX_EPOCHS = 10
-_DEFAULT_ARCHITECTURE = "resnet18"
 _FLAWLESS = re.compile(r"(?i)(good|ok|okay|pass(ed)?|intact|clean|un(infect|damag|crack|affect)ed)([ _-].*)?")
 """Names of the negative class in inspection and microscopy. In a table, a good outcome may be the event."""
 _UNCERTAIN_WARNING = (
@@ -123,18 +122,19 @@ def draft_from_images(
     if survey.peak > 1:
         report.append(("bit depth", f"{survey.bit_depth}: the largest value in 16-bit images is {survey.peak:g}"))
 
+    batch_norm = _choose_batch_norm(choices, target)
     options = _render_options(choices, images, survey.bit_depth, target)
     if choices.has_code:
         file, _, task = render_plugin(name, "pytorch_images", code_dir or Path())
         report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
     else:
         task = pair("name", IMAGE_TASK)
-        options += _render_model(choices, code_dir)
+        options += _render_model(choices, batch_norm, code_dir)
         if choices.weights and _is_export(choices.weights):
             warnings.append(_EXPORT_WARNING)
         report.append(("model", _describe_model(choices)))
 
-    training = _choose_training(choices, images.max_site_images)
+    training = _choose_training(choices, batch_norm, images.max_site_images)
     text = render(name, task + options, training, watch="loss", target=target, is_binary=len(images.classes) == 2)
     copied = {} if choices.classes else {"classes": images.classes}
     return Draft(text=text, report=report, warnings=warnings, copied=copied)
@@ -235,15 +235,36 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     )
 
 
-def _choose_training(choices: ImageChoices, max_site_images: int) -> Training:
-    is_fine_tuning = choices.weights is not None and not choices.freeze
-    learning_rate = 0.0003 if is_fine_tuning else 0.001
+def _choose_batch_norm(choices: ImageChoices, target: Target) -> BatchNormMode | None:
+    """Return the study's ``batch_norm``, or None if the key does not apply."""
+    if choices.has_code or not target.has_protocol_4:
+        return None
+    if not has_batch_norm(choices.architecture or DEFAULT_ARCHITECTURE):
+        return None
+    return "frozen" if choices.weights else "adaptive"
+
+
+def _choose_learning_rate(choices: ImageChoices, batch_norm: BatchNormMode | None, max_site_images: int) -> float:
+    if batch_norm != "frozen":
+        is_fine_tuning = choices.weights is not None and not choices.freeze
+        return 0.0003 if is_fine_tuning else 0.001
+    if not choices.freeze:
+        return 0.0001  # no batch statistics correct the scale of the activations
+
+    # The last layer needs a high rate to converge in short rounds. In longer ones, that rate only adds noise.
+    relative_steps = max(1.0, max_site_images / _MIN_IMAGES_PER_ROUND)
+    learning_rate = round(0.01 / relative_steps, 3)
+    return max(0.001, learning_rate)
+
+
+def _choose_training(choices: ImageChoices, batch_norm: BatchNormMode | None, max_site_images: int) -> Training:
+    learning_rate = _choose_learning_rate(choices, batch_norm, max_site_images)
     needed_epochs = math.ceil(_MIN_IMAGES_PER_ROUND / max_site_images)
     return Training(learning_rate=learning_rate, epochs=min(_MAX_EPOCHS, needed_epochs), batch_size=32)
 
 
 def _describe_model(choices: ImageChoices) -> str:
-    architecture = choices.architecture or _DEFAULT_ARCHITECTURE
+    architecture = choices.architecture or DEFAULT_ARCHITECTURE
     if choices.weights:
         return f"{architecture}, pretrained ({choices.weights.name})"
     return f"{architecture}, untrained; see --weights"
@@ -274,10 +295,15 @@ def _render_options(choices: ImageChoices, images: _Images, bit_depth: int, targ
     return text
 
 
-def _render_model(choices: ImageChoices, code_dir: Path | None) -> str:
-    text = pair("architecture", choices.architecture or _DEFAULT_ARCHITECTURE, "one of torchvision's classifiers")
-    text += pair("augment", ["crop"], "also: flip, vertical-flip, rotate, color")
+def _render_model(choices: ImageChoices, batch_norm: BatchNormMode | None, code_dir: Path | None) -> str:
+    text = pair("architecture", choices.architecture or DEFAULT_ARCHITECTURE, "one of torchvision's classifiers")
+    if choices.freeze and batch_norm == "frozen":
+        text += pair("augment", [], "any of: crop, flip, vertical-flip, rotate, color")
+    else:
+        text += pair("augment", ["crop"], "also: flip, vertical-flip, rotate, color")
     text += pair("freeze", choices.freeze, "train only the last layer")
+    if batch_norm:
+        text += pair("batch_norm", batch_norm, 'the running statistics: "frozen" or "adaptive"')
     if choices.weights is None:
         return text
 
