@@ -419,6 +419,14 @@ aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fast
 | {images[few images]:,.0f} | {images[few peak_mb]:,.0f} |
 | {images[many images]:,.0f} | {images[many peak_mb]:,.0f} |
 """,
+    "label_skew": """
+| With `--freeze`, unedited | Test accuracy, %, mean of three runs | Range |
+|---|---|---|
+| federated | {label_skew[frozen-federated mean]:.1f} \
+| {label_skew[frozen-federated min]:.1f} to {label_skew[frozen-federated max]:.1f} |
+| pooled | {label_skew[frozen-pooled mean]:.1f} \
+| {label_skew[frozen-pooled min]:.1f} to {label_skew[frozen-pooled max]:.1f} |
+""",
     "alarms": """
 | In {alarms[studies]:.0f} honest studies | Count |
 |---|---|

@@ -211,6 +211,13 @@ def _by_case(output: Any) -> Results:
     return {f"{case} {key}": [value] for case, figures in output.items() for key, value in figures.items()}
 
 
+def _mean_and_range(output: Any) -> Results:
+    summaries = {
+        case: {"mean": statistics.mean(runs), "min": min(runs), "max": max(runs)} for case, runs in output.items()
+    }
+    return _by_case(summaries)
+
+
 def _by_case_and_release(output: Any) -> Results:
     return {f"{case} {key}": values for case, runs in output.items() for key, values in _by_case(runs).items()}
 
@@ -226,6 +233,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
     "tree_round": Benchmark(f"python -m bench.trees round {_BASELINE}", _by_case, opt_in=True),
     "tree_study": Benchmark("python -m bench.trees study", _by_case, opt_in=True),
+    "label_skew": Benchmark("python -m bench.label_skew frozen-federated frozen-pooled", _mean_and_range, opt_in=True),
     "images": Benchmark("python -m bench.images", _by_case, opt_in=True),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),

@@ -1,0 +1,134 @@
+"""The image studies that `study new --weights FILE --size 64` writes, on sites with uneven classes and pooled.
+
+    python -m bench.label_skew [CASE ...] [--data DIR]
+
+DIR has a directory of images for each site, and one named test. The results page describes those that it reports on.
+A case is named like frozen-federated or tuned-pooled-0.4, where 0.4 stands for the settings of that release.
+The studies run in the product's simulation, on one core. Each seed has its own validation split.
+"""
+
+import argparse
+import csv
+import hashlib
+import json
+import shutil
+import statistics
+import sys
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+import torch
+from huggingface_hub import hf_hub_download
+from msgspec.structs import replace
+
+from appliance.cli.scaffold.from_images import ImageChoices, draft_from_images
+from appliance.cli.scaffold.study_text import Target
+from appliance.config.study_file import load_study
+from appliance.local.simulation import workers
+from appliance.local.simulation.simulation import Simulation
+from appliance.protocol.settings import Data
+from appliance.trainer.images import task
+from appliance.trainer.images.network import build_network
+from appliance.trainer.images.predict import predict_images
+from bench import isolation
+
+CASES = [
+    f"{layers}-{sites}{release}"
+    for layers in ("frozen", "tuned")
+    for release in ("", "-0.4")
+    for sites in ("federated", "pooled")
+]
+FEATURES = {}
+"""The frozen backbone's output, by the digest of its input."""
+
+
+def build_caching_network(options, weights):
+    """Build the product's ResNet. If an image's features can't change, compute them only once."""
+    network = build_network(options, weights)
+    has_constant_features = options.freeze and options.batch_norm == "frozen" and not options.augment
+    if not has_constant_features:
+        return network
+
+    *layers, head = network.children()
+    backbone = torch.nn.Sequential(*layers, torch.nn.Flatten())
+
+    def forward(images):
+        keys = [hashlib.sha256(image.numpy().tobytes()).digest() for image in images]
+        if any(key not in FEATURES for key in keys):
+            FEATURES.update(zip(keys, backbone(images), strict=True))
+        features = torch.stack([FEATURES[key] for key in keys])
+        return head(features)
+
+    network.forward = forward
+    return network
+
+
+def draft_study(case, sites, weights, work):
+    target = Target("images", members=len(sites))
+    if case.endswith("-0.4"):
+        target = Target("images", members=len(sites), protocol=3)
+    choices = ImageChoices(weights=weights, size=64, freeze=case.startswith("frozen"))
+    draft = draft_from_images("skew", sites, choices, weights.parent, target)
+
+    file = work / "skew.toml"
+    file.write_text(draft.text)
+    return load_study(file)
+
+
+def measure(case, seed, data, weights, max_rounds, work):
+    """Run a study, and return the test accuracy of its best model in percent."""
+    directories = sorted(path for path in data.iterdir() if path.is_dir() and path.name != "test")
+    if "pooled" in case:
+        for site in directories:
+            for images in site.iterdir():
+                shutil.copytree(images, work / "pooled" / images.name / site.name)
+        directories = [work / "pooled"]
+
+    sites = [Data("images", directory, seed=seed) for directory in directories]
+    study = draft_study(case, sites, weights, work)
+    study = replace(study, training=replace(study.training, seed=seed))
+    study.task.options["copies"] = "together"  # the same split in all cases
+
+    simulation = Simulation(study, sites, work, weights.parent)
+    for number, metrics in enumerate(simulation.run(max_rounds or study.rounds.last, study.aggregation)):
+        print(f"  round {number}: loss {metrics.loss:.3f}, accuracy {metrics.accuracy:.3f}", file=sys.stderr)
+
+    predictions = work / "predictions.csv"
+    predict_images(study, simulation.best_model, data / "test", predictions, code_dir=weights.parent)
+    with predictions.open() as file:
+        accuracy = 100 * statistics.mean(row["label"] == row["predicted"] for row in csv.DictReader(file))
+    print(f"{case}, seed {seed}: {accuracy:.2f} %, {len(simulation.events.rollbacks)} rollbacks", file=sys.stderr)
+    return accuracy
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("cases", nargs="*", default=CASES, metavar="CASE")
+    parser.add_argument("--data", type=Path, default=Path(".bench/steel"))
+    parser.add_argument("--weights", type=Path, help="a ResNet-18; by default, it downloads timm/resnet18.a1_in1k")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    parser.add_argument("--rounds", type=int, help="the maximum, instead of the study's")
+    arguments = parser.parse_args()
+    if not set(arguments.cases) <= set(CASES):
+        parser.error(f"the cases are {', '.join(CASES)}")
+    if not (arguments.data / "test").is_dir():
+        parser.error(f"{arguments.data} has no directory test")
+
+    isolation.exit_on_sigterm()
+    data = arguments.data.absolute()
+    weights = Path(arguments.weights or hf_hub_download("timm/resnet18.a1_in1k", "model.safetensors")).absolute()
+    results = {case: [] for case in arguments.cases}
+    with (
+        mock.patch.object(workers, "count_workers", return_value=0),  # the sites share this process's cache
+        mock.patch.object(task, "build_network", build_caching_network),
+    ):
+        for case, accuracies in results.items():
+            for seed in arguments.seeds:
+                with tempfile.TemporaryDirectory() as work:
+                    accuracies.append(measure(case, seed, data, weights, arguments.rounds, Path(work)))
+    print(json.dumps(results))
+
+
+if __name__ == "__main__":
+    main()
