@@ -84,7 +84,11 @@ def with_bundle(draft: Draft, files: Mapping[str, str], source: Path | None, omi
     """Return a draft that pins these files, and lists them."""
     bundle = Bundle(files)
     size_kb = bundle.size / 1000
-    report = [*draft.report, ("bundle", f"these {len(files)} files ({size_kb:,.1f} kB) go to all members:")]
+    if len(files) == 1:
+        heading = f"this file ({size_kb:,.1f} kB) goes to all members:"
+    else:
+        heading = f"these {len(files)} files ({size_kb:,.1f} kB) go to all members:"
+    report = [*draft.report, ("bundle", heading)]
     report += [("", path) for path in bundle.paths]
 
     text = _pin(draft.text, bundle)

@@ -119,7 +119,11 @@ def with_weights(draft: Draft, weights: Mapping[str, PinnedFile]) -> Draft:
     text = choose_edit([edited], expected, "task.files as a section [task.files]")
 
     size = format_size(sum(file.size for file in weights.values()))
-    report = [*draft.report, ("weights", f"these {len(weights)} files ({size}) are pinned, and not sent:")]
+    if len(weights) == 1:
+        heading = f"this file ({size}) is pinned, and not sent:"
+    else:
+        heading = f"these {len(weights)} files ({size}) are pinned, and not sent:"
+    report = [*draft.report, ("weights", heading)]
     report += [("", name) for name in weights]
     warnings = list(draft.warnings)
     if unpinned:
