@@ -1,7 +1,8 @@
 """The part of ``p2pfl-node model predict`` that reads the rows, the local model and the record of trained rows."""
 # ruff: noqa: PLC0415 - the trainer's modules import PyTorch
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
@@ -11,6 +12,7 @@ from msgspec import Struct, field
 from appliance.cli.jobs.job import Caller, Inputs, Job
 from appliance.cli.shared.model_options import can_read_trainer_dir, trainer_dir
 from appliance.cli.shared.row_counts import wrap_warning
+from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.task_types.registry import task_type
@@ -108,7 +110,7 @@ class PredictJob(Job[Predictions], frozen=True):
         predict = self._select_predict_function()
 
         caller.progress(f"predicting the rows of {self.source.name}")
-        with caller.writing(self.target) as target:
+        with caller.writing(self.target) as target, self._missing_column_errors():
             rows, summary = predict(
                 model=recalibrate(self.model, self.entry.metrics),
                 source=self.source,
@@ -122,6 +124,17 @@ class PredictJob(Job[Predictions], frozen=True):
 
         report = [ReportLine(text=wrap_warning(line), is_warning=isinstance(line, WarningLine)) for line in lines]
         return Predictions(rows=rows, summary=summary, lines=report, predictor=predictor)
+
+    @contextmanager
+    def _missing_column_errors(self) -> Iterator[None]:
+        """Name the study if a column is missing, because the default study may not be the intended one."""
+        try:
+            yield
+        except DataError as error:
+            if error.problem != "missing-column":
+                raise
+            message = f"the table does not suit the study {self.entry.study} (--study selects another): {error}"
+            raise DataError(message, error.problem) from None
 
     def _select_predict_function(self) -> _Predict:
         if task_type(self.study.task).source == "images":

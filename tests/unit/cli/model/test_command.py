@@ -297,7 +297,8 @@ async def test_predict_rejects_existing_output_missing_column_and_non_tabular_st
         f"{new} already exists"
     )
     message = _error_message(await _invoke(folder, loans, "predict", 1, new, "--out", out))
-    assert message == f"{new} has no column income; it has customer, earned"
+    assert f"the study {loans.entries[-1].study} (--study" in message
+    assert message.endswith(f"{new} has no column income; it has customer, earned")
     loans.details = [details(Study("digits"))]
     message = _error_message(await _invoke(folder, loans, "predict", 1, new, "--out", out))
     assert "digits does not use tabular data" in message
