@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from appliance.cli.main import main
+from appliance.cli.shared.help_layout import Command
 
 PAGE = Path(__file__).parent / "reference" / "commands.md"
 INTRODUCTION = """\
@@ -22,45 +23,78 @@ and 2 for wrong usage. `status` exits with 3 while the cluster has no leader.
 
 def render() -> str:
     """Return the page."""
-    root = click.Context(main, info_name="p2pfl-node")
-    sections = [block for each in _subcommands(root) for block in _section(each, "##")]
-    return "\n\n".join([INTRODUCTION.rstrip(), _overview(root), *sections]) + "\n"
+    root = click.Context(main, info_name="p2pfl-node", help_option_names=[])
+    blocks = [INTRODUCTION.rstrip(), *_tables(root)]
+    for each in _subcommands(root):
+        blocks += _section(each, "##")
+    return "\n\n".join(blocks) + "\n"
+
+
+def _command(context: click.Context) -> Command:
+    if not isinstance(context.command, Command):
+        raise TypeError(f"{context.command_path} needs cls=Command, from appliance.cli.shared.help_layout")
+    return context.command
 
 
 def _subcommands(context: click.Context) -> Iterator[click.Context]:
-    if isinstance(group := context.command, click.Group):
-        for name in group.list_commands(context):
-            if (command := group.get_command(context, name)) and not command.hidden:
+    """Yield a group's subcommands in the order of its help, and nothing for any other command."""
+    group = _command(context)
+    if not isinstance(group, click.Group):
+        return
+
+    for section, _ in group.help_sections(context):
+        for name in section.names:
+            if command := group.get_command(context, name):
                 yield click.Context(command, context, name)
 
 
-def _name(context: click.Context) -> str:
-    return context.command_path.removeprefix("p2pfl-node ")
-
-
-def _overview(context: click.Context) -> str:
-    rows = [
-        f"| [`{_name(each)}`](#{_name(each).replace(' ', '-')}) | {_escape(each.command.get_short_help_str(200))} |"
-        for each in _subcommands(context)
-    ]
-    return "\n".join(["| Command | Purpose |", "|---|---|", *rows])
-
-
 def _section(context: click.Context, level: str) -> Iterator[str]:
-    command = context.command
-    yield f"{level} {_name(context)}"
-    yield f"```text\n{' '.join([context.command_path, *command.collect_usage_pieces(context)])}\n```"
+    command = _command(context)
+    name = context.command_path.removeprefix("p2pfl-node ")
+    usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
+    yield f"{level} {name}"
+    yield f"```text\n{usage}\n```"
+
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
-        # click's mark for a paragraph that must keep its line breaks
-        yield f"```text{paragraph[1:]}\n```" if paragraph.startswith("\b") else _escape(paragraph)
-    options = [each.get_help_record(context) for each in command.params if isinstance(each, click.Option)]
-    rows = [f"| `{usage.replace('|', ' or ')}` | {_escape(text)} |" for usage, text in filter(None, options)]
-    if rows:
-        yield "\n".join(["| Option | Meaning |", "|---|---|", *rows])
-    if isinstance(command, click.Group):
-        yield _overview(context)
-        for each in _subcommands(context):
-            yield from _section(each, f"{level}#")
+        yield _escape(paragraph)
+    if command.examples:
+        yield "\n".join(["```sh", *command.example_lines(), "```"])
+    yield from _tables(context)
+
+    for each in _subcommands(context):
+        yield from _section(each, f"{level}#")
+
+
+def _tables(context: click.Context) -> Iterator[str]:
+    """Yield a table for each section of the help. The titles are no headings, so that only commands have anchors."""
+    command = _command(context)
+    for section, rows in command.help_sections(context):
+        if command.sections:
+            yield f"**{_escape(section.title)}**"
+        if section.text:
+            yield _escape(section.text)
+
+        if isinstance(command, click.Group):
+            yield _command_table(context, rows)
+        else:
+            yield _option_table(rows)
+
+
+def _command_table(context: click.Context, rows: list[tuple[str, str]]) -> str:
+    lines = ["| Command | Purpose |", "|---|---|"]
+    for subcommand, text in rows:
+        name = f"{context.command_path} {subcommand}".removeprefix("p2pfl-node ")
+        anchor = name.replace(" ", "-")
+        lines.append(f"| [`{name}`](#{anchor}) | {_escape(text)} |")
+    return "\n".join(lines)
+
+
+def _option_table(rows: list[tuple[str, str]]) -> str:
+    lines = ["| Option | Meaning |", "|---|---|"]
+    for usage, text in rows:
+        option = usage.replace("|", " or ")
+        lines.append(f"| `{option}` | {_escape(text)} |")
+    return "\n".join(lines)
 
 
 def _escape(text: str) -> str:

@@ -11,6 +11,7 @@ from appliance.cli.data_list import list_datasets
 from appliance.cli.data_publish import publish, withdraw
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
+from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.rendering import console, table
 from appliance.cli.shared.row_counts import wrap_warning
@@ -23,12 +24,19 @@ from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
 
 
-@click.group(commands=[list_datasets, publish, withdraw])
+@click.group(
+    cls=Group,
+    commands=[list_datasets, publish, withdraw],
+    sections=[
+        Section(title="Look at the data (analysts)", names=["describe", "list", "statistics"]),
+        Section(title="Describe a table to the other sites (data stewards)", names=["publish", "withdraw"]),
+    ],
+)
 def data() -> None:
     """Inspect tables, and describe them to the other sites."""
 
 
-@data.command()
+@data.command(examples={"Look at the dataset that node.toml calls visits": "p2pfl-node data describe visits"})
 @config_option
 @click.argument("name", required=False)
 def describe(file: Path, name: str | None) -> None:
@@ -76,9 +84,12 @@ def _select_table(config: Config, file: Path, name: str | None) -> Data:
     return tables[name]
 
 
-@data.command(short_help="Show column statistics pooled across all sites.")
+@data.command(
+    short_help="Show column statistics pooled across all sites.",
+    examples={"Show the statistics of the columns that the study risk uses": "p2pfl-node data statistics --study risk"},
+)
 @config_option
-@click.option("--study", help="Study name.  [default: the most recently trained study]")
+@click.option("--study", help="The name of the study.  [default: the most recently trained study]")
 def statistics(file: Path, study: str | None) -> None:
     """Show statistics of the numeric columns, pooled across all sites.
 

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 from rich.text import Text
 
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_argument, config_option
 from appliance.cli.shared.rendering import console, table
 from appliance.cli.shared.wrapping import wrap
@@ -28,7 +29,12 @@ _STATE_TEXTS: dict[DescriptionState, str] = {
 _MAX_NAMED_SITES = 3
 
 
-@click.command("list", short_help="Show the descriptions that the sites have published.")
+@click.command(
+    "list",
+    cls=Command,
+    short_help="Show the descriptions that the sites have published.",
+    examples={"Compare the columns of visits across the sites": "p2pfl-node data list visits"},
+)
 @config_option
 @click.argument("name", required=False)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")

@@ -13,6 +13,7 @@ from appliance.cli.data_job import PublishJob
 from appliance.cli.data_list import print_description
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_argument, config_option
 from appliance.cli.shared.wrapping import wrap
 from appliance.common.errors import OperatorError
@@ -23,11 +24,15 @@ from appliance.config.publications import ColumnChoices, DescriptionDraft, Publi
 from appliance.protocol.settings import Data
 
 
-@click.command(short_help="Publish a description of a table to the other sites.")
+@click.command(
+    cls=Command,
+    short_help="Publish a description of a table to the other sites.",
+    examples={"Describe all columns but one to the other sites": "p2pfl-node data publish visits --exclude hiv"},
+)
 @config_option
 @click.argument("name")
-@click.option("--exclude", multiple=True, metavar="COLUMN", help="Leave out this column. Repeatable.")
-@click.option("--group", multiple=True, metavar="COLUMN", help="A column that identifies a person. Repeatable.")
+@click.option("--exclude", multiple=True, metavar="COLUMN", help="Leave out this column. Repeat for several.")
+@click.option("--group", multiple=True, metavar="COLUMN", help="A column that identifies a person. Repeat for several.")
 @click.option("--has-header", is_flag=True, help="Confirm that the first line holds the column names.")
 @click.option("--yes", is_flag=True, help="Publish without asking.")
 def publish(
@@ -67,7 +72,11 @@ def publish(
     click.echo(f"Published. To withdraw it: p2pfl-node data withdraw {name}{config_argument()}")
 
 
-@click.command(short_help="Withdraw the description of a table.")
+@click.command(
+    cls=Command,
+    short_help="Withdraw the description of a table.",
+    examples={"Withdraw this site's description of visits": "p2pfl-node data withdraw visits"},
+)
 @config_option
 @click.argument("name")
 def withdraw(file: Path, name: str) -> None:

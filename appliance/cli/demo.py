@@ -12,6 +12,7 @@ import click
 from rich.console import Console
 
 from appliance.cli.init import ImageSource
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import program_command
 from appliance.common.errors import OperatorError
 from appliance.local import paper_results
@@ -25,19 +26,28 @@ MIN_NODES = 3
 LOG_LINES_ON_FAILURE = 8
 
 
-@click.command(short_help="Demonstrate leader failover on a local cluster.")
+@click.command(
+    cls=Command,
+    short_help="Demonstrate leader failover on a local cluster.",
+    examples={
+        "See a cluster survive the loss of its leader": "p2pfl-node demo",
+        "See five hospitals fit a Cox model": "p2pfl-node demo --story survival",
+    },
+)
 @click.option(
     "--story",
     type=click.Choice(["kill", "fraud", "survival"]),
     default="kill",
     show_default=True,
-    help="Scenario. kill: leader failover. fraud: five banks train a fraud detector together. survival: five "
-    "hospitals fit a Cox model together.",
+    help="The scenario to show. In kill, the leader fails. In fraud, five banks train a fraud detector. In "
+    "survival, five hospitals fit a Cox model.",
 )
 @click.option("--stay", is_flag=True, help="Interactive mode: kill the leader from a browser. Stop with Ctrl-C.")
-@click.option("--nodes", type=click.IntRange(min=MIN_NODES), default=5, show_default=True, help="Number of nodes.")
-@click.option("--rounds", type=click.IntRange(min=5), default=8, show_default=True, help="Minimum number of rounds.")
-@click.option("--data", type=ImageSource(), default="digits", show_default=True, help="Data source.")
+@click.option("--nodes", type=click.IntRange(min=MIN_NODES), default=5, show_default=True, help="The number of nodes.")
+@click.option(
+    "--rounds", type=click.IntRange(min=5), default=8, show_default=True, help="The minimum number of rounds."
+)
+@click.option("--data", type=ImageSource(), default="digits", show_default=True, help="The data to train on.")
 @click.option("--keep", type=click.Path(path_type=Path), help="Keep the cluster and its logs in this new directory.")
 def demo(*, story: str, stay: bool, nodes: int, rounds: int, data: tuple[str, Path | None], keep: Path | None) -> None:
     """Start a local cluster, kill its leader (SIGKILL) in mid-round, and show that no work is lost.

@@ -11,6 +11,7 @@ import click
 
 from appliance.cli.jobs.consent import digest_option
 from appliance.cli.jobs.local_site import LocalSite
+from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.model_options import check_overwrite
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
@@ -25,10 +26,24 @@ from appliance.system.files import read_if_exists, write_atomically
 _TOTALS_WARNING = "They can have counts of 1, which describe single people. Do not publish it."
 
 
-@click.command(short_help="Export a study's signed audit trail.")
+@click.command(
+    cls=Command,
+    short_help="Export a study's signed audit trail.",
+    examples={
+        "Write survival-evidence.json, with the totals of the analysis": "p2pfl-node evidence survival --totals",
+        "As an auditor, verify that file and recompute the result": (
+            "p2pfl-node evidence --recompute survival-evidence.json --trust cluster.json"
+        ),
+    },
+    sections=[
+        Section(title="Export the file", names=["--out", "--totals", "--force"]),
+        Section(title="Verify the file", names=["--trust", "--merge", "--revoked", "--founders", "--allow-majority"]),
+        Section(title="Recompute an analysis", names=["--recompute", "--code", "--digest"]),
+    ],
+)
 @config_option
 @click.argument("study")
-@click.option("--out", type=click.Path(path_type=Path), help="Output file.  [default: STUDY-evidence.json]")
+@click.option("--out", type=click.Path(path_type=Path), help="The file to write.  [default: STUDY-evidence.json]")
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
 @click.option(
     "--founders",
@@ -36,16 +51,43 @@ _TOTALS_WARNING = "They can have counts of 1, which describe single people. Do n
     metavar="A,B,C",
     help="With a shared CA: verify the file from these founding members; repeat for each recovery.",
 )
-@click.option("--revoked", multiple=True, type=click.Path(path_type=Path), help="The CRL (revoked.pem) of a CA.")
-@click.option("--allow-majority", is_flag=True, help="Accept majority quorums, for a cluster created by version 0.1.")
-@click.option("--trust", multiple=True, type=click.Path(path_type=Path), help="Another cluster file, or an old ca.pem.")
-@click.option("--merge", multiple=True, type=click.Path(path_type=Path), help="Another member's file, to verify gaps.")
-@click.option("--totals", is_flag=True, help="Include all totals of an analysis. They can have counts of 1.")
-@click.option("--recompute", is_flag=True, help="Without a node: verify the file STUDY, and recompute its result.")
+@click.option(
+    "--revoked",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    help="The revocation list (revoked.pem) of a CA. Repeat for several.",
+)
+@click.option(
+    "--allow-majority",
+    is_flag=True,
+    help="Accept majority quorums, from the time before member guard enabled BFT mode.",
+)
+@click.option(
+    "--trust",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    help="Also trust this cluster file, or this former ca.pem. Repeat for several.",
+)
+@click.option(
+    "--merge",
+    multiple=True,
+    type=click.Path(path_type=Path),
+    help="Another member's evidence file, which supplies signatures that this node lacks.",
+)
+@click.option(
+    "--totals",
+    is_flag=True,
+    help="Include all totals of an analysis, so that it can be recomputed. They can reveal counts as small as 1.",
+)
+@click.option(
+    "--recompute",
+    is_flag=True,
+    help="Treat STUDY as an evidence file: verify it, and recompute its result. This needs no node.",
+)
 @click.option(
     "--code",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="With --recompute: the directory of the analysis's plug-in, which is then run.",
+    help="The directory with the analysis's plug-in. The command runs that code.",
 )
 @digest_option
 def evidence(
@@ -69,10 +111,8 @@ def evidence(
     Anyone can verify the file offline, even years later, given the cluster file or, with a shared CA, the CA
     certificate and the founding members. A study that spans a recovery needs the cluster files from before and after.
 
-    The evidence of an analysis includes its result. If it was exported with --totals, an auditor can recompute that:
-
-    \b
-      p2pfl-node evidence --recompute STUDY-evidence.json --trust cluster.json
+    The evidence of an analysis includes its result. If it was exported with --totals, an auditor can recompute the
+    result.
     """
     root = check.RootOfTrust(
         founders=[check.parse_names(value) for value in founders], revoked=revoked, allow_majority=allow_majority

@@ -12,6 +12,7 @@ from rich.console import Console
 
 from appliance import __version__
 from appliance.cli.init import ImageSource
+from appliance.cli.shared.help_layout import Group
 from appliance.local.cluster import exit_on_interrupt
 from appliance.local.experiment import report
 from appliance.local.experiment.failover import failover
@@ -27,7 +28,7 @@ _Experiment = Callable[[ExperimentRunner], Result]
 
 DEFAULT_DATA_NOTICE = "data: the embedded digits, not MNIST (for that: --data mnist:PATH)"
 
-data_option = click.option("--data", type=ImageSource(), help="Data source.  [default: the embedded digits]")
+data_option = click.option("--data", type=ImageSource(), help="The data to train on.  [default: the embedded digits]")
 out_option = click.option(
     "--out",
     type=click.Path(path_type=Path, file_okay=False),
@@ -37,7 +38,11 @@ out_option = click.option(
 )
 
 
-@click.group(short_help="Reproduce the paper's experiments on a local cluster.")
+@click.group(
+    cls=Group,
+    short_help="Reproduce the paper's experiments on a local cluster.",
+    examples={"Measure ten failovers": "p2pfl-node experiment failover --kills 10 --out results"},
+)
 def experiment() -> None:
     """Reproduce the paper's experiments with real node processes on this machine.
 
@@ -48,7 +53,7 @@ def experiment() -> None:
 
 @experiment.command("table1", short_help="Table I: participant and global model metrics.")
 @data_option
-@click.option("--seeds", type=click.IntRange(1, 100), default=5, show_default=True, help="Number of random seeds.")
+@click.option("--seeds", type=click.IntRange(1, 100), default=5, show_default=True, help="The number of random seeds.")
 @out_option
 def table1(*, data: tuple[str, Path | None] | None, seeds: int, out: Path) -> None:
     """Table I: loss and accuracy of each participant, and of the global model aggregated from them."""
@@ -74,8 +79,10 @@ def table2(*, data: tuple[str, Path | None] | None, out: Path) -> None:
 
 @experiment.command("failover", short_help="Measure leader failover time.")
 @data_option
-@click.option("--kills", type=click.IntRange(1, 10_000), default=30, show_default=True, help="Leaders to kill.")
-@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Seed for the kill times.")
+@click.option(
+    "--kills", type=click.IntRange(1, 10_000), default=30, show_default=True, help="The number of leaders to kill."
+)
+@click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="The seed for the kill times.")
 @out_option
 def kills(*, data: tuple[str, Path | None] | None, kills: int, seed: int, out: Path) -> None:
     """Kill the leader repeatedly (SIGKILL); measure the time to a new leader and to the next committed model."""
@@ -84,7 +91,7 @@ def kills(*, data: tuple[str, Path | None] | None, kills: int, seed: int, out: P
 
 @experiment.command("rotation", short_help="Measure how often each node is elected leader.")
 @data_option
-@click.option("--periods", type=click.IntRange(1, 10_000), default=7, show_default=True, help="Number of periods.")
+@click.option("--periods", type=click.IntRange(1, 10_000), default=7, show_default=True, help="The number of periods.")
 @out_option
 def turns(*, data: tuple[str, Path | None] | None, periods: int, out: Path) -> None:
     """Count how often each node is elected, over leadership periods of seconds that each end in a resignation."""

@@ -7,6 +7,7 @@ import click
 
 from appliance import __version__
 from appliance.cli.cpu_check import check_cpu
+from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.missing_modules import describe_missing_module
 from appliance.cli.shared.options import PROGRAM
 from appliance.cli.shared.stdout_errors import install_checked_stdout
@@ -33,10 +34,10 @@ _COMMANDS = {
     "experiment": "experiment",
     "pki": "pki",
 }
-"""Maps each command to its module, in the order shown by ``--help``."""
+"""Maps each command to its module."""
 
 
-class _LazyGroup(click.Group):
+class _LazyGroup(Group):
     """Imports commands on demand, and reports an OperatorError as one line with exit status 1, without a traceback."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - override
@@ -67,7 +68,22 @@ class _LazyGroup(click.Group):
             raise
 
 
-@click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=_LazyGroup,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    examples={
+        "See a cluster train on this machine, and survive the loss of its leader": "p2pfl-node demo",
+        "Write a study that predicts a column of this site's table": "p2pfl-node study new risk --label death",
+        "Start the study, and follow it until it finishes": "p2pfl-node study start risk.toml --wait",
+    },
+    sections=[
+        Section(title="To try it on one machine", names=["demo", "init", "simulate"]),
+        Section(title="For analysts and data stewards", names=["data", "study", "check", "model"]),
+        Section(title="For administrators", names=["member", "run", "status", "reload", "backup", "restore", "pki"]),
+        Section(title="For auditors", names=["evidence"]),
+        Section(title="Rarely needed", names=["trainer", "resign", "experiment"]),
+    ],
+)
 @click.version_option(__version__, prog_name=PROGRAM)
 def main() -> None:
     """Peer-to-peer federated learning without a central server.

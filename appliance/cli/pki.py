@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from appliance.cli.pki_anchor import install_renewed, renewal_csr
+from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.member_options import echo_step, reporting_file_errors
 from appliance.cli.shared.options import FILE, config_option
 from appliance.cluster.pki.anchors import format_name, parse_authorities
@@ -28,15 +29,26 @@ from appliance.sdk.client import NodeApi
 from appliance.system.files import read_if_exists, write_atomically
 from appliance.system.secret_files import read_file, read_secret
 
-_ca_option = click.option("--ca", "folder", type=FILE, required=True, help="CA directory, with ca.pem and ca.key.")
+_ca_option = click.option(
+    "--ca", "folder", type=FILE, required=True, help="The CA's directory, with ca.pem and ca.key."
+)
 
 
-@click.group()
+@click.group(
+    cls=Group,
+    sections=[
+        Section(title="On a node", names=["show", "csr", "renew", "install", "distribute"]),
+        Section(title="On the machine that has the CA's key", names=["create", "issue", "list", "revoke"]),
+    ],
+)
 def pki() -> None:
     """Manage the CA and node certificates."""
 
 
-@pki.command(short_help="Show the node's certificate and trusted CAs.")
+@pki.command(
+    short_help="Show the node's certificate and trusted CAs.",
+    examples={"See when this node's certificate expires": "p2pfl-node pki show"},
+)
 @config_option
 @reporting_file_errors()
 def show(file: Path) -> None:
@@ -109,7 +121,7 @@ def _show_shared(config: Config, files: Identity) -> None:
         click.echo(_format_digest(authority))
 
 
-@pki.command()
+@pki.command(examples={"Create a CA in the directory authority": "p2pfl-node pki create my-cluster authority"})
 @click.argument("cluster")
 @click.argument("folder", metavar="DIR", type=FILE)
 @click.option("--after", type=FILE, help="The ca.pem of the CA to replace. The rotation needs no downtime.")
@@ -141,7 +153,10 @@ def create(cluster: str, folder: Path, after: Path | None) -> None:
     )
 
 
-@pki.command(short_help="Generate a private key and a signing request.")
+@pki.command(
+    short_help="Generate a private key and a signing request.",
+    examples={"Request the first certificate of node1": "p2pfl-node pki csr node1 /etc/p2pfl-node/pki"},
+)
 @click.argument("node")
 @click.argument("folder", metavar="DIR", type=FILE)
 def csr(node: str, folder: Path) -> None:
@@ -158,10 +173,10 @@ def csr(node: str, folder: Path) -> None:
     click.echo(f"{request}: have the CA sign it: p2pfl-node pki issue --ca CA_DIR {request}\n{key}: keep it here")
 
 
-@pki.command()
+@pki.command(examples={"Sign the request of node1": "p2pfl-node pki issue node1.csr --ca authority --host 10.0.0.11"})
 @_ca_option
 @click.option("--host", default="", help="The node's IP address, to include in the certificate.")
-@click.option("--out", type=FILE, help="Output file.  [default: REQUEST with the suffix .pem]")
+@click.option("--out", type=FILE, help="The file to write.  [default: REQUEST with the suffix .pem]")
 @click.option("--renew", is_flag=True, help="Issue it even though the node already has a valid certificate.")
 @click.argument("request", type=FILE)
 def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bool) -> None:
@@ -183,7 +198,11 @@ def issue(folder: Path, host: str, out: Path | None, request: Path, *, renew: bo
     click.echo(f"{out}: {get_node_name(certificate)}, valid until {certificate.not_valid_after_utc:%Y-%m-%d}")
 
 
-@pki.command(name="list", short_help="List the certificates that the CA has issued.")
+@pki.command(
+    name="list",
+    short_help="List the certificates that the CA has issued.",
+    examples={"List the certificates of the CA in the directory authority": "p2pfl-node pki list --ca authority"},
+)
 @_ca_option
 def list_(folder: Path) -> None:
     """List the certificates that the CA has issued, and their status."""
@@ -199,7 +218,10 @@ def list_(folder: Path) -> None:
         click.echo(f"{get_node_name(certificate)}: {state}, serial {certificate.serial_number:x}")
 
 
-@pki.command(short_help="Revoke a node's certificates.")
+@pki.command(
+    short_help="Revoke a node's certificates.",
+    examples={"Revoke all certificates of node4": "p2pfl-node pki revoke node4 --ca authority"},
+)
 @_ca_option
 @click.argument("what", metavar="NODE_OR_FILE", nargs=-1, required=True)
 def revoke(folder: Path, what: tuple[str, ...]) -> None:
@@ -216,7 +238,10 @@ def revoke(folder: Path, what: tuple[str, ...]) -> None:
     click.echo(f"{path}: distribute it from any one node: p2pfl-node pki distribute {path}")
 
 
-@pki.command(short_help="Send the CA's revocation list to all nodes.")
+@pki.command(
+    short_help="Send the CA's revocation list to all nodes.",
+    examples={"Tell all nodes about a revocation": "p2pfl-node pki distribute authority/revoked.pem"},
+)
 @config_option
 @click.argument("revoked", type=FILE)
 def distribute(file: Path, revoked: Path) -> None:
@@ -233,9 +258,13 @@ def distribute(file: Path, revoked: Path) -> None:
     click.echo("the CRL is active here and is being sent to the other nodes; nodes that are down receive it later")
 
 
-@pki.command()
+@pki.command(
+    examples={"Renew the certificate in one step, with this member's own CA": "p2pfl-node pki renew --ca bank-ca"}
+)
 @config_option
-@click.option("--ca", "folder", type=FILE, help="CA directory. With it, the certificate is also issued and installed.")
+@click.option(
+    "--ca", "folder", type=FILE, help="The CA's directory. With it, the certificate is also issued and installed."
+)
 @reporting_file_errors()
 def renew(file: Path, folder: Path | None) -> None:
     """Generate a new key and signing request. The current key and certificate stay in use until pki install."""
@@ -281,7 +310,9 @@ def _renew_with_ca(config: Config, ca_store: CaStore) -> None:
     _install(config, [certificate], ca_store.directory)
 
 
-@pki.command()
+@pki.command(
+    examples={"Install a certificate from a corporate CA, with its chain": "p2pfl-node pki install bank.cer chain.p7b"}
+)
 @config_option
 @click.argument("certificate", type=FILE)
 @click.argument("chain", type=FILE, nargs=-1)

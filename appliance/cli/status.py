@@ -16,6 +16,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.rendering import console, details_grid, table
 from appliance.common.errors import OperatorError
@@ -43,7 +44,11 @@ _NO_LEADER_EXIT_CODE = 3
 _NODE_STATE_STYLES = {"missing": "red", PLANNED_ABSENCE: "dim"}
 
 
-@click.command(short_help="Show the status of the node and the cluster.")
+@click.command(
+    cls=Command,
+    short_help="Show the status of the node and the cluster.",
+    examples={"Watch the cluster while it trains": "p2pfl-node status --watch"},
+)
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/status.")
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
@@ -323,7 +328,11 @@ def _add_rows(grid: Table, heading: str, texts: Iterable[str]) -> None:
         grid.add_row(label, Text(text))
 
 
-@click.command(short_help="Transfer leadership to another node.")
+@click.command(
+    cls=Command,
+    short_help="Transfer leadership to another node.",
+    examples={"Let another node lead": "p2pfl-node resign"},
+)
 @config_option
 def resign(file: Path) -> None:
     """Ask the leader to step down, and wait until another node is elected."""

@@ -10,6 +10,7 @@ import click
 from msgspec.structs import replace
 
 from appliance.cli.shared import log_setup
+from appliance.cli.shared.help_layout import Command
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.config.approvals import Approvals
@@ -34,7 +35,11 @@ NICENESS = 5
 """Lowers the trainer's CPU priority, so that training and importing PyTorch don't delay the node's heartbeats."""
 
 
-@click.command(short_help="Run only the trainer (run starts one by default).")
+@click.command(
+    cls=Command,
+    short_help="Run only the trainer (run starts one by default).",
+    examples={"Train for a node that runs with --no-trainer": "p2pfl-node trainer --config my-cluster/node0/node.toml"},
+)
 @click.option(
     "--config",
     "files",
@@ -47,7 +52,9 @@ NICENESS = 5
     help="Node configuration file; repeat to serve several nodes on this machine.",
 )
 @click.option(
-    "--folder", type=click.Path(path_type=Path), help="State directory.  [default: inside the node's state directory]"
+    "--folder",
+    type=click.Path(path_type=Path),
+    help="The state directory.  [default: inside the node's state directory]",
 )
 @click.option("--parent", type=int, hidden=True, help="Exit when the process with this PID exits.")
 def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> None:

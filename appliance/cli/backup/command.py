@@ -17,6 +17,7 @@ from appliance.cli.backup.contents import find_workspaces
 from appliance.cli.backup.creation import create_backup
 from appliance.cli.backup.file_access import acting_as_owner
 from appliance.cli.backup.restoration import Outcome, Restoration
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.model_options import check_overwrite, trainer_dir
 from appliance.cli.shared.options import FILE, config_option
 from appliance.cli.shared.stdout_errors import BrokenPipeExit
@@ -52,7 +53,14 @@ _PROTOCOL_1 = (
 )
 
 
-@click.command(short_help="Back up this site's node while it runs.")
+@click.command(
+    cls=Command,
+    short_help="Back up this site's node while it runs.",
+    examples={
+        "Write a backup to a file": "p2pfl-node backup /srv/backup/node.zip",
+        "Encrypt the backup": "p2pfl-node backup - | gpg --encrypt --recipient KEY > node.zip.gpg",
+    },
+)
 @config_option
 @click.argument("target", metavar="FILE", type=_FILE_OR_PIPE)
 @click.option("--force", is_flag=True, help="Overwrite FILE.")
@@ -62,10 +70,7 @@ def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool)
 
     The node may be running. FILE holds private keys, and is not encrypted. It omits the datasets and
     studies.code, but holds whatever scripts and apps have written to their workspaces, which may include data.
-    With - as FILE, the backup goes to standard output, so that you can encrypt it:
-
-    \b
-      p2pfl-node backup - | gpg --encrypt --recipient KEY > node.zip.gpg
+    With - as FILE, the backup goes to standard output, so that you can encrypt it.
     """
     config = load(file)
     is_piped = target == "-"
@@ -100,7 +105,15 @@ def backup(file: Path, target: str, trainer_folder: Path | None, *, force: bool)
         _say(f"Warning: {warning}", err=True)
 
 
-@click.command(short_help="Restore a backup on a stopped node or a new machine.")
+@click.command(
+    cls=Command,
+    short_help="Restore a backup on a stopped node or a new machine.",
+    examples={
+        "Restore a backup from a file": "p2pfl-node restore /srv/backup/node.zip",
+        "Restore an encrypted backup": "gpg --decrypt node.zip.gpg | p2pfl-node restore -",
+        "Update the privacy ledgers, once the node has rejoined": "p2pfl-node restore --reconcile",
+    },
+)
 @config_option
 @click.argument("source", metavar="[FILE]", type=_FILE_OR_PIPE, required=False)
 @click.option("--state", metavar="DIR", type=FILE, help="Confirm an unusual state directory that the backup names.")
@@ -113,10 +126,7 @@ def restore(
     """Restore the backup FILE. Stop the node and its trainer first.
 
     Replaced files are moved aside. The node then rejoins by itself. It takes part in no study with privacy.epsilon
-    until you have run restore --reconcile. With - as FILE, the backup comes from standard input:
-
-    \b
-      gpg --decrypt node.zip.gpg | p2pfl-node restore -
+    until you have run restore --reconcile. With - as FILE, the backup comes from standard input.
     """
     if reconcile and source is None:
         _reconcile(file, trainer_folder, is_confirmed=yes)

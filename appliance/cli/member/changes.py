@@ -7,6 +7,7 @@ import click
 import msgspec
 
 from appliance.cli.shared.disclosure import warn_of_second_sum
+from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.member_options import (
     PORT,
     confirm_fingerprint,
@@ -47,7 +48,7 @@ _timeout_option = click.option(
     "--timeout",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help=f"Timeout for --wait.  [default: {WAIT_TIMEOUT_S:.0f}]",
+    help=f"Stop --wait after this many seconds.  [default: {WAIT_TIMEOUT_S:.0f}]",
 )
 
 
@@ -62,12 +63,30 @@ def _timeout_s(timeout: float | None, *, wait: bool, take_back: bool) -> float:
     return WAIT_TIMEOUT_S if wait else COMMIT_TIMEOUT_S
 
 
-@click.command(short_help="Add a member, or replace its trust anchor.")
+@click.command(
+    cls=Command,
+    short_help="Add a member, or replace its trust anchor.",
+    examples={
+        "Ask to admit an organisation, and wait for the other sites": "p2pfl-node member add fund.member.json --wait",
+        "Add a node to a cluster with a shared CA": "p2pfl-node member add node4 --host 10.0.0.14",
+    },
+    sections=[
+        Section(title="With a member file", names=["--fingerprint", "--replace", "--take-back", "--wait", "--timeout"]),
+        Section(title="With a shared CA", names=["--host", "--mesh-port"]),
+        Section(title="With the raftos engine", names=["--consensus-port"]),
+    ],
+)
 @config_option
 @click.argument("node", metavar="FILE_OR_NODE")
-@click.option("--host", callback=validate_host, help="With a shared CA: address at which the other nodes reach NODE.")
-@click.option("--mesh-port", type=PORT, default=7000, show_default=True, help="TCP port for node-to-node traffic.")
-@click.option("--consensus-port", type=PORT, default=7001, show_default=True, help="Used only by the raftos engine.")
+@click.option("--host", callback=validate_host, help="The address at which the other nodes reach NODE.")
+@click.option("--mesh-port", type=PORT, default=7000, show_default=True, help="The TCP port for node-to-node traffic.")
+@click.option(
+    "--consensus-port",
+    type=PORT,
+    default=7001,
+    show_default=True,
+    help="The TCP port for consensus. Only the raftos engine uses it.",
+)
 @fingerprint_option
 @click.option("--replace", is_flag=True, help="Replace the trust anchor of the existing member that FILE names.")
 @click.option("--take-back", is_flag=True, help="Withdraw this site's request.")
@@ -272,7 +291,11 @@ def _explain_not_caught_up(status: Status, node: NodeName) -> str:
     )
 
 
-@click.command(short_help="Remove a node from the cluster.")
+@click.command(
+    cls=Command,
+    short_help="Remove a node from the cluster.",
+    examples={"Ask to remove a member, and wait for the other sites": "p2pfl-node member remove fund --wait"},
+)
 @config_option
 @click.argument("node")
 @click.option("--take-back", is_flag=True, help="Withdraw this site's request to remove NODE.")
@@ -342,10 +365,14 @@ def _explain_not_removed(members: MembersView, node: NodeName) -> str:
     )
 
 
-@click.command(short_help="Change this member's address or consensus key.")
+@click.command(
+    cls=Command,
+    short_help="Change this member's address or consensus key.",
+    examples={"Announce this node's new address": "p2pfl-node member update --host fl2.bank.example"},
+)
 @config_option
 @host_option
-@click.option("--mesh-port", type=PORT, help="TCP port at which they reach it.")
+@click.option("--mesh-port", type=PORT, help="The TCP port at which the other members reach this node.")
 @outbound_option
 @click.option("--new-key", is_flag=True, help="Replace the key that signs this member's votes, as after a theft.")
 @reporting_file_errors()

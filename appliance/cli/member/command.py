@@ -9,6 +9,7 @@ from appliance.cli.member.changes import add, remove, update
 from appliance.cli.member.create import create
 from appliance.cli.member.founding import export, found, join
 from appliance.cli.member.recover import recover
+from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.member_options import echo_wrapped
 from appliance.cli.shared.options import config_option
 from appliance.common.ids import NodeName
@@ -21,7 +22,15 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.members import MembersView
 
 
-@click.group(commands=[create, found, join, export, add, remove, update, recover])
+@click.group(
+    cls=Group,
+    commands=[create, found, join, export, add, remove, update, recover],
+    sections=[
+        Section(title="Found a cluster, in this order", names=["create", "found", "join"]),
+        Section(title="See and change the members", names=["list", "add", "export", "update", "remove"]),
+        Section(title="Upgrade or repair a cluster", names=["finalize", "recover", "guard"]),
+    ],
+)
 def member() -> None:
     """Found a cluster, and manage its membership.
 
@@ -29,7 +38,11 @@ def member() -> None:
     """
 
 
-@member.command(name="list", short_help="List the members, pending requests and past changes.")
+@member.command(
+    name="list",
+    short_help="List the members, pending requests and past changes.",
+    examples={"See the members, and the requests that wait for other sites": "p2pfl-node member list"},
+)
 @config_option
 def list_(file: Path) -> None:
     """List the members with their addresses, and the pending and past membership changes with who asked for them."""
@@ -80,7 +93,7 @@ def finalize(file: Path) -> None:
     """Activate this release's protocol after all members are upgraded. This is irreversible.
 
     Run it once, on any node. All members must be up, because each one signs the change. Afterwards no member can be
-    downgraded to an earlier release.
+    downgraded.
     """
     api = NodeApi(load(file).state)
     api.submit_request(Finalize())
@@ -92,7 +105,8 @@ def finalize(file: Path) -> None:
 def guard(file: Path) -> None:
     """Enable Byzantine fault tolerance (BFT mode). This is irreversible.
 
-    Clusters created by version 0.1 need this once. The quorum becomes larger, so fewer members may be down.
+    Only a cluster that still uses majority quorums needs this, once. The quorum becomes larger, so fewer members may
+    be down.
     """
     api = NodeApi(load(file).state)
     api.submit_request(EnableBft())

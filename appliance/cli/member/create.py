@@ -8,6 +8,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.member_options import (
     PORT,
     echo_members,
@@ -46,15 +47,29 @@ _ATTRIBUTE_ALIASES = {
 """The names that Windows and OpenSSL print, and RFC 4514 lacks."""
 
 
-@click.command(short_help="Make this organisation's keys and member file.")
+@click.command(
+    cls=Command,
+    short_help="Make this organisation's keys and member file.",
+    examples={
+        "A member that the others can connect to": "p2pfl-node member create bank --host fl.bank.example",
+        "A member whose firewall allows no incoming connections": "p2pfl-node member create clinic --outbound-only",
+    },
+    sections=[
+        Section(title="Address", names=["--host", "--mesh-port", "--outbound-only"]),
+        Section(title="With the member's own root CA", names=["--ca"]),
+        Section(title="With a corporate CA", names=["--csr", "--subject", "--certificate"]),
+    ],
+)
 @config_option
 @click.argument("name")
 @host_option
-@click.option("--mesh-port", type=PORT, help="TCP port at which they reach it.  [default: 7000]")
+@click.option(
+    "--mesh-port", type=PORT, help="The TCP port at which the other members reach this node.  [default: 7000]"
+)
 @outbound_option
-@click.option("--ca", type=FILE, metavar="DIR", help="Directory for the new root CA.  [default: NAME-ca]")
+@click.option("--ca", type=FILE, metavar="DIR", help="The directory for the new root CA.  [default: NAME-ca]")
 @click.option("--csr", is_flag=True, help="Make no root CA, but a signing request for your corporate CA.")
-@click.option("--subject", metavar="DN", help="Subject of that request, such as CN=fl,O=Bank.  [default: CN=HOST]")
+@click.option("--subject", metavar="DN", help="The subject of that request, such as CN=fl,O=Bank.  [default: CN=HOST]")
 @click.option(
     "--certificate",
     "certificates",

@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.member_options import (
     confirm_fingerprint,
     echo_members,
@@ -36,10 +37,18 @@ from appliance.system.files import write_atomically
 if TYPE_CHECKING:
     from appliance.node.membership.joining import Join
 
-_out_option = click.option("--out", type=FILE, help="Output file.  [default: CLUSTER.cluster.json]")
+_out_option = click.option("--out", type=FILE, help="The file to write.  [default: CLUSTER.cluster.json]")
 
 
-@click.command(short_help="Combine member files into a cluster file.")
+@click.command(
+    cls=Command,
+    short_help="Combine member files into a cluster file.",
+    examples={
+        "Write loans.cluster.json from the member files in a directory": (
+            "p2pfl-node member found loans founders/*.member.json"
+        )
+    },
+)
 @click.argument("cluster")
 @click.argument("files", metavar="FILE...", type=FILE, nargs=-1, required=True)
 @_out_option
@@ -136,7 +145,11 @@ def _echo_cluster(file: ClusterFile, own: NodeName = "") -> None:
     click.echo(f"\nCluster {file.name}\n  fingerprint  {file.fingerprint}\n")
 
 
-@click.command(short_help="Write the cluster file, with all membership changes.")
+@click.command(
+    cls=Command,
+    short_help="Write the cluster file, with all membership changes.",
+    examples={"Write the file that a new member needs": "p2pfl-node member export --out loans.cluster.json"},
+)
 @config_option
 @_out_option
 @reporting_file_errors()
@@ -153,7 +166,19 @@ def export(file: Path, out: Path | None) -> None:
     echo_step(f"{out} has no secret. A node joins with it:", "member", "join", out.name, is_local=False)
 
 
-@click.command(short_help="Configure this node with a cluster file.")
+@click.command(
+    cls=Command,
+    short_help="Configure this node with a cluster file.",
+    examples={
+        "Join with a table that studies will know as loans": (
+            "p2pfl-node member join loans.cluster.json --data loans=table:/srv/loans.csv"
+        )
+    },
+    sections=[
+        Section(title="Trust and data", names=["--fingerprint", "--data", "--accept"]),
+        Section(title="Network", names=["--listen", "--proxy", "--proxy-credentials"]),
+    ],
+)
 @config_option
 @click.argument("cluster_file", type=FILE)
 @fingerprint_option
@@ -169,10 +194,15 @@ def export(file: Path, out: Path | None) -> None:
     type=click.Choice(["all", "ask"]),
     help="Studies that may use this site's data: all, or those that its operator approves.  [default: ask]",
 )
-@click.option("--proxy", metavar="URL", help="HTTP CONNECT proxy for all connections, or: environment.")
-@click.option("--proxy-credentials", type=FILE, metavar="FILE", help="File with USER:PASSWORD for the proxy.")
-@click.option("--listen", metavar="HOST:PORT", help="Address to listen on, if not the one in the member file.")
-@click.option("--state", type=FILE, help="State directory.  [default: the package's, or state beside node.toml]")
+@click.option(
+    "--proxy",
+    metavar="URL",
+    help="Make all connections through this HTTP CONNECT proxy. The value environment takes the proxy from "
+    "HTTPS_PROXY.",
+)
+@click.option("--proxy-credentials", type=FILE, metavar="FILE", help="A file with USER:PASSWORD for the proxy.")
+@click.option("--listen", metavar="HOST:PORT", help="The address to listen on, if not the one in the member file.")
+@click.option("--state", type=FILE, help="The state directory.  [default: the package's, or state beside node.toml]")
 @reporting_file_errors()
 def join(
     *,

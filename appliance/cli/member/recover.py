@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.member_options import echo_wrapped
 from appliance.cli.shared.options import config_option
 from appliance.cluster.raft.disaster_recovery import RECOVERY_TERM_STEP
@@ -57,7 +58,11 @@ Give the export to your auditors too: later evidence does not verify without it.
 previous cluster file, so keep {previous}."""
 
 
-@click.command(short_help="Form a new cluster after a permanent loss of quorum.")
+@click.command(
+    cls=Command,
+    short_help="Form a new cluster after a permanent loss of quorum.",
+    examples={"See how up to date this node is, without changing it": "p2pfl-node member recover"},
+)
 @config_option
 @click.option("--yes", is_flag=True, help="Perform the recovery. Without it, this is a dry run.")
 def recover(file: Path, yes: bool) -> None:

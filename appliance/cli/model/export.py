@@ -13,6 +13,7 @@ from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.cli.model.export_formats import Export
 from appliance.cli.model.export_job import Converted, ExportJob
+from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.model_options import (
     VERSION,
     can_read_trainer_dir,
@@ -34,7 +35,20 @@ from appliance.system.files import state_errors, write_atomically
 _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personalized one, that needs sudo and --own."
 
 
-@click.command(short_help="Export a model version to a file.")
+@click.command(
+    cls=Command,
+    short_help="Export a model version to a file.",
+    examples={
+        "Export the weights of the best model": "p2pfl-node model export best --study risk --out risk.safetensors",
+        "Export gradient-boosted trees for LightGBM": (
+            "p2pfl-node model export best --study risk --format lightgbm --out risk.txt"
+        ),
+    },
+    sections=[
+        Section(title="Model", names=["--study", "--own"]),
+        Section(title="Output", names=["--out", "--format", "--complete", "--adapter-config", "--force"]),
+    ],
+)
 @config_option
 @click.argument("version", type=VERSION)
 @click.option(

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
 from appliance.cli.model.predict_job import PredictJob
+from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.label_options import LabelOptions, label_options
 from appliance.cli.shared.model_options import (
     VERSION,
@@ -38,12 +39,28 @@ _MIN_COVERAGE = 0.75
 _MAX_COVERAGE = 0.85
 
 
-@click.command(short_help="Predict the rows of a table, or a directory of images.")
+@click.command(
+    cls=Command,
+    short_help="Predict the rows of a table, or a directory of images.",
+    examples={
+        "Apply the best model of the study risk to new rows": (
+            "p2pfl-node model predict best new.csv --study risk --out scored.csv"
+        )
+    },
+    sections=[
+        Section(title="Model", names=["--study", "--threshold", "--common"]),
+        Section(title="Output", names=["--out", "--force"]),
+        Section(title="Images with a table of labels", names=["--labels", "--column", "--value"]),
+    ],
+)
 @config_option
 @click.argument("version", type=VERSION)
 @click.argument("table", metavar="TABLE|DIR", type=click.Path(path_type=Path))
 @click.option(
-    "--out", type=click.Path(path_type=Path), required=True, help="Output: .csv, .tsv, .csv.gz, .parquet or .xlsx."
+    "--out",
+    type=click.Path(path_type=Path),
+    required=True,
+    help="The file to write: .csv, .tsv, .csv.gz, .parquet or .xlsx.",
 )
 @click.option(
     "--threshold",

@@ -22,21 +22,21 @@ def label_options(command: F) -> F:
         metavar="FILE",
         type=click.Path(path_type=Path),
         multiple=True,
-        help="Images: a table with their classes. Give one, or one for each directory.",
+        help="A table that lists each image with its class. Give one table, or one for each directory.",
     )
     columns = click.option(
         "--column",
         "label_columns",
         metavar="NAME=COLUMN",
         multiple=True,
-        help="With --labels: its column for file, class or group.",
+        help="Say which column of that table has the file, the class or the group, as in class=diagnosis.",
     )
     values = click.option(
         "--value",
         "label_values",
         metavar="VALUE=CLASS",
         multiple=True,
-        help="With --labels: a value's class. Either side may be empty.",
+        help="Map a value in that table to a class, as in mel=malignant. Either side may be empty.",
     )
     return tables(columns(values(command)))
 

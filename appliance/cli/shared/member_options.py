@@ -31,7 +31,9 @@ def validate_host(_: click.Context, __: click.Parameter, host: str | None) -> st
     return host
 
 
-host_option = click.option("--host", callback=validate_host, help="Address at which the other members reach this node.")
+host_option = click.option(
+    "--host", callback=validate_host, help="The address at which the other members reach this node."
+)
 outbound_option = click.option("--outbound-only", is_flag=True, help="This node accepts no connections.")
 fingerprint_option = click.option(
     "--fingerprint", metavar="TEXT", help="The fingerprint that you have confirmed. Without it, you are asked."

@@ -24,7 +24,7 @@ config_option = click.option(
     show_default=True,
     envvar="P2PFL_CONFIG",
     show_envvar=True,
-    help="Node configuration file.",
+    help="The node's configuration file.",
 )
 
 

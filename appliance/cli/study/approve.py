@@ -7,6 +7,7 @@ import click
 
 from appliance.cli.shared import disclosure
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, is_given, with_config
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.wrapping import wrap
@@ -31,7 +32,14 @@ note_option = click.option(
 )
 
 
-@click.command()
+@click.command(
+    cls=Command,
+    examples={
+        "Approve exactly the study for which study show has printed DIGEST": (
+            'p2pfl-node study approve risk --digest DIGEST --note "Ethics vote 114"'
+        )
+    },
+)
 @config_option
 @click.argument("name")
 @click.option("--digest", default="", help="Approve only if the study has this digest, as printed by study show.")
@@ -39,7 +47,8 @@ note_option = click.option(
     "--variants",
     type=click.IntRange(0, MAX_VARIANTS),
     metavar="N",
-    help="Also approve a total of N variants, with fewer features or other hyperparameters. 0 only withdraws that.",
+    help="Also approve up to N variants in total, which have fewer features or other hyperparameters. With 0, the "
+    "command only withdraws the approval of variants.",
 )
 @note_option
 def approve(file: Path, name: str, digest: str, variants: int | None, note: str) -> None:
@@ -128,7 +137,15 @@ def _print_readiness(api: NodeApi, name: str) -> None:
         click.echo(f"this site can run {name}")
 
 
-@click.command(short_help="Deny a study access to this site's data.")
+@click.command(
+    cls=Command,
+    short_help="Deny a study access to this site's data.",
+    examples={
+        "Refuse a study, and tell the other sites why": (
+            'p2pfl-node study refuse risk --note "Our consent does not cover this"'
+        )
+    },
+)
 @config_option
 @click.argument("name")
 @note_option

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import click
 
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import FILE, config_argument, config_option
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
@@ -31,7 +32,14 @@ _SETTINGS_PATH = "/ the study's settings"
 """Stands for the settings in a comparison. No path of a bundle begins with a slash."""
 
 
-@click.command(name="code", short_help="Print, write or compare the code that a study carries.")
+@click.command(
+    cls=Command,
+    name="code",
+    short_help="Print, write or compare the code that a study carries.",
+    examples={
+        "See what has changed since a study that you have reviewed": "p2pfl-node study code letters-2 --diff letters"
+    },
+)
 @config_option
 @click.argument("name")
 @click.option("--out", metavar="DIR", type=FILE, help="Write the files into this new or empty directory.")

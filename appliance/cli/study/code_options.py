@@ -22,13 +22,28 @@ from appliance.config.task_types.registry import task_type
 
 _OPTIONS = (
     click.option(
-        "--bundle", metavar="DIR", type=FILE, help="Send the code in DIR to the sites. --task may be a script."
+        "--bundle",
+        metavar="DIR",
+        type=FILE,
+        help="Send the code in DIR to the sites. --task may then name a script in DIR.",
     ),
     click.option("--flower", metavar="DIR", type=FILE, help="Run the Flower app in DIR, and send it to the sites."),
-    click.option("--include", metavar="PATTERN", multiple=True, help="Send these files of DIR too."),
-    click.option("--run-config", metavar="'KEY=VALUE ...'", multiple=True, help="Flower: override the app's config."),
-    click.option("--accept", metavar="KEY", multiple=True, help="Flower: accept a difference that a refusal names."),
-    python_option("Flower: the interpreter of the recording.  [default: the dataset's]"),
+    click.option(
+        "--include",
+        metavar="PATTERN",
+        multiple=True,
+        help="Also send the files of DIR that match this pattern. Repeat for several.",
+    ),
+    click.option(
+        "--run-config", metavar="'KEY=VALUE ...'", multiple=True, help="Override values of the app's run config."
+    ),
+    click.option(
+        "--accept",
+        metavar="KEY",
+        multiple=True,
+        help="Accept a difference from Flower's behaviour. If the app needs this, the error message names the KEY.",
+    ),
+    python_option("The interpreter that runs the app for the recording.  [default: the dataset's]"),
     digest_option,
 )
 

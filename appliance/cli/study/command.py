@@ -12,6 +12,7 @@ from rich.text import Text
 from appliance.cli.check.start import find_origin
 from appliance.cli.shared.bundles import find_local_bundle
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import show_progress
@@ -56,14 +57,21 @@ name_argument = click.argument("name")
 
 
 @click.group(
+    cls=Group,
     commands=[approve, code, metrics, new, refuse, result, show, wait],
     short_help="Start, approve, inspect and control studies.",
+    sections=[
+        Section(title="Write and start a study (analysts)", names=["new", "propose", "start"]),
+        Section(title="Review a study (data stewards)", names=["show", "code", "approve", "refuse"]),
+        Section(title="Follow a study, and get its result", names=["list", "wait", "result", "metrics"]),
+        Section(title="Interrupt or remove a study", names=["pause", "resume", "stop", "delete"]),
+    ],
 )
 def study() -> None:
     """Start, approve, inspect and control studies (training or analyses). Every command works on any node."""
 
 
-@study.command()
+@study.command(examples={"Start a study, and follow it until it finishes": "p2pfl-node study start risk.toml --wait"})
 @config_option
 @click.argument("study_file", metavar="FILE", type=click.Path(path_type=Path))
 @click.option(
@@ -100,7 +108,10 @@ def start(file: Path, study_file: Path, *, follows: bool) -> None:
     _print_started(view)
 
 
-@study.command(short_help="Propose a study without approving it.")
+@study.command(
+    short_help="Propose a study without approving it.",
+    examples={"Ask this site's data steward to approve a study": "p2pfl-node study propose risk.toml"},
+)
 @config_option
 @click.argument("study_file", metavar="FILE", type=click.Path(path_type=Path))
 @click.option("--wait", "follows", is_flag=True, help="Follow the study as study wait does.")
@@ -188,7 +199,7 @@ def _submit_study(
     run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial, bundle), gives_up=gives_up)
 
 
-@study.command(name="list")
+@study.command(name="list", examples={"See which studies are training, waiting or finished": "p2pfl-node study list"})
 @config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies.")
 def list_(file: Path, *, as_json: bool) -> None:
@@ -242,8 +253,9 @@ def _print_commands(views: list[StudyView]) -> None:
 
 def _add_state_command(action: Literal["pause", "resume", "stop"], help_text: str, confirmation: str) -> None:
     """Register a command that pauses, resumes or stops a study."""
+    examples = {f"{action.capitalize()} the study named risk": f"p2pfl-node study {action} risk"}
 
-    @study.command(name=action, help=help_text)
+    @study.command(name=action, help=help_text, examples=examples)
     @config_option
     @name_argument
     def set_state(file: Path, name: str) -> None:
@@ -268,7 +280,10 @@ _add_state_command(
 )
 
 
-@study.command(short_help="Delete a study, or this site's archived copy of one.")
+@study.command(
+    short_help="Delete a study, or this site's archived copy of one.",
+    examples={"Delete the study risk, after a confirmation": "p2pfl-node study delete risk"},
+)
 @config_option
 @name_argument
 @click.option("--yes", is_flag=True, help="Confirm the action without prompting.")

@@ -9,6 +9,7 @@ from typing import Protocol
 import click
 
 from appliance.cli.model.lineage_table import describe_gaps
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option
 from appliance.common.errors import NodeGoneError, OperatorError, TrackerError
 from appliance.config.config import load
@@ -33,10 +34,24 @@ class _Tracker(Protocol):
     def update(self, details: StudyDetails, results: Iterable[Result], /) -> None: ...
 
 
-@click.command(short_help="Export metrics to CSV, TensorBoard or MLflow.")
+@click.command(
+    cls=Command,
+    short_help="Export metrics to CSV, TensorBoard or MLflow.",
+    examples={
+        "Send each round to TensorBoard while the study trains": (
+            "p2pfl-node study metrics risk --tensorboard runs --follow"
+        )
+    },
+)
 @config_option
 @click.argument("names", metavar="[NAME]...", nargs=-1)
-@click.option("--tensorboard", "log_dir", metavar="DIR", type=click.Path(path_type=Path), help="Write event files.")
+@click.option(
+    "--tensorboard",
+    "log_dir",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="Write TensorBoard's event files to this directory.",
+)
 @click.option("--mlflow", "uri", metavar="URI", help="Log to this MLflow tracking server or store.")
 @click.option("--sites", "by_site", is_flag=True, help="Include each site's results, if the study shares them.")
 @click.option("--follow", is_flag=True, help="Keep exporting one study until it is finished.")

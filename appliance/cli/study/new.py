@@ -12,6 +12,7 @@ from click.core import ParameterSource
 from appliance.cli.check.start import StartCheck
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.scaffold.from_code import TEMPLATES
+from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.label_options import label_options
 from appliance.cli.shared.options import FILE, config_option
 from appliance.cli.study import data_lookup
@@ -24,121 +25,285 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.config.config import Config, load
 
+_EXAMPLES = {
+    "Predict a column of a table, with all sites": (
+        "p2pfl-node study new risk --label death --model trees --all-sites"
+    ),
+    "Count the rows of a cohort": "p2pfl-node study new elderly --template statistics --count --where 'age>=65'",
+    "Compute survival curves and a Cox regression": (
+        "p2pfl-node study new survival --template statistics --label death --time days --term treatment --term age"
+    ),
+    "Classify images, which are in one subdirectory for each class": (
+        "p2pfl-node study new lesions --data images:photos"
+    ),
+    "Send your own training script to the sites": "p2pfl-node study new letters --bundle src --task train.py",
+    "Run a Flower app": "p2pfl-node study new digits --flower app",
+    "Validate a finished study's model on another dataset": (
+        "p2pfl-node study new risk-external --evaluate risk --data registry"
+    ),
+}
+_SECTIONS = [
+    Section(
+        title="Data and sites",
+        names=["--data", "--site", "--all-sites", "--validation-only"],
+        text="The quorum and the approvals follow from the sites that take part. All members still store every "
+        "model. A study with other sites gets another training.seed.",
+    ),
+    Section(
+        title="Tables, for a model or for statistics",
+        names=[
+            "--label",
+            "--where",
+            "--time",
+            "--class",
+            "--regression",
+            "--category",
+            "--number",
+            "--sheet",
+            "--from-descriptions",
+        ],
+        text="The columns' types and the classes are inferred from this site's table, and from the other tables "
+        "that init got for nodes on this machine. If you can't read the table, or this site lacks the "
+        "dataset, they come from the descriptions that the sites have published.",
+    ),
+    Section(
+        title="A model of a table (--label)",
+        names=[
+            "--model",
+            "--feature",
+            "--exclude",
+            "--group",
+            "--no-group",
+            "--hash-categories",
+            "--epsilon",
+            "--range",
+        ],
+        text="All studies of one table validate on the same rows, whatever their label and features.",
+    ),
+    Section(
+        title="Statistics (--template statistics)",
+        names=["--count", "--term", "--event", "--reference", "--until"],
+        text="The analysis has a summary table. --label adds a regression. With --time too, you get survival "
+        "curves and a Cox regression. If the event or a term's type is ambiguous, the command asks on a "
+        "terminal, and otherwise names the option that you need.",
+    ),
+    Section(
+        title="An image classifier (a dataset of images)",
+        names=["--architecture", "--size", "--freeze", "--labels", "--column", "--value"],
+        text="The classes are the subdirectories of this site's directory, and of the other directories that "
+        "init got. With a table of labels, they are the values in the column that --label names. The "
+        "options --class, --group and --weights also apply to images.",
+    ),
+    Section(
+        title="Templates and your own code",
+        names=["--template", "--task", "--bundle", "--include", "--weights"],
+        text="With --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, and "
+        "NAME.bundle gets a copy of them. The files of --weights are not sent: this site's studies.code "
+        "gets a copy, and NAME.files has them for the other sites.",
+    ),
+    Section(
+        title="A Flower app",
+        names=["--flower", "--run-config", "--accept", "--python", "--digest"],
+        text="The command runs the app at this site, to record what its ServerApp sends.",
+    ),
+    Section(
+        title="From another study",
+        names=["--from", "--evaluate"],
+        text="For --evaluate, the running node provides the settings, and this command reads no rows. --data may "
+        "name another dataset.",
+    ),
+]
 
-@click.command(name="new", short_help="Write a study file from a table, images, code or an app.")
+
+@click.command(
+    cls=Command,
+    name="new",
+    short_help="Write a study file from a table, images, code or an app.",
+    examples=_EXAMPLES,
+    sections=_SECTIONS,
+)
 @config_option
 @click.argument("name")
-@click.option("--label", metavar="COLUMN", help="Predict this column from the others; or an outcome or event.")
+@click.option("--label", metavar="COLUMN", help="The column to predict. In statistics, the outcome or the event.")
 @click.option(
     "--model",
     type=click.Choice(["network", "trees"]),
-    help="With --label: a neural network, or gradient-boosted trees.  [default: network]",
+    help="Train a neural network, or gradient-boosted trees.  [default: network]",
 )
-@click.option("--epsilon", type=float, metavar="E", help="With --label: train with differential privacy.")
+@click.option(
+    "--epsilon",
+    type=float,
+    metavar="E",
+    help="Train with differential privacy, with this budget. A smaller E is more private; 1 to 8 is usual.",
+)
 @click.option(
     "--range",
     "bounds",
     type=(float, float),
     metavar="MIN MAX",
-    help="The bounds of a regression's target. --epsilon needs them.",
+    help="The lowest and the highest value of the label. A regression with --epsilon needs them.",
 )
 @click.option(
     "--template",
     type=click.Choice([*TEMPLATES, *ANALYSIS_TEMPLATES]),
-    help="Also write code: a task, a script, LoRA, or an analysis. statistics needs none.",
+    help="Also write code for you to edit: a PyTorch task, a training script, LoRA fine-tuning, or an analysis. "
+    "The template statistics needs no code.",
 )
-@click.option("--feature", "features", metavar="COLUMN", multiple=True, help="Repeat for each.  [default: all usable]")
-@click.option("--exclude", "excluded", metavar="COLUMN", multiple=True, help="Don't use this column as a feature.")
+@click.option(
+    "--feature",
+    "features",
+    metavar="COLUMN",
+    multiple=True,
+    help="A column that the model predicts from. Repeat for several.  [default: all usable columns]",
+)
+@click.option(
+    "--exclude",
+    "excluded",
+    metavar="COLUMN",
+    multiple=True,
+    help="Don't use this column as a feature. Repeat for several.",
+)
 @click.option(
     "--group",
     metavar="COLUMN|REGEX",
-    help="Split by the patient in this column; for images, by what this finds in the relative path.",
+    help="The column that identifies a person, so that nobody is in both training and validation. For images, a "
+    "regular expression that finds the person in the relative path.",
 )
-@click.option("--no-group", is_flag=True, help="Don't split a table by a recognized identifier.")
-@click.option("--time", metavar="COLUMN", help="Validate on the latest rows. Statistics: the follow-up time.")
 @click.option(
-    "--where", metavar="CONDITION", multiple=True, help="Select rows: 'age>=65', 'age<=80' or sex=F. Repeat for each."
+    "--no-group", is_flag=True, help="Split the rows individually, even if a column looks like a person's identifier."
 )
-@click.option("--count", "is_count", is_flag=True, help="Statistics: only count the rows.")
-@click.option("--until", type=float, metavar="TIME", help="Statistics: the end of the survival curves.")
-@click.option("--term", "terms", metavar="COLUMN", multiple=True, help="Statistics: repeat for each.  [default: all]")
-@click.option("--event", metavar="VALUE", help="Statistics: the label's value that is the event.")
 @click.option(
-    "--reference", "references", metavar="COLUMN=VALUE", multiple=True, help="Statistics: a term's reference."
+    "--time",
+    metavar="COLUMN",
+    help="For a model, validate on the rows that are latest in this column. In statistics, the column with the "
+    "follow-up time.",
 )
-@click.option("--category", "as_categories", metavar="COLUMN", multiple=True, help="A feature or term that has codes.")
-@click.option("--number", "as_numbers", metavar="COLUMN", multiple=True, help="A feature or term that is a number.")
+@click.option(
+    "--where",
+    metavar="CONDITION",
+    multiple=True,
+    help="Use only the rows that meet a condition, such as 'age>=65', 'age<=80' or sex=F. Repeat for several.",
+)
+@click.option("--count", "is_count", is_flag=True, help="Only count the rows.")
+@click.option("--until", type=float, metavar="TIME", help="The time at which the survival curves end.")
+@click.option(
+    "--term",
+    "terms",
+    metavar="COLUMN",
+    multiple=True,
+    help="A predictor in the regression. Repeat for several. If the first is a category, it groups the summary "
+    "and the curves.  [default: all usable columns]",
+)
+@click.option("--event", metavar="VALUE", help="The value of the label which means that the event has happened.")
+@click.option(
+    "--reference",
+    "references",
+    metavar="COLUMN=VALUE",
+    multiple=True,
+    help="The category with which a predictor's other categories are compared. Repeat for several predictors.",
+)
+@click.option(
+    "--category",
+    "as_categories",
+    metavar="COLUMN",
+    multiple=True,
+    help="Treat this column's values as categories, even if they look like numbers. Repeat for several.",
+)
+@click.option(
+    "--number",
+    "as_numbers",
+    metavar="COLUMN",
+    multiple=True,
+    help="Treat this column's values as numbers, even if they look like codes. Repeat for several.",
+)
 @click.option("--task", metavar="TASK", help="Use an existing task: ann, cnn, script or MODULE:FACTORY.")
 @click.option("--from", "source", metavar="FILE", type=FILE, help="Copy a study file, and pin the code as it is now.")
-@click.option("--evaluate", "evaluated", metavar="STUDY", help="Evaluate a finished study's best model on unseen rows.")
+@click.option(
+    "--evaluate",
+    "evaluated",
+    metavar="STUDY",
+    help="Evaluate a finished study's best model on every row that is known not to have trained it.",
+)
 @code_options
 @click.option(
     "--data",
     "datasets",
     metavar="NAME|PATH",
     multiple=True,
-    help="A dataset in node.toml, a table, or images:DIR. Repeat for other sites.  [default: the only dataset]",
+    help="The name of a dataset in node.toml, the path of a table, or images:DIR. Repeat to add other sites' "
+    "data.  [default: the only dataset]",
 )
-@click.option("--from-descriptions", is_flag=True, help="Read no rows: use what the sites have published (data list).")
-@click.option("--sheet", metavar="NAME", help="The workbook's sheet.  [default: as in node.toml, or the first]")
-@click.option("--site", "sites", metavar="NODE", multiple=True, help="Repeat for each site.  [default: any member]")
+@click.option(
+    "--from-descriptions",
+    is_flag=True,
+    help="Use the descriptions that the sites have published (see data list), and read no rows.",
+)
+@click.option(
+    "--sheet",
+    metavar="NAME",
+    help="The sheet to read from an Excel workbook.  [default: as in node.toml, or the first]",
+)
+@click.option(
+    "--site",
+    "sites",
+    metavar="NODE",
+    multiple=True,
+    help="A member that takes part. Repeat for each site.  [default: any member]",
+)
 @click.option("--all-sites", is_flag=True, help="Name every member, so that the study waits for all approvals.")
 @click.option(
     "--validation-only",
     metavar="NODE",
     multiple=True,
-    help="This site never trains. Without --site, implies --all-sites.",
+    help="A site that validates the model, but never trains it. Without --site, all members take part.",
 )
-@click.option("--class", "classes", metavar="VALUE", multiple=True, help="Repeat for all classes, the positive last.")
-@click.option("--regression/--classification", "is_regression", default=None, help="[default: inferred]")
-@click.option("--hash-categories", is_flag=True, help="Copy no category values into the study.")
+@click.option(
+    "--class",
+    "classes",
+    metavar="VALUE",
+    multiple=True,
+    help="A class to predict. Repeat for every class, and give the positive class last.",
+)
+@click.option(
+    "--regression/--classification",
+    "is_regression",
+    default=None,
+    help="Treat the label as a number, or as a class.  [default: inferred from its values]",
+)
+@click.option(
+    "--hash-categories", is_flag=True, help="Hash the values of categories, so that the study file lists none of them."
+)
 @label_options
-@click.option("--architecture", metavar="MODEL", help="Images: one of torchvision's classifiers.  [default: resnet18]")
+@click.option(
+    "--architecture", metavar="MODEL", help="The name of one of torchvision's classifiers.  [default: resnet18]"
+)
 @click.option(
     "--weights",
     metavar="PATH",
     type=FILE,
     multiple=True,
-    help="Pin a file or a directory that the code loads; repeat for each. Images: a safetensors file in studies.code.",
+    help="Pin a file or a directory that the code loads. Repeat for several. For an image classifier, give a "
+    "safetensors file in studies.code.",
 )
-@click.option("--freeze", is_flag=True, help="Images: train only the last layer.")
+@click.option("--freeze", is_flag=True, help="Train only the last layer.")
 @click.option(
     "--size",
     type=int,
     metavar="PIXELS",
-    help="Images: resize to this height and width.  [default: 224; 64 in a PyTorch template]",
+    help="Resize the images to this height and width.  [default: 224; 64 in a PyTorch template]",
 )
-@click.option("--yes", "-y", is_flag=True, help="Copy values from the data, or code, without asking.")
+@click.option(
+    "--yes", "-y", is_flag=True, help="Don't ask before copying code, or values from the data, into the study."
+)
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
 def new(*, file: Path, name: str, **values: Any) -> None:
-    """Write the study file NAME.toml. Give one of --label, --template, --task, --from, --evaluate and --flower; for
-    images, none.
+    """Write the study file NAME.toml. This command sends nothing to the other sites.
 
-    With --label, the columns' types and the classes are inferred from this site's table, and from the other tables
-    that init got for nodes on this machine. The study suits the cluster of the node's
-    configuration; without one, a new cluster of at least three sites. Nothing is sent.
+    Choose the kind of study with one of --label, --template, --task, --flower, --from and --evaluate. A dataset of
+    images needs none of them.
 
-    If you can't read the table, or this site lacks the dataset, a tabular model or the statistics are drafted from the
-    sites' published descriptions, as with --from-descriptions.
-
-    All studies of one table validate on the same rows, whatever their label and features.
-
-    For images, the classes are the subdirectories of this site's directory, and of the others that init got. With a
-    table of labels, they are the values in its column --label.
-
-    With --site, only those members take part, and the quorum and the approvals follow from them. All members still
-    store every model. Other sites get another training.seed.
-
-    With --evaluate, the sites evaluate that study's best model on every row that is known not to have trained it. The
-    running node provides the settings, and no rows are read. --data may name another dataset.
-
-    With --bundle or --flower, the study carries the .py, .toml and .yaml files of DIR, of which NAME.bundle gets a
-    copy. --flower runs the app at this site, to record what its ServerApp sends. The files of --weights are not
-    sent: this site's studies.code gets a copy, and NAME.files has them for the other sites.
-
-    --template statistics writes an analysis with a summary table. With --label it adds a regression, and with --time
-    too, survival curves and a Cox regression. If the first --term is a category, it groups the summary and the curves.
-    If the event or a term's type is ambiguous, it asks on a terminal, and otherwise names the option.
+    The study suits the cluster in the node's configuration. Without a configuration, it suits a new cluster of at
+    least three sites.
     """
     name = _validate_name(name.removesuffix(".toml"))
     site = LocalSite(file=file, config=_load_config(file))

@@ -12,6 +12,7 @@ from appliance.cli.report.html_file import REPORT_FILE, render_report
 from appliance.cli.report.model_files import write_model_result
 from appliance.cli.report.model_result import fetch_model_result, fetch_summary
 from appliance.cli.report.snapshot import analysis_snapshot
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
@@ -23,11 +24,19 @@ from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 
 
-@click.command(short_help="Print the result of a study, or write its report and tables.")
+@click.command(
+    cls=Command,
+    short_help="Print the result of a study, or write its report and tables.",
+    examples={"Write the report and the tables to a directory": "p2pfl-node study result risk --out risk-report"},
+)
 @config_option
 @click.argument("name")
 @click.option(
-    "--out", "folder", metavar="FOLDER", type=click.Path(path_type=Path), help="Write report.html and CSV files."
+    "--out",
+    "folder",
+    metavar="FOLDER",
+    type=click.Path(path_type=Path),
+    help="Write report.html and the CSV files to this directory.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the JSON of /v1/studies/NAME/summary, or of its /result.")
 def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None:

@@ -9,6 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_argument, config_option, with_config
 from appliance.cli.shared.rendering import console, details_grid
 from appliance.cli.shared.site_results import print_site_results
@@ -36,7 +37,11 @@ _TEXT_WIDTH = 62
 """With the headings, the texts fill 79 columns."""
 
 
-@click.command(short_help="Show a study's settings and requirements.")
+@click.command(
+    cls=Command,
+    short_help="Show a study's settings and requirements.",
+    examples={"Review a study before you approve it": "p2pfl-node study show risk"},
+)
 @config_option
 @click.argument("name")
 def show(file: Path, name: str) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.summary_output import print_best_model
@@ -51,7 +52,11 @@ INTERRUPTED_STATUS = 130
 _TRAINER = "this site's trainer"
 
 
-@click.command(short_help="Follow a study until it finishes.")
+@click.command(
+    cls=Command,
+    short_help="Follow a study until it finishes.",
+    examples={"Follow the study risk": "p2pfl-node study wait risk"},
+)
 @config_option
 @click.argument("name")
 def wait(file: Path, name: str) -> None:
