@@ -13,6 +13,7 @@ import click
 
 from appliance import __version__
 from appliance.cli.main import main as root
+from appliance.cli.shared.help_layout import Command
 
 PROGRAM = "p2pfl-node"
 FILES = {
@@ -55,7 +56,11 @@ def main() -> None:
 def _commands(name: str, command: click.Command) -> Iterator[tuple[str, ClickInfo]]:
     context = click.Context(command, info_name=name)
     _, *arguments = command.collect_usage_pieces(context)
-    yield name, command.to_info_dict(context) | {"usage": " ".join([name.removeprefix(PROGRAM).strip(), *arguments])}
+    info = command.to_info_dict(context)
+    info["usage"] = " ".join([name.removeprefix(PROGRAM).strip(), *arguments])
+    info["command"] = command
+    yield name, info
+
     if isinstance(command, click.Group):
         for part in command.list_commands(context):
             if inner := command.get_command(context, part):
@@ -78,13 +83,32 @@ def _page(commands: list[tuple[str, ClickInfo]]) -> Iterator[str]:
         if "commands" not in command:
             yield f'.SS "{_escape_roff(command["usage"])}"'
             yield "\n.PP\n".join(_paragraphs(command["help"]))
-            for option in _visible_params(command):
-                if option["param_type_name"] == "option" and option["name"] != "help":
-                    yield from (".TP", rf"\fB{_escape_roff(', '.join(option['opts'] + option['secondary_opts']))}\fR")
-                    yield _escape_roff(option["help"] or "")
+            yield from _examples(command["command"])
+            yield from _options(command["command"])
     yield ".SH FILES"
     for path, text in FILES.items():
         yield from (".TP", rf"\fI{_escape_roff(path)}\fR", text)
+
+
+def _examples(command: Command) -> Iterator[str]:
+    if not command.examples:
+        return
+
+    yield from (".PP", ".nf")
+    for line in command.example_lines():
+        yield _escape_roff(line).replace("'", r"\(aq")  # roff may print a curly quote, which no shell accepts
+    yield ".fi"
+
+
+def _options(command: Command) -> Iterator[str]:
+    context = click.Context(command, help_option_names=[])
+    for section, rows in command.help_sections(context):
+        if command.sections:
+            yield from (".PP", rf"\fI{_escape_roff(section.title)}\fR")
+        if section.text:
+            yield from (".PP", _escape_roff(section.text))
+        for usage, text in rows:
+            yield from (".TP", rf"\fB{_escape_roff(usage)}\fR", _escape_roff(text))
 
 
 def _paragraphs(text: str | None) -> list[str]:

@@ -31,6 +31,13 @@ def test_the_manual_has_commands_with_their_arguments_and_options(generated: tup
     assert r"\fB\-\-watch\fR" in manual
 
 
+def test_the_manual_has_examples_and_sections(generated: tuple[str, Path]) -> None:
+    manual, _ = generated
+    assert r"p2pfl\-node status \-\-watch" in manual
+    assert r"\fIA Flower app\fR" in manual
+    assert "NAME.bundle" in manual
+
+
 @pytest.mark.parametrize(
     ("typed", "offered"),
     [
