@@ -22,7 +22,8 @@ FILES = sorted(_files())
 PAGES = [file for file in FILES if file.suffix == ".md"]
 CODE = re.compile(r"^( *)```.*?^\1```", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r'(?:\]\(|^\[[^]]+\]: |\bhref="|\bsrc=")([^)\s"]+)', re.MULTILINE)
-MENTION = re.compile(r"\bdocs/[\w/-]+\.(?:md|svg|png)\b")
+MENTION = re.compile(r"(?<!/blob/[0-9a-f]{40}/)\bdocs/[\w/-]+\.(?:md|svg|png)\b")
+"""A path in this manual, but not in a permalink to another project's."""
 TEXT_SUFFIXES = {".py", ".yml", ".toml", ".service", ".spec", ".md", ".j2"}
 
 

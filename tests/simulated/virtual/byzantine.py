@@ -2,7 +2,7 @@
 
 It mutates a field of a valid entry, replays an earlier entry, executes a request before the request is in the log, or
 proposes a well-formed entry that no site requested. The other nodes must replace the leader and continue without that
-entry, unless docs/concepts/security.md lists the forgery as unprotected.
+entry, unless docs/reference/security.md lists the forgery as unprotected.
 
 ``python -m tests.simulated.virtual.byzantine --histories N --seed S`` runs N histories, starting with seed S.
 """
@@ -61,8 +61,8 @@ ATTACKS = [
 
 
 def unprotected_fields(exchange):
-    """Return the fields that docs/concepts/security.md lists as unprotected for this exchange or for both."""
-    page = (Path(__file__).parents[3] / "docs/concepts/security.md").read_text()
+    """Return the fields that docs/reference/security.md lists as unprotected for this exchange or for both."""
+    page = (Path(__file__).parents[3] / "docs/reference/security.md").read_text()
     rows = re.findall(rf"^\| (?:both|`{exchange}`) \|(.*)$", page, re.MULTILINE)
     return set(re.findall(r"`(\w+\.\w+)`", "".join(rows)))
 

@@ -19,7 +19,7 @@ REPLACED_WITHIN_S = 120.0
 class ResultForger:
     """Takes over each leader until one has appended a forged model or masked sum, which must never be committed.
 
-    The entry names a file that no node has, or differs in a field that docs/concepts/security.md does not list as
+    The entry names a file that no node has, or differs in a field that docs/reference/security.md does not list as
     unprotected. The node is honest again once it has lost its leadership.
     """
 

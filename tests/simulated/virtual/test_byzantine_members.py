@@ -1,4 +1,4 @@
-"""Limits on a Byzantine member (docs/concepts/security.md), with full nodes. test_hostile.py covers attacks on the
+"""Limits on a Byzantine member (docs/reference/security.md), with full nodes. test_hostile.py covers attacks on the
 mesh.
 """
 
