@@ -1,4 +1,4 @@
-"""The examples in docs/guides/training-script.md work as written."""
+"""The examples in docs/guides/training-script.md and docs/reference/site-api.md work as written."""
 
 import os
 import re
@@ -16,7 +16,8 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkKind, WorkOrder
 from tests.unit.site.server import Node
 
-PAGE = (Path(__file__).parents[3] / "docs/guides/training-script.md").read_text(encoding="utf-8")
+GUIDE = Path(__file__).parents[3] / "docs/guides/training-script.md"
+REFERENCE = Path(__file__).parents[3] / "docs/reference/site-api.md"
 WEIGHTS = {"weight": np.ones((3, 4), np.float32)}
 EXISTING_SCRIPT = """
 import numpy
@@ -34,8 +35,8 @@ def train(model, epochs):
 """
 
 
-def _block(heading: str, language: str) -> str:
-    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+def _block(page: Path, heading: str, language: str) -> str:
+    section = page.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     match = re.search(rf"^```{language}\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     assert match is not None
     return match[1]
@@ -56,7 +57,7 @@ def test_curl_example_submits_update(tmp_path: Path, environment: dict[str, str]
     with Node(tmp_path) as node:
         assignment = node.assign(_order(node, "train", 7))
         result = subprocess.run(
-            ["bash", "-euc", _block("Example with curl", "sh")],
+            ["bash", "-euc", _block(REFERENCE, "Example with curl", "sh")],
             env=environment,
             cwd=tmp_path,
             capture_output=True,
@@ -76,7 +77,7 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
     submitted: dict[WorkKind, dict[str, float]] = {}
     with Node(tmp_path) as node:
         script = subprocess.Popen(
-            [sys.executable, "-c", EXISTING_SCRIPT + _block("Python client", "python")], env=environment
+            [sys.executable, "-c", EXISTING_SCRIPT + _block(GUIDE, "Python client", "python")], env=environment
         )
         kinds: tuple[WorkKind, ...] = ("first", "describe", "train", "judge")
         try:
