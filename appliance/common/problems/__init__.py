@@ -1,6 +1,7 @@
 """The table of all problems that a node reports, in one module for each topic.
 
-A new problem is one entry here, and the place that reports it. The manual's list is generated from them.
+A new problem is one entry here, and the place that reports it. The manual's list is generated from them,
+with the example values in docs/problems.toml.
 """
 
 from typing import NamedTuple

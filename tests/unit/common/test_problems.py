@@ -5,7 +5,7 @@ from string import Formatter
 import pytest
 
 from appliance.node.status.problem_views import report
-from docs.generate_problems import PAGE, TOPICS, list_problems, render
+from docs.generate_problems import PAGE, SOURCE, TOPICS, list_problems, name_problems, render
 
 PROBLEMS = [problem for topic in TOPICS.values() for problem in list_problems(topic)]
 
@@ -13,6 +13,17 @@ PROBLEMS = [problem for topic in TOPICS.values() for problem in list_problems(to
 def test_page_is_current():
     page = PAGE.read_text(encoding="utf-8")
     assert page == render(page), "run: python docs/generate_problems.py"
+
+
+def test_every_example_belongs_to_one_problem():
+    names = [name for topic in TOPICS.values() for name in name_problems(topic)]
+    assert [name for name in SOURCE["examples"] if names.count(name) != 1] == []
+
+
+def test_page_has_every_kind_and_every_explanation():
+    page = PAGE.read_text(encoding="utf-8")
+    headings = [f"### `{problem.kind}`" for problem in PROBLEMS if "{" not in problem.kind]
+    assert [text for text in (*headings, *SOURCE["explanations"].values()) if text not in page] == []
 
 
 @pytest.mark.parametrize("problem", PROBLEMS, ids=lambda problem: problem.kind)
