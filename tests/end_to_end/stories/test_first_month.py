@@ -118,6 +118,7 @@ def compare_variants(analyst):
         analyst.approve("sixth")
 
 
+@pytest.mark.release
 def test_project_needs_three_approvals_at_each_site(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     cohort = found_consortium()

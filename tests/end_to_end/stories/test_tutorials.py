@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from lifelines.datasets import load_gbsg2
 
 from tests.end_to_end.process.waiting import until
 from tests.ports import free_ports
@@ -33,8 +32,10 @@ def _run_script(script: str, folder: Path, within_s: float = 110) -> str:
 
     Only the ports are changed, because the defaults may be in use.
     """
-    assert "p2pfl-node init" in script
-    script = script.replace("p2pfl-node init", f"p2pfl-node init --base-port {free_ports(50)}")
+    assert "p2pfl-node init" in script or "port=7100" in script
+    port = free_ports(50)
+    script = script.replace("p2pfl-node init", f"p2pfl-node init --base-port {port}")
+    script = script.replace("port=7100", f"port={port}")
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT)}
     # Into a file: the nodes that it starts outlive the shell, and would keep a pipe open.
     output = folder / "output"
@@ -77,6 +78,30 @@ def _is_group_alive(group: int) -> bool:
     return True
 
 
+def _missing_output(page: str, printed: str) -> list[str]:
+    """Return the lines of a page's sample output that were not printed, apart from numbers and spacing."""
+    variable = re.compile(r"[\d.─ ]+")
+    lines = {variable.sub("", line) for line in printed.splitlines()}
+    return [line for line in "".join(_blocks(page, "")).splitlines() if variable.sub("", line) not in lines]
+
+
+def test_first_project_leads_from_founding_to_an_external_validation(tmp_path: Path) -> None:
+    """The test confirms the fingerprint, and lowers the number of rounds."""
+    page = "tutorials/first-project.md"
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    script = "".join(_blocks(page)).replace("p2pfl-node member join", "echo y | p2pfl-node member join")
+    script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", r"sed -i 's/^last = 100/last = 6/' \2\n\1", script)
+    printed = _run_script(script + "wait", tmp_path, within_s=470)
+
+    as_shown = printed.replace("it has trained 6 rounds", "loss has not improved for 15 rounds, by the sites' vote")
+    assert _missing_output(page, as_shown) == [], printed
+    assert re.search(r"(?m)^all +509$", printed), printed
+    assert re.search(r"(?m)^Rows +154 of 720 +200 of 200$", printed), printed
+    internal, external = re.findall(r"(?m)^AUROC +(\S+) \(.*\) +(\S+) \(", printed)[0]
+    assert float(internal) > float(external) > 0.55
+    assert "long-beach" in (tmp_path / "demo/heart/report/report.html").read_text(encoding="utf-8")
+
+
 def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
     """The pages share their commands. The clone and ``make`` are replaced by links to this checkout and its venv."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")
@@ -84,7 +109,7 @@ def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_p
     readme = "".join(_blocks("../README.md")).splitlines(keepends=True)
     activate, *commands = (line for line in readme if not line.startswith(("git clone ", "export PIP_", "make ")))
     example_data, five_commands, *inspection, stop = _blocks("tutorials/tabular-data.md")
-    assert "".join(commands) == example_data + five_commands + stop, "the README's commands differ from the tutorial's"
+    assert "".join(commands) == example_data + five_commands, "the README's commands differ from the tutorial's"
     assert [line.split()[0] for line in five_commands.splitlines()] == ["p2pfl-node"] * 5
     # The README must put the program on the PATH itself. `wait` returns only if it also stops the nodes.
     script = ["PATH=/usr/bin:/bin\n", activate, example_data, five_commands, *inspection, stop, "wait"]
@@ -92,6 +117,7 @@ def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_p
 
     lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/demo/", "").splitlines()]
     inferred, predicted = _blocks("tutorials/tabular-data.md", "")
+    assert _blocks("../README.md", "") == [predicted]
     assert [line for line in inferred.splitlines() if line not in lines] == [], printed
     assert {re.sub(r"[\d. ]+", "", line) for line in predicted.splitlines()} <= {
         re.sub(r"[\d. ]+", "", line) for line in lines
@@ -103,14 +129,20 @@ def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_p
 
 
 def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) -> None:
-    names = {"cens": "death", "time": "dtime", "horTh": "hormon", "pnodes": "nodes"}
-    patients = load_gbsg2().rename(columns=names)
-    for index, site in enumerate(("north", "south", "west")):
-        patients[index::3].to_csv(tmp_path / f"{site}.csv", index=False)
-    _run_page("tutorials/statistics.md", tmp_path)
-    with (tmp_path / "paper" / "cox.csv").open() as file:
-        assert [row["term"] for row in csv.DictReader(file)] == ["hormon=yes", "age", "nodes"]
-    assert (tmp_path / "paper" / "survival.pdf").exists()
+    """The tests' environment has lifelines already. The page's other options run as a second study."""
+    page = "tutorials/statistics.md"
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    [options] = _blocks(page, "toml")
+    task = 'name = "by-age"\n[task]\nkind = "analysis"\nname = "statistics"\ndata = "table"\n'
+    (tmp_path / "by-age.toml").write_text(f'{task}{options}[privacy]\nexchange = "sum"\n')
+    script = "".join(_blocks(page)).replace("pip install lifelines\n", "")
+    script = script.replace("kill %%", "p2pfl-node study start ../by-age.toml --wait\nkill %%")
+    printed = _run_script(script, tmp_path, within_s=220)
+
+    assert _missing_output(page, printed) == [], printed
+    with (tmp_path / "demo/paper/cox.csv").open() as file:
+        assert [row["term"] for row in csv.DictReader(file)] == ["therapy=yes", "age", "nodes"]
+    assert (tmp_path / "demo/paper/survival.pdf").exists()
 
 
 @pytest.mark.release
