@@ -90,18 +90,12 @@ BLOCKS: Mapping[str, str] = {
     "headlines": """
 | | p2pfl-node | Baseline |
 |---|---|---|
-| A round of five sites with a 10 MB model at 50 Mbit/s | **{links[base p2pfl-node round_s]:.1f} s**, with secure \
-aggregation | {links[base flower-start_server round_s]:.1f} s with Flower's fastest server, without it |
-| The same with 8 bits for each parameter | **{links[base p2pfl-node-int8 round_s]:.1f} s** | \
-{links[base flower-fast_server round_s]:.1f} s with that server on a link of 10 Gbit/s, uncompressed |
-| Nine public tables: mean loss above LightGBM on the pooled rows | **{trees[nine global]:.1f} %** | \
-{trees[nine alone]:.1f} % with each site's own LightGBM |
-| Sites for which the global model is worse than their own LightGBM | **{trees[nine worse]:.0f} of \
-{trees[nine sites]:.0f}** | {network[nine worse]:.0f} with a neural network |
-| The paper's MNIST experiment, accuracy | **{table1[aggregated].median:.2f} %** | 96.04 % in the paper |
-| Time to the next leader after the leader is killed | **{failover[leader_s]:.2f} s** | 20 s in the paper |
-| Time to the next model, in the trial study of `init` (`grace_s = 5`) | **{trial_failover[current model_s]:.1f} s** | \
-{trial_failover[baseline model_s]:.0f} s with release 0.4, whose grace period is 120 s |
+| Loss of boosted trees above LightGBM on the pooled rows, mean of our nine development tables | \
+**{trees[nine global]:.1f} %** | {trees[nine alone]:.1f} % if each site trains alone |
+| Time to exchange a 10 MB model among five sites at 50 Mbit/s | **{links[base p2pfl-node round_s]:.1f} s** with \
+secure aggregation | {links[base flower-start_server round_s]:.1f} s without it in Flower, with the server at one site |
+| Median time to elect a new leader after a crash | **{failover[leader_s]:.2f} s** | \
+20 s in [the paper](#paper-and-license) |
 """,
     "trees": _table(
         ("Loss above pooled LightGBM, %", "Trees", "Network", "Alone", "Sites worse than alone", "Coverage, %"),

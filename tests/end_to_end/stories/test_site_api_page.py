@@ -93,7 +93,7 @@ def test_python_example_handles_every_work_kind(tmp_path: Path, environment: dic
 
 
 def test_readme_loop_reports_a_loss_and_trains(tmp_path: Path, environment: dict[str, str]) -> None:
-    readme = (Path(__file__).parents[3] / "README.md").read_text(encoding="utf-8")
+    readme = (Path(__file__).parents[3] / "examples/README.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
     zeros = safetensors.numpy.save({"weight": np.zeros((2, 4), np.float32), "bias": np.zeros(2, np.float32)})
     with Node(tmp_path) as node, subprocess.Popen([sys.executable, "-c", code], env=environment) as script:
