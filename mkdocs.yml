@@ -1,7 +1,9 @@
 # The manual's site: make docs. It uses no third-party plug-in, and loads nothing from the internet.
 site_name: p2pfl-node
 use_directory_urls: false
-exclude_docs: "*.py"
+exclude_docs: |
+  *.py
+  problems.toml
 
 theme:
   name: material
@@ -24,6 +26,7 @@ nav:
   - Home: index.md
   - Tutorials:
       - Installation: tutorials/installation.md
+      - Your first project: tutorials/first-project.md
       - Tabular data: tutorials/tabular-data.md
       - Images: tutorials/images.md
       - A PyTorch task: tutorials/pytorch-task.md
@@ -40,8 +43,8 @@ nav:
       - Boosted trees: guides/boosted-trees.md
       - Regression: guides/regression.md
       - Your own training program: guides/training-script.md
-      - Strategies and round settings: guides/strategies.md
-      - Evaluation and model selection: guides/evaluation.md
+      - Choose a strategy: guides/strategies.md
+      - Evaluate and select a model: guides/evaluation.md
       - Report a result: guides/reporting.md
       - Differential privacy: guides/differential-privacy.md
       - Personalization: guides/personalization.md
@@ -60,28 +63,57 @@ nav:
       - Audit: operations/audit.md
       - Troubleshooting: operations/troubleshooting.md
   - Concepts:
-      - Overview and glossary: concepts/overview.md
+      - How p2pfl-node works: concepts/overview.md
       - Privacy: concepts/privacy.md
       - Security and limits: concepts/security.md
-      - Comparison with Flower and NVFlare: concepts/comparison.md
+      - Comparison with other frameworks: concepts/comparison.md
   - Reference:
-      - Commands: reference/commands.md
-      - Problems: reference/problems.md
-      - Configuration: reference/configuration.md
-      - Table formats: reference/table-formats.md
-      - Datasets: reference/datasets.md
-      - Metrics and intervals: reference/metrics.md
-      - Image directories: reference/images.md
-      - Tables with differential privacy: reference/private-tables.md
-      - Options of statistics: reference/analyses.md
-      - Flower apps: reference/flower-apps.md
-      - Proposals, variants and notes: reference/approvals.md
-      - Commands that run code: reference/running-code.md
-      - Python API: reference/python-api.md
-      - Task API: reference/task-api.md
-      - Operator API: reference/operator-api.md
-      - Site API: reference/site-api.md
       - Measured results: reference/results.md
+      - Commands and settings:
+          - Commands: reference/commands.md
+          - Configuration: reference/configuration.md
+          - Problems: reference/problems.md
+          - Glossary: reference/glossary.md
+      - Data:
+          - Tables: reference/table-formats.md
+          - Inferred settings and data warnings: reference/table-checks.md
+          - Datasets: reference/datasets.md
+          - Image directories: reference/images.md
+      - Studies:
+          - Studies: reference/studies.md
+          - Approvals, proposals and variants: reference/approvals.md
+          - Aggregation and simulation: reference/strategies.md
+          - Trees and regression: reference/tabular-models.md
+          - Options of statistics: reference/analyses.md
+      - Results of a study:
+          - Metrics and intervals: reference/metrics.md
+          - Console and exported metrics: reference/console.md
+          - Personalization reference: reference/personalization.md
+          - Predictions and export formats: reference/exports.md
+      - Privacy and security:
+          - What studies reveal: reference/disclosure.md
+          - Differential privacy reference: reference/differential-privacy.md
+          - Tables with differential privacy: reference/private-tables.md
+          - Threats and known gaps: reference/security.md
+          - Evidence and archives: reference/evidence.md
+      - Your own code:
+          - Code bundles: reference/code-bundles.md
+          - Installed tasks and pretrained models: reference/task-code.md
+          - Training programs: reference/training-programs.md
+          - Flower apps: reference/flower-apps.md
+          - Flower and NVFlare equivalents: reference/equivalents.md
+          - Commands that run code: reference/running-code.md
+      - Nodes:
+          - Deployment: reference/deployment.md
+          - Membership and certificates: reference/membership.md
+          - Network: reference/network.md
+          - Prometheus metrics and alerts: reference/monitoring.md
+          - Backups: reference/backups.md
+      - APIs:
+          - Python API reference: reference/python-api.md
+          - Task reference: reference/task-api.md
+          - Operator API: reference/operator-api.md
+          - Site API: reference/site-api.md
   - Internals:
       - Architecture: internals/architecture.md
       - Consensus: internals/consensus.md
