@@ -212,13 +212,13 @@ def test_studies_page_runs_as_written(tmp_path: Path) -> None:
     for text in (
         "this site can run the study digits",
         "started the study digits; it is waiting for approvals: it has 1 of 3",
-        "missing here  nothing",
         "this site does not participate in digits",
         "digits finished: ",
         "(the best of slower)",
         "started the study exam",
     ):
         assert text in printed
+    assert re.search(r"missing here +nothing", printed)
     assert re.search(r"^slower finished: it has trained 5 rounds\nbest model: version \d", printed, re.MULTILINE), (
         printed
     )
