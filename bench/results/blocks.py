@@ -43,6 +43,14 @@ JOINING = {
     "clinics-weighted": "the same, class weights 1 and 5, 3 rounds",
     "banks": "fraud, five banks",
 }
+PRIVATE_TABLES = {name: f"`{name}`" for name in ("credit", "default", "bank", "adult", "motor")}
+PRIVATE_TABLES |= {"five": "**mean of these**", "fraud": "`fraud`", "readmit": "`readmit`", "churn": "`churn`"}
+PRIVATE_STUDIES = {
+    "trees 1": "Trees, epsilon 1",
+    "trees 3": "Trees, epsilon 3",
+    "network 1": "Network, epsilon 1",
+    "network 3": "Network, epsilon 3",
+}
 PEERS = {
     "ours-sum": "p2pfl-node, settings from `init`",
     "ours-sealed": 'p2pfl-node, `exchange = "sealed"`',
@@ -456,6 +464,28 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         (
             (epsilon, f"{{privacy[mnist {epsilon}]:.1f}}", f"{{privacy[fraud {epsilon}]:.3f}}")
             for epsilon in ("none", "8", "3", "1")
+        ),
+    ),
+    "private_tables": _table(
+        ("Table", "Training rows", "Pooled", "Alone", *PRIVATE_STUDIES.values()),
+        (
+            (
+                label,
+                f"{{private_tables[{name} rows]:,.0f}}",
+                *(f"{{private_tables[{name} {case}].mean:.3f}}" for case in ("pooled", "alone", *PRIVATE_STUDIES)),
+            )
+            for name, label in PRIVATE_TABLES.items()
+        ),
+    ),
+    "private_sites": _table(
+        ("Sites that gain, of 25", "Global model", "Averaged with the site's own"),
+        (
+            (
+                label,
+                f"{{private_tables[five {case} sites].mean:.0f}}",
+                f"{{private_tables[five {case} averaged sites].mean:.0f}}",
+            )
+            for case, label in PRIVATE_STUDIES.items()
         ),
     ),
     "peers": _table(
