@@ -86,11 +86,12 @@ class ColumnCounts:
         sigma = math.sqrt(max(self.variance, 1))
         pooled = np.zeros((4, self.columns), np.float32)
         for column, counts in zip(self.counted_columns, self.counts.astype(np.float64), strict=True):
-            distribution = estimate_distribution(counts, sigma)
+            distribution = estimate_distribution(counts, sigma, is_robust=True)
             missing = max(counts[0], 0.0)
             pooled[:, column] = _statistics(distribution, missing)
             if column < self.logarithms:
-                pooled[:, self.logarithms + column] = _statistics(_signed_logarithm(distribution), missing)
+                whole = estimate_distribution(counts, sigma, is_robust=False)  # the logarithm keeps a minority usable
+                pooled[:, self.logarithms + column] = _statistics(_signed_logarithm(whole), missing)
 
         if self.bounded != ColumnSums.zeros(1):
             pooled[:, -1:] = self.bounded.pooled_statistics()

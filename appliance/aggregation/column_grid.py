@@ -95,16 +95,18 @@ class _Cell:
         return self.sign * magnitudes.astype(np.float64)
 
 
-def estimate_distribution(counts: _Floats, sigma: float) -> Distribution:
+def estimate_distribution(counts: _Floats, sigma: float, *, is_robust: bool) -> Distribution:
     """Return what stands out from the noise in a total of ``count_values``, which may be no rows at all.
 
-    The noise has the standard deviations ``sigma * NOISE_FACTORS``.
+    The noise has the standard deviations ``sigma * NOISE_FACTORS``. With ``is_robust``, a distant minority is left out.
     """
     coarse, *fine_levels = np.split(counts, np.cumsum(_LEVEL_CELLS)[:-1])
     coarse_sigma, *fine_sigmas = (sigma / math.sqrt(fraction) for fraction in _LEVEL_FRACTIONS)
     by_sign = coarse[2:].reshape(2, _MAGNITUDES)
     cells = _occupied_cells(by_sign, coarse_sigma, signs=(1, -1), shift=_COARSE_SHIFT, first=_FIRST_CELL)
-    cells = _without_distant_minority(cells)
+    if is_robust:
+        max_equal_rows = fine_levels[-1].max() + _MIN_ADJACENT_Z * fine_sigmas[-1]
+        cells = _without_distant_minority(cells, max_equal_rows)
 
     outliers: list[_Cell] = []
     for (shift, _), fine_counts, fine_sigma in zip(_FINE_LEVELS, fine_levels, fine_sigmas, strict=True):
@@ -164,12 +166,17 @@ def _with_neighbours(selected: _Mask) -> _Mask:
     return padded[:, :-2] | selected | padded[:, 2:]
 
 
-def _without_distant_minority(cells: list[_Cell]) -> list[_Cell]:
-    """Leave out a cluster of much larger magnitudes, such as a placeholder, or one site's values in another unit."""
+def _without_distant_minority(cells: list[_Cell], max_equal_rows: float) -> list[_Cell]:
+    """Leave out a cluster of much larger magnitudes, such as one site's values in another unit.
+
+    The cluster stays if the majority may be one placeholder, such as -1. No value has more than ``max_equal_rows``.
+    """
     ordered = sorted(cells, key=lambda cell: cell.number)
     for index in range(1, len(ordered)):
         is_distant = ordered[index].number - ordered[index - 1].number > _MAX_STEP
-        if is_distant and _total_rows(ordered[index:]) < _MAX_MINORITY_SHARE * _total_rows(cells):
+        is_minority = _total_rows(ordered[index:]) < _MAX_MINORITY_SHARE * _total_rows(cells)
+        majority_varies = _total_rows(ordered[:index]) > 2 * max_equal_rows
+        if is_distant and is_minority and majority_varies:
             return ordered[:index]
     return ordered
 

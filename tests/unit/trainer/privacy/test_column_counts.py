@@ -18,6 +18,7 @@ COLUMNS = {
     "year": lambda rng, shape: rng.integers(2010, 2021, shape),
     "longitude": lambda rng, shape: rng.normal(-93.6, 0.05, shape),
     "amount": lambda rng, shape: rng.lognormal(20, 1, shape),
+    "mostly -1": lambda rng, shape: np.where(rng.random(shape) < 0.7, -1, rng.integers(90, 370, shape)),
     "flag": lambda rng, shape: rng.random(shape) < 0.1,
     "often missing": lambda rng, shape: np.where(rng.random(shape) < 0.7, np.nan, rng.exponential(3, shape)),
 }
