@@ -14,6 +14,19 @@ _NEEDS_BATCH_NORM = KeyRule(
     text="has no effect, because task.options.architecture has no BatchNorm",
     holds=lambda study: not has_batch_norm(str(study.task.options.get("architecture", DEFAULT_ARCHITECTURE))),
 )
+_MAX_FINE_TUNING_RATE = 0.0003
+
+
+def _fine_tunes_too_fast(study: Study) -> bool:
+    options = study.task.options
+    is_fine_tuning = options.get("batch_norm") == "frozen" and not options.get("freeze")
+    return is_fine_tuning and study.training.learning_rate > _MAX_FINE_TUNING_RATE
+
+
+_NEEDS_LOW_RATE = KeyRule(
+    text="is frozen while all layers train, so this training.learning_rate can destroy the weights; use 0.0001",
+    holds=_fine_tunes_too_fast,
+)
 
 
 class Images(TaskType):
@@ -53,7 +66,7 @@ class Images(TaskType):
         rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")
         rules |= option_keys(*_PROTOCOL_4_KEYS)
         rules["task.options.augment"] = (NEEDS_TRAINING,)
-        rules["task.options.batch_norm"] = (NEEDS_TRAINING, _NEEDS_BATCH_NORM)
+        rules["task.options.batch_norm"] = (NEEDS_TRAINING, _NEEDS_BATCH_NORM, _NEEDS_LOW_RATE)
         return rules
 
     def validate_source(self, source: SourceName) -> None:

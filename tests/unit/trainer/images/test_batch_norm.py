@@ -16,10 +16,12 @@ from appliance.cli.scaffold.from_images import ImageChoices, draft_from_images
 from appliance.cli.scaffold.study_text import Target
 from appliance.common.errors import OperatorError
 from appliance.config.image_options import ImageOptions, has_batch_norm
+from appliance.config.key_notices import find_key_notices
 from appliance.config.study_file import load_study
 from appliance.config.task_types.registry import task_type
 from appliance.local.simulation.simulation import Simulation
-from appliance.protocol.settings import Data, Machine
+from appliance.protocol.settings import Data, Machine, TaskSettings, Training
+from appliance.protocol.study import Study
 from appliance.trainer.export.program import export_program
 from appliance.trainer.images.network import build_network
 from appliance.trainer.process.study_session import create_trainer
@@ -186,3 +188,12 @@ def test_mode_reaches_all_layers_of_every_architecture(architecture, monkeypatch
         layer.to_empty(device="cpu").reset_parameters()
         layer(torch.ones(2, layer.num_features, 1, 1))
         assert not layer.running_var.any()
+
+
+@pytest.mark.parametrize(
+    ("freeze", "rate", "is_warned"), [(True, 0.01, False), (False, 0.01, True), (False, 1e-4, False)]
+)
+def test_unfreezing_at_the_last_layers_rate_gives_a_warning(freeze, rate, is_warned):
+    task = TaskSettings("image-classification", options={"freeze": freeze, "batch_norm": "frozen"})
+    study = Study("s", task=task, training=Training(learning_rate=rate))
+    assert bool(find_key_notices(study)) == is_warned
