@@ -19,6 +19,8 @@ ROUND_STATE = ("update", "locks", "tokens.seed", "collected", "arriving")
 """A round's updates, secret shares and token seed. Restoring them could make a site use a mask or a token twice."""
 TRAINER_ROUND_STATE = ("checkpoint",)
 """Resuming from a restored checkpoint could release the same differential privacy noise twice."""
+SHARED_CHECKPOINT = "checkpoint/checkpoint"
+"""The checkpoint of the studies without a privacy budget."""
 TRAINER_STATE = ("privacy", "local-layers", "own", "analyses", "trained-samples", "programs")
 """The ledgers, local layers and models, digests of rows and variants, and bundles' files, which may include data."""
 REPLICATED_STATE = ("consensus", "models", "evidence")

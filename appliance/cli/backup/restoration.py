@@ -201,7 +201,11 @@ class Restoration:
 
             mark_as_restored(new_state)
             write_atomically(state / RESTORED_MARKER, b"")
-            self._install(new_trainer, trainer, _trainer_install_order(new_trainer), aside)
+            # A ledger that stays has paid for the stored updates, which would otherwise be charged again.
+            is_linked = (trainer / contents.SHARED_CHECKPOINT).parent.is_symlink()  # root must not follow it
+            keeps_updates = bool(outcome.current_ledgers) and not is_linked
+            trainer_names = _trainer_install_order(new_trainer, keeps_updates=keeps_updates)
+            self._install(new_trainer, trainer, trainer_names, aside)
             state_names = [*contents.ROUND_STATE, *os.listdir(new_state), *contents.REPLICATED_STATE]
             self._install(new_state, state, state_names, aside)
             if new_config is not None:
@@ -307,6 +311,8 @@ class Restoration:
         for name in dict.fromkeys(names):
             path = target / name
             new = staged / name
+            if not os.path.lexists(path) and not new.exists():
+                continue
             if os.path.lexists(path):
                 aside.mkdir(0o700, exist_ok=True)
                 (aside / name).parent.mkdir(parents=True, exist_ok=True)
@@ -324,12 +330,15 @@ class Restoration:
             self._outcome.aside_directories.append(aside)
 
 
-def _trainer_install_order(staged: Path) -> list[str]:
+def _trainer_install_order(staged: Path, *, keeps_updates: bool) -> list[str]:
     """Return the paths to replace in the trainer's directory: the restore record, the ledgers, and then the rest."""
     names = [f"privacy/{RECORD_NAME}"]
     names += [f"privacy/{name}" for name in os.listdir(staged / "privacy") if name != RECORD_NAME]
     names += set(os.listdir(staged)) - {"privacy"}
-    names += contents.TRAINER_ROUND_STATE
+    if keeps_updates:
+        names.append(contents.SHARED_CHECKPOINT)
+    else:
+        names += contents.TRAINER_ROUND_STATE
     return names
 
 

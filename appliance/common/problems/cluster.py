@@ -116,7 +116,8 @@ ABSENCES: dict[SiteAbsence | None, Problem] = {
     "privacy": Problem(
         kind="site-privacy",
         message=_MISSING,
-        remedy="Training continues without {node}. Its operator can raise the data's epsilon in node.toml.",
+        remedy="Training continues without {node}. If the data's epsilon in node.toml is the limit, its operator can "
+        "raise it.",
     ),
     "late": Problem(
         kind="site-late",
@@ -130,8 +131,8 @@ ABSENCES: dict[SiteAbsence | None, Problem] = {
 }
 """The problem for each reason of an unplanned absence, except the reason ``down``."""
 BUDGET_BLOCKS_STUDY = ABSENCES["privacy"]._replace(
-    remedy="The study {active_study} can't continue without {node}. Its operator can raise the data's epsilon in "
-    "node.toml, and reload. Otherwise, stop the study.",
+    remedy="The study {active_study} can't continue without {node}. If the data's epsilon in node.toml is the "
+    "limit, its operator can raise it, and reload. Otherwise, stop the study.",
     command="p2pfl-node study stop {active_study}",
 )
 

@@ -93,6 +93,18 @@ def test_lost_study_with_large_delta_spends_the_whole_limit(site):
     assert not site.allows_new_study(40.0)
 
 
+@pytest.mark.parametrize("is_newer", [True, False])
+def test_stored_update_stays_only_with_the_ledger_that_paid_for_it(site, is_newer):
+    update = site.ledgers.parent / "checkpoint" / f"private-{OLD.digest.removeprefix('sha256:')}"
+    update.write_text("paid")
+    update.with_name("checkpoint").write_text("another study")
+    if is_newer:
+        site.spend(OLD, 5)
+    run("restore", site.file, site.archive)
+    assert update.exists() == is_newer
+    assert not update.with_name("checkpoint").exists()
+
+
 def test_newer_ledger_on_the_machine_stays_in_use(site):
     site.spend(OLD, 5)
     run("restore", site.file, site.archive)
