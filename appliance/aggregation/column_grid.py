@@ -45,6 +45,8 @@ _MIN_RESOLVED_SHARE = 0.8
 _MAX_STEP = 2
 """Coarse cells that are further apart than this belong to separate clusters."""
 _MAX_MINORITY_SHARE = 0.4
+_PLACEHOLDER_SHARE = 0.8
+"""Of the majority's rows. The minority has fewer, so its own placeholder can't reach this share."""
 _POINTS_PER_CELL = 8
 
 
@@ -104,9 +106,13 @@ def estimate_distribution(counts: _Floats, sigma: float, *, is_robust: bool) -> 
     coarse_sigma, *fine_sigmas = (sigma / math.sqrt(fraction) for fraction in _LEVEL_FRACTIONS)
     by_sign = coarse[2:].reshape(2, _MAGNITUDES)
     cells = _occupied_cells(by_sign, coarse_sigma, signs=(1, -1), shift=_COARSE_SHIFT, first=_FIRST_CELL)
+    zeros = 0.0
+    if cells and coarse[1] > _PEAK_Z * coarse_sigma:  # zeros alone give no scale
+        zeros = coarse[1]
     if is_robust:
-        max_equal_rows = fine_levels[-1].max() + _MIN_ADJACENT_Z * fine_sigmas[-1]
-        cells = _without_distant_minority(cells, max_equal_rows)
+        mode_rows = min(level.max() for level in fine_levels)  # different values can share a cell of one level
+        mode_rows += fine_sigmas[0]  # the minimum of noisy counts is too low
+        cells = _without_distant_minority(cells, zeros, mode_rows)
 
     outliers: list[_Cell] = []
     for (shift, _), fine_counts, fine_sigma in zip(_FINE_LEVELS, fine_levels, fine_sigmas, strict=True):
@@ -116,9 +122,6 @@ def estimate_distribution(counts: _Floats, sigma: float, *, is_robust: bool) -> 
         cells, outside = subdivided
         outliers += [cell for cell in outside if cell.is_certain]
 
-    zeros = 0.0
-    if cells and coarse[1] > _PEAK_Z * coarse_sigma:  # zeros alone give no scale
-        zeros = coarse[1]
     values = [np.zeros(1)]
     rows = [np.full(1, zeros)]
     for cell in cells + outliers:
@@ -166,16 +169,16 @@ def _with_neighbours(selected: _Mask) -> _Mask:
     return padded[:, :-2] | selected | padded[:, 2:]
 
 
-def _without_distant_minority(cells: list[_Cell], max_equal_rows: float) -> list[_Cell]:
+def _without_distant_minority(cells: list[_Cell], zeros: float, mode_rows: float) -> list[_Cell]:
     """Leave out a cluster of much larger magnitudes, such as one site's values in another unit.
 
-    The cluster stays if the majority may be one placeholder, such as -1. No value has more than ``max_equal_rows``.
+    The cluster stays if the majority is one placeholder, such as -1. The commonest value but 0 has ``mode_rows``.
     """
     ordered = sorted(cells, key=lambda cell: cell.number)
     for index in range(1, len(ordered)):
         is_distant = ordered[index].number - ordered[index - 1].number > _MAX_STEP
         is_minority = _total_rows(ordered[index:]) < _MAX_MINORITY_SHARE * _total_rows(cells)
-        majority_varies = _total_rows(ordered[:index]) > 2 * max_equal_rows
+        majority_varies = mode_rows < _PLACEHOLDER_SHARE * (zeros + _total_rows(ordered[:index]))
         if is_distant and is_minority and majority_varies:
             return ordered[:index]
     return ordered

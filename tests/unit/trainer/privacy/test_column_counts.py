@@ -60,6 +60,15 @@ def test_site_with_another_unit_does_not_set_the_scale():
     assert ((stds > 3) & (stds < 40)).all()
 
 
+@pytest.mark.parametrize(("values", "share"), [((1, 2, 3, 4, 5), 0.35), ((0, 1), 0.1), ((1, 2), 0.1)])
+def test_large_placeholder_does_not_set_the_scale(values, share):
+    rng = np.random.default_rng(0)
+    shape = (3, 20_000, 20)
+    tables = np.where(rng.random(shape) < share, 9999.0, rng.choice(values, shape))
+    stds = pool(tables, ColumnCounts.zeros(20, logarithms=0))[3]
+    assert ((stds > 0.2) & (stds < 5)).all()
+
+
 def test_column_lost_in_the_noise_has_no_scale_and_model_counts_as_trained():
     statistics = pool([np.full((20, 1), 7.0)], ColumnCounts.zeros(1, logarithms=0))
     assert statistics[[0, 2, 3]].tolist() == [[0], [0], [0]]
