@@ -467,12 +467,12 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         ),
     ),
     "private_tables": _table(
-        ("Table", "Training rows", "Pooled", "Alone", *PRIVATE_STUDIES.values()),
+        ("Table, training rows", "Pooled; alone", *PRIVATE_STUDIES.values()),
         (
             (
-                label,
-                f"{{private_tables[{name} rows]:,.0f}}",
-                *(f"{{private_tables[{name} {case}].mean:.3f}}" for case in ("pooled", "alone", *PRIVATE_STUDIES)),
+                f"{label}, {{private_tables[{name} rows]:,.0f}}",
+                f"{{private_tables[{name} pooled]:.3f}}; {{private_tables[{name} alone]:.3f}}",
+                *(f"{{private_tables[{name} {case}].mean:.3f}}" for case in PRIVATE_STUDIES),
             )
             for name, label in PRIVATE_TABLES.items()
         ),
