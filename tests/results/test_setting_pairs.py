@@ -111,7 +111,7 @@ def _assert_runs_or_is_refused(case, status, output):
 
 def test_cases_cover_all_accepted_pairs():
     """A rule that refuses a released combination would otherwise only remove its case."""
-    assert len({pair for case in CASES for pair in _pairs(case)}) == 156
+    assert len({pair for case in CASES for pair in _pairs(case)}) == 157
 
 
 @pytest.mark.parametrize("case", CASES, ids=_name)

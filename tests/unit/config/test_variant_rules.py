@@ -52,6 +52,7 @@ VALUES = [
     *({"y": DIGEST}, {"age": {"from": 65}}, {"age": "increasing"}, {"group": "ward"}, {"sex": ["f"]}),
 ]
 SPECIAL_VALUES = {
+    "task.options.batch_norm": ["adaptive"],
     "task.options.model": [REMOVED],
     "task.options.reader": [2],
     "task.options.split.fallback": [False],
