@@ -52,7 +52,7 @@ function classPlots(curves, className) {
 
 /** Return null unless the study's model is a sum of one curve for each column. */
 export function effectCard(study, details) {
-  const hasPrivateTrees = details?.study.privacy.epsilon && details.study.task.options?.model === "trees";
+  const hasPrivateTrees = details?.study.privacy.epsilon && details.study.task?.options?.model === "trees";
   const isAvailable = store.report ? store.report.importance : hasPrivateTrees && study.model;
   const curves = isAvailable && importanceOf(study).value?.curves;
   if (!curves?.length) return null;
