@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from appliance.aggregation import column_grid
+from appliance.aggregation.column_counts import ColumnCounts
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.trees import binning
 from appliance.trainer.privacy.dp_sgd import PerSampleClipper
@@ -63,9 +63,11 @@ def skip_standardization(monkeypatch):
     monkeypatch.setattr(ColumnSums, "pooled_statistics", without_scales)
 
 
-def scale_by_noise(monkeypatch):
-    """With a low threshold, the noise of empty cells passes for values far outside the data."""
-    monkeypatch.setattr(column_grid, "_ISOLATED_Z", 1.0)
+def inflate_private_scales(monkeypatch):
+    """With standard deviations that are far too large, the network sees constants."""
+    pooled_statistics = ColumnCounts.pooled_statistics
+    factors = np.float32([[1], [1], [1], [100]])
+    monkeypatch.setattr(ColumnCounts, "pooled_statistics", lambda self: factors * pooled_statistics(self))
 
 
 def clip_plainly(monkeypatch):
@@ -83,7 +85,7 @@ def clip_plainly(monkeypatch):
 @pytest.mark.parametrize(
     ("model", "defect"),
     [
-        ("private", scale_by_noise),
+        ("private", inflate_private_scales),
         ("private", clip_plainly),
         ("network", skip_standardization),
         ("trees", add_tenfold_noise),
