@@ -39,7 +39,7 @@ class ImageOptions(Section, frozen=True):
         label: the classes' column in a table of labels.
         copies: with ``together``, an image's content decides its side of the split, and otherwise its path.
         batch_norm: ``frozen`` normalizes with the initial model's running statistics, also in training. ``adaptive``
-            estimates them anew in each round. If unset, they follow the architecture's own momentum.
+            estimates them again in each round. If unset, they follow the architecture's own momentum.
     """
 
     classes: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=2, max_length=MAX_CLASSES)]
