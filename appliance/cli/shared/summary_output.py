@@ -85,8 +85,13 @@ def _print_groups(summary: ResultSummary, groups: Sequence[Performance], metrics
         rows.append([label, *map(_format_events, groups)])
 
     for metric in metrics:
-        if any(metric in group.estimates for group in groups):
-            rows.append([summary.metrics[metric], *(_format_estimate(group, metric) for group in groups)])
+        if not any(metric in group.estimates for group in groups):
+            continue
+        rows.append([summary.metrics[metric], *(_format_estimate(group, metric) for group in groups)])
+
+        omissions = [_format_omission(group, metric) for group in groups]
+        if any(omissions):
+            rows.append(["", *omissions])
     _print_table(rows)
 
 
@@ -128,6 +133,15 @@ def _format_sites(group: Performance) -> str:
     if len(group.sites) == 1 or len(names) <= _MAX_SITES_WIDTH:
         return names
     return f"{len(group.sites)} sites"
+
+
+def _format_omission(group: Performance, metric: str) -> str:
+    """Return how many of a group's sites an estimate covers; empty if it covers all."""
+    estimate = group.estimates.get(metric)
+    if estimate is None or not estimate.omitted_sites:
+        return ""
+    covered = len(group.sites) - len(estimate.omitted_sites)
+    return f"at {covered} of {len(group.sites)} sites"
 
 
 def _format_events(result: Performance) -> str:

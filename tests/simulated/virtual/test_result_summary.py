@@ -6,6 +6,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.aggregation.counts import Counts
+from appliance.cli.shared.summary_output import print_summary
 from appliance.common.errors import OperatorError
 from appliance.sdk.summary_tables import summary_tables
 from bench.intervals import count, delong, draw
@@ -78,7 +79,7 @@ async def test_summary_keeps_the_external_site_apart_and_names_the_missing_ones(
 
 
 @on_virtual_time
-async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_path):
+async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_path, capsys):
     few_events = np.full(48, -2.0), np.arange(48) < 5
     async with running(tmp_path, nodes=4, rounds=ONE_ROUND) as cluster:
         await wait_until_finished(cluster, "toy")
@@ -96,6 +97,8 @@ async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_pat
     assert [site.name for site in trained.by_site if not site.estimates] == ["node1", "node2"]
     assert trained.groups[0].events == ROWS["node0"][1].sum() + ROWS["node1"][1].sum() + 5
     assert trained.groups[0].estimates["auroc"].omitted_sites == ["node1", "node2"]
+    print_summary(trained, is_complete=False)
+    assert capsys.readouterr().out.count("at 1 of 3 sites") == 1
 
     assert [group.name for group in with_external.groups if group.estimates] == ["external"]
     assert [(part.site, part.trained) for part in with_external.sites] == [("node2", True), ("node3", False)]

@@ -73,15 +73,22 @@ function groupFacts(group) {
   return facts.filter(Boolean).join(" · ");
 }
 
+/** Says that an estimate is site-adjusted, and whether it omits sites of its group. */
+function adjustmentText({ sites }, { omitted_sites = [] }) {
+  if (omitted_sites.length === 0) return "site-adjusted";
+  return `site-adjusted, at ${sites.length - omitted_sites.length} of ${sites.length} sites`;
+}
+
 function groupFigures(summary, group, maxMetrics) {
   const hasValue = (metric) => Object.hasOwn(group.estimates, metric);
   let metrics = summary.main_metrics.filter(hasValue);
   if (metrics.length === 0) metrics = Object.keys(summary.metrics).filter(hasValue);
 
   const items = metrics.slice(0, maxMetrics).map((metric) => {
-    const { text, interval_text, is_site_adjusted } = group.estimates[metric];
-    const label = is_site_adjusted ? `${summary.metrics[metric]}, site-adjusted` : summary.metrics[metric];
-    return figure(label, text, interval_text);
+    const estimate = group.estimates[metric];
+    let label = summary.metrics[metric];
+    if (estimate.is_site_adjusted) label += `, ${adjustmentText(group, estimate)}`;
+    return figure(label, estimate.text, estimate.interval_text);
   });
   return h(
     "div",
@@ -130,8 +137,9 @@ function countRows({ groups, event }) {
   return rows;
 }
 
-function performanceCell(estimate) {
-  return [estimateText(estimate), estimate?.is_site_adjusted && h("small", { class: "interval" }, " site-adjusted")];
+function performanceCell(group, estimate) {
+  if (!estimate?.is_site_adjusted) return estimateText(estimate);
+  return [estimateText(estimate), h("small", { class: "interval" }, ` ${adjustmentText(group, estimate)}`)];
 }
 
 function performanceNotes({ groups }, pooledMetrics) {
@@ -150,7 +158,7 @@ export function performanceCard(study, summary) {
   const headings = ["Measure", ...groups.map(groupName)];
   const counts = countRows(summary);
   const estimates = Object.entries(summary.metrics).map(([metric, label]) => {
-    const texts = groups.map((group) => performanceCell(group.estimates[metric]));
+    const texts = groups.map((group) => performanceCell(group, group.estimates[metric]));
     return { key: metric, cells: [label, ...texts] };
   });
 
