@@ -58,7 +58,9 @@ def site_warnings(study: Study, cluster: StartCheck | None) -> Iterator[str]:
     if study.validation_sites and (problem := find_membership_error(study, cluster.members)):
         yield f"the study can't start yet: {problem}."
 
-    waits_for_all = bool(study.privacy.sites) or not study.kind.has_model
+    member_count = len(cluster.members)
+    needs_every_member = study.updates_needed(member_count) >= member_count
+    waits_for_all = needs_every_member or bool(study.privacy.sites) or not study.kind.has_model
     needs_approvals = not is_automatic(study, cluster.config.studies)
     if needs_approvals and not waits_for_all and cluster.protocol >= STUDY_SITES_VERSION:
         yield (

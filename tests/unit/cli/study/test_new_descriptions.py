@@ -341,6 +341,14 @@ def test_all_sites_names_every_member_and_is_suggested(cluster, options):
         assert "--all-sites" not in cluster.warnings
 
 
+def test_all_sites_is_not_suggested_if_a_round_needs_every_member(cluster, monkeypatch):
+    three = MEMBERS[:3]
+    monkeypatch.setattr(StartCheck, "observe", lambda config: StartCheck(config=config, members=three, studies=[]))
+    study = cluster.draft("--label died", source="")
+    assert study.updates_needed(3) == 3
+    assert "--all-sites" not in cluster.warnings
+
+
 def test_validation_site_is_awaited_and_changes_the_seed(cluster):
     original = cluster.draft("--label died --all-sites")
     for source in ("--from s.toml", "--label died"):
