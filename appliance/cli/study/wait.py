@@ -276,7 +276,7 @@ def _require_analysis_result(view: StudyView) -> None:
 
 
 def _print_outcome(api: NodeApi, view: StudyView) -> None:
-    click.echo(escape_unprintable(f"{view.name} {view.text}"))
+    click.echo(wrap(escape_unprintable(f"{view.name} {view.text}"), indent=2, width=80))
     if view.has_result:
         click.echo(with_config(describe_result(view)))
     elif view.best is not None:

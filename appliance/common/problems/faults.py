@@ -61,7 +61,7 @@ ERRORS = {
         remedy="Fix the task or its data. The trainer on {node} retries automatically.",
         service_command=_TRAINER_LOG_COMMAND,
     ),
-    "trainer": ABSENCES["trainer"]._replace(kind="fault-trainer", message="no trainer is connected."),
+    "trainer": ABSENCES["trainer"]._replace(kind="fault-trainer", message="No trainer is connected."),
     "state": _error_fault(
         area="state", remedy="Check the disk of {node} and the owner of its state directory.", command=CHECK_COMMAND
     ),
@@ -143,8 +143,8 @@ CONFLICTING_VOTES = _fault_with_advice(
 
 _RESTORED = "this node was restored from a backup, and does not vote until the others have made it a learner."
 _RESTORED_ADVICE = (
-    "That needs protocol 2 and a leader. If the members have moved, join with a new export; if there can be no leader, "
-    "see"
+    "That needs protocol 2 or later, and a leader. If the members have moved, join with a new export; if there can be "
+    "no leader, see"
 )
 RESTORED = Problem(
     kind="fault-restore",

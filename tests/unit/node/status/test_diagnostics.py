@@ -375,7 +375,7 @@ def test_node_down_with_full_disk_is_reported_as_disk_problem() -> None:
 @pytest.mark.parametrize("text", ["no trainer is connected", "no trainer is connected: start one"])
 def test_trainer_fault_gets_standard_remedy_with_or_without_its_own(text: str) -> None:
     [problem] = healthy(faults=[error_fault("trainer", text)]).problems
-    assert (problem.what, problem.on) == ("no trainer is connected.", "node0")
+    assert (problem.what, problem.on) == ("No trainer is connected.", "node0")
     assert problem.todo.startswith("Start the trainer on node0.")
 
 
