@@ -249,3 +249,14 @@ def test_signature_may_only_gain_trailing_optional_parameters() -> None:
     assert breaking_changes(function("self", "a"), function("self", "a", "b?")) == []
     for other in (function("self"), function("self", "a", "b"), function("self", "b", "a")):
         assert len(breaking_changes(function("self", "a"), other)) == 1
+
+
+def test_upgrade_page_names_every_key_to_remove_before_a_downgrade() -> None:
+    released = load_record(Path(__file__).with_name("f85c0870.json"))["given"]["node.toml"]
+    added = surface()["given"]["node.toml"].keys() - released.keys()
+    page = (ROOT / "docs/operations/upgrade.md").read_text(encoding="utf-8")
+    paragraph = page.partition("**Before a downgrade**")[2].partition("\n\n")[0]
+
+    outermost = [key for key in added if key.rpartition(".")[0] not in added]
+    assert outermost
+    assert [key for key in outermost if f"`{key.removeprefix('data.*.')}`" not in paragraph] == []
