@@ -10,7 +10,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader, so training has stopped"
+          summary: "{{ $labels.job }} has no leader, or all its scraped nodes are down"
           description: "Run p2pfl-node status on any node to see which nodes are unreachable and what to do."
 
       - alert: P2pflOneMoreFailureStopsCluster
