@@ -89,7 +89,7 @@ def _select_table(config: Config, file: Path, name: str | None) -> Data:
     examples={"Show the statistics of the columns that the study risk uses": "p2pfl-node data statistics --study risk"},
 )
 @config_option
-@click.option("--study", help="The name of the study.  [default: the most recently trained study]")
+@click.option("--study", help="The name of the study.  [default: the last to train or evaluate]")
 def statistics(file: Path, study: str | None) -> None:
     """Show statistics of the numeric columns, pooled across all sites.
 

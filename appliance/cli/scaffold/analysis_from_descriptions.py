@@ -121,8 +121,8 @@ class _DescribedColumns(AnalysisColumns):
         self.warnings += unit_warnings
         if categories := [column.name for column in used if column.kind == Kind.CATEGORY]:
             self.warnings.append(
-                f"a site with a rare value of {format_names(categories)} can't run the study until it maps that value "
-                "in node.toml. It is told so at its approval."
+                f"the study lists only the frequent values of {format_names(categories)}. A site that has another "
+                "value must map it in node.toml, and is told so at its approval."
             )
 
         for column in used:

@@ -23,8 +23,8 @@ _SEED_KEY = re.compile(r"""\bseed["']?[ \t]*=[ \t]*(?P<value>[+\w]+)""")
 _TRAINING_HEADER = re.compile(r"(?m)^[ \t]*\[ *training *\].*\n")
 _INLINE_TRAINING_START = re.compile(r"(?m)^[ \t]*training *= *\{")
 _COMPARED_SUMS = (
-    "a member can compare this study's sums with those of a study with other sites, and only epsilon protects against "
-    "that. Another seed does not help column sums, trees, analyses or full batches."
+    "a member can learn about one site if it compares this study's sums with those of a study with other sites. Only "
+    "differential privacy (epsilon) protects against that."
 )
 _FROZEN_WEIGHTS = "if the initial model depends on frozen random weights, it needs its own study's training.seed."
 

@@ -32,7 +32,7 @@ class _VersionType(click.IntRange):
 
 
 VERSION = _VersionType(min=0, max=2**62 - 1)
-study_option = click.option("--study", help="The name of the study.  [default: the most recently trained study]")
+study_option = click.option("--study", help="The name of the study.  [default: the last to train or evaluate]")
 
 
 def model_api(config: Config, study: StudyName | None) -> NodeApi:

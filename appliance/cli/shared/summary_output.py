@@ -47,7 +47,8 @@ def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
         return
 
     so_far = "" if summary.is_final else " so far"
-    click.echo(f"best model{so_far}: version {summary.version}")
+    origin = ", the model that the study started from" if summary.version == 0 else ""
+    click.echo(f"best model{so_far}: version {summary.version}{origin}")
     for heading, text in summary.participation.items():
         _print_wrapped(text, first_indent=heading.ljust(_HEADING_WIDTH))
 

@@ -83,9 +83,9 @@ _SECTIONS = [
     Section(
         title="Statistics (--template statistics)",
         names=["--count", "--term", "--event", "--reference", "--until"],
-        text="The analysis has a summary table. --label adds a regression. With --time too, you get survival "
-        "curves and a Cox regression. If the event or a term's type is ambiguous, the command asks on a "
-        "terminal, and otherwise names the option that you need.",
+        text="The analysis has a summary table. --label adds a regression, which is logistic if the label has two "
+        "values. With --time too, you get survival curves and a Cox regression. If the event or a term's type is "
+        "ambiguous, the command asks on a terminal, and otherwise names the option that you need.",
     ),
     Section(
         title="An image classifier (a dataset of images)",

@@ -100,6 +100,7 @@ def test_first_project_leads_from_founding_to_an_external_validation(tmp_path: P
     internal, external = re.findall(r"(?m)^AUROC +(\S+) \(.*\) +(\S+) \(", printed)[0]
     assert float(internal) > float(external) > 0.55
     assert "long-beach" in (tmp_path / "demo/heart/report/report.html").read_text(encoding="utf-8")
+    assert "max_heart_rate" in (tmp_path / "demo/heart/risk.txt").read_text(encoding="utf-8")
 
 
 def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_path: Path) -> None:
