@@ -69,7 +69,7 @@ async def test_archived_study_counts_after_a_lost_disk_and_keeps_the_site_within
         revert(cluster, "node2")
 
         node = cluster["node2"]
-        api = SimpleNamespace(status=node.status, studies=lambda archived: node.archived_studies())
+        api = SimpleNamespace(active_status=node.status, studies=lambda archived: node.archived_studies())
         monkeypatch.setattr(command, "NodeApi", lambda _: api)
         command._compare_with_cluster(cluster.configs["node2"], ledgers(cluster, "node2"))
         assert charged_sites(cluster) == ["node2"]
