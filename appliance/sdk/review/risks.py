@@ -19,6 +19,11 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
     privacy = study.privacy
     if privacy.epsilon is not None and not study.task.is_built_in:
         yield f"The epsilon is {AS_REPORTED}: nobody can verify that the noise is added."
+    if privacy.epsilon is not None and study.initial is not None:
+        yield (
+            "The epsilon covers only this study, which starts from an earlier model. If that model was trained "
+            "without differential privacy, it can still reveal its rows."
+        )
     if sends_update(study, site):
         yield from _update_risks(study)
         if study.kind.sums_histograms and not study.has_private_trees:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
 from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
-from appliance.sdk.review.risks import repetition_warning, result_risks
+from appliance.sdk.review.risks import privacy_risks, repetition_warning, result_risks
 from appliance.sdk.review.shared_data import shared_data
 from tests.unit.node.api.entries import details
 
@@ -94,3 +94,11 @@ def test_repetition_warning_needs_same_data_seed_and_possible_base(changes: dict
 def test_review_says_when_nothing_limits_an_update(privacy, aggregation, is_unlimited):
     study = replace(FIRST, privacy=privacy, aggregation=aggregation)
     assert any("no norm limits" in risk for risk in result_risks(study)) is is_unlimited
+
+
+@pytest.mark.parametrize("initial", ["study:old", "old.safetensors"])
+@pytest.mark.parametrize(("epsilon", "added"), [(1.0, 1), (None, 0)])
+def test_initial_model_is_a_further_risk_of_a_private_study(initial, epsilon, added):
+    study = replace(FIRST, privacy=Privacy("sum", epsilon=epsilon))
+    risks = set(privacy_risks(replace(study, initial=initial), "node0"))
+    assert len(risks.difference(privacy_risks(study, "node0"))) == added
