@@ -41,7 +41,7 @@ ADDITIONS = {
             "    absence: Absence | None = None\n    xyz: str | UnsetType = UNSET\n"
         ),
     },
-    "federation/rounds/participant.py": {"announcement.round, absence)": 'announcement.round, absence, xyz="new")'},
+    "federation/rounds/participant.py": {".round, absence=absence)": '.round, absence=absence, xyz="new")'},
     "node/dispatcher.py": {
         "            case ModelStoredAck() | Participation() | UpdateReady():\n": (
             "            case ModelStoredAck() | Participation() | UpdateReady():\n"
