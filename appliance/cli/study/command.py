@@ -190,7 +190,7 @@ def _submit_study(
 ) -> None:
     _warn_of_missing_schema(api, new_study, initial)
     if bundle is not None:
-        click.echo(f"sending {len(bundle.files)} files of code to all members", err=True)
+        click.echo("sending the code to all members", err=True)
     activity = "testing the study on this site's trainer"
     if new_study.kind.has_model and not new_study.is_evaluation_only:
         activity += " and creating the initial model"
