@@ -80,6 +80,15 @@ rounds = { interval_s = 5 }
 END
 p2pfl-node study start digits.toml
 """
+ADD_TABLE = """
+{ echo income,repaid; seq -f %g.5,yes 100; } >data/loans.csv
+cat >>config/node.toml <<'END'
+[data.loans]
+source = "table"
+path = "/var/lib/p2pfl-trainer/loans.csv"
+END
+podman-compose restart
+"""
 
 pytestmark = [
     pytest.mark.release,
@@ -128,6 +137,7 @@ def test_containers_page_runs_three_isolated_sites(images: Path, tmp_path: Path)
             _check_isolation(sites[1])
             _check_restart_after_kill(sites[1])
             _check_approval_required(sites)
+            _check_publication(sites[0], sites[2])
             _check_clean_stop(sites[1])
         finally:
             for site in sites:
@@ -201,6 +211,19 @@ def _check_approval_required(sites: Sequence[Machine]) -> None:
         assert "it has not approved the study" in _run(site, "p2pfl-node study show digits")
         _run(site, "p2pfl-node study approve digits")
     _wait_until(first, "p2pfl-node model list --study digits", " 3/3 ")
+
+
+def _check_publication(site: Machine, reader: Machine) -> None:
+    reference = (ROOT / "docs/reference/deployment.md").read_text(encoding="utf-8")
+    section = reference.partition("### Publish a description from a container")[2]
+    publish = section.partition("```sh\n")[2].partition("\n```")[0].replace("--rm", "--rm -T")
+
+    _run(site, ADD_TABLE)
+    _run(site, f"{publish} --yes")
+    _wait_until(reader, "p2pfl-node data list loans", "income")
+
+    _run(site, publish.replace("data publish", "data withdraw"))
+    assert "loans" not in _run(site, "ls config/published")
 
 
 def _check_clean_stop(site: Machine) -> None:
