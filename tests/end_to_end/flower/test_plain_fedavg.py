@@ -40,12 +40,16 @@ def plan_text(folder):
     return (folder / "app.bundle" / "flower-plan.json").read_text()
 
 
+def accepted_cases():
+    for case in ACCEPTED:
+        yield pytest.param(case, NEWEST, id=f"{case}-newest")
+        if case != "momentum":  # the oldest release's FedAvgM fails on scalar arrays
+            yield pytest.param(case, OLDEST, id=f"{case}-oldest")
+
+
 @pytest.mark.ci_cases("in-place-oldest", "names-and-variance-newest")
-@pytest.mark.parametrize("python", [OLDEST, NEWEST], ids=["oldest", "newest"])
-@pytest.mark.parametrize("case", ACCEPTED)
+@pytest.mark.parametrize(("case", "python"), list(accepted_cases()))
 def test_app_is_accepted_with_its_own_aggregation(tmp_path, case, python):
-    if (case, python) == ("momentum", OLDEST):
-        pytest.skip("this release's FedAvgM fails on scalar arrays")
     status, output = new(tmp_path, ACCEPTED[case], python=python)
     assert status == 0, output
 
@@ -99,7 +103,9 @@ class TestStudies:
     @pytest.mark.parametrize("case", ["in-place", "names-and-variance", "legacy-momentum"])
     def test_study_ends_with_the_result_of_flower(self, cluster, case):
         run_config = {"rounds": 2} | ACCEPTED[case]
-        start(cluster, case, HABITS, run_config)
+        # As study new warns, a ServerApp that looks up a site's name would otherwise fail on NaN.
+        options = ("--accept", "site") if "names" in case else ()
+        start(cluster, case, HABITS, run_config, *options)
         output = cluster.run("study", "wait", case)
         assert cluster.view(case).server_app == "agreed", output
 

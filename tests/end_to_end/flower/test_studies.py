@@ -44,8 +44,8 @@ def started(folder, pythons):
         yield cluster
 
 
-def start(cluster, name, app, run_config):
-    cluster.run("study", "new", name, "--flower", app, *run_config_option(run_config))
+def start(cluster, name, app, run_config, *options):
+    cluster.run("study", "new", name, "--flower", app, *run_config_option(run_config), *options)
     path = cluster.work_dir / f"{name}.toml"
     if "quorum" not in path.read_text():
         path.write_text(path.read_text().replace("[rounds]", "[rounds]\nquorum = 4"))
