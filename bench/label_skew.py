@@ -3,7 +3,7 @@
     python -m bench.label_skew [CASE ...] [--data DIR]
 
 DIR has a directory of images for each site, and one named test. The results page describes those that it reports on.
-A case is named like frozen-federated or tuned-pooled-0.4, where 0.4 stands for the settings of that release.
+A case is named like frozen-federated or tuned-pooled.
 The studies run in the product's simulation, on one core. Each seed has its own validation split.
 """
 
@@ -33,12 +33,7 @@ from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images
 from bench import isolation
 
-CASES = [
-    f"{layers}-{sites}{release}"
-    for layers in ("frozen", "tuned")
-    for release in ("", "-0.4")
-    for sites in ("federated", "pooled")
-]
+CASES = ["frozen-federated", "frozen-pooled", "tuned-federated", "tuned-pooled"]
 FEATURES = {}
 """The frozen backbone's output, by the digest of its input."""
 
@@ -66,8 +61,6 @@ def build_caching_network(options, weights):
 
 def draft_study(case, sites, weights, work):
     target = Target("images", members=len(sites))
-    if case.endswith("-0.4"):
-        target = Target("images", members=len(sites), protocol=3)
     choices = ImageChoices(weights=weights, size=64, freeze=case.startswith("frozen"))
     draft = draft_from_images("skew", sites, choices, weights.parent, target)
 

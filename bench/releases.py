@@ -11,7 +11,6 @@ from appliance.common.errors import OperatorError
 from appliance.local.cluster import cli_command
 from bench.peers.environments import CACHE, REPOSITORY
 
-RELEASE_0_4 = "f85c0870"
 _PACKAGES = ("appliance", "p2pfl_node", "tests")
 
 

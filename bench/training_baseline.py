@@ -1,20 +1,10 @@
-"""Compares p2pfl-node's training loop with plain PyTorch on MNIST shards, on the same cores.
+"""The baselines of bench.rounds: training without a cluster, with plain PyTorch or with p2pfl-node's loop.
 
-    python -m bench.training_baseline DATA [--shards 5] [--rounds 7] [--processes 2]
-
-DATA is a directory that torchvision.datasets.MNIST(DATA, download=False) can read. A round trains each shard (12,000
-images with five shards) for one epoch from the same base model, with batch size 64. Single-threaded worker processes
-take shards from a queue. There is no encryption, aggregation or evaluation. The variants are interleaved, so that
-background load affects them equally. Prints the medians to stdout as JSON.
+A round trains each MNIST shard for one epoch from the same base model. Single-threaded worker processes take shards
+from a queue. There is no encryption, aggregation or evaluation.
 """
 
-import argparse
-import json
 import multiprocessing
-import resource
-import statistics
-import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -32,51 +22,8 @@ from appliance.trainer.image_tasks import Ann, AnnTask
 from appliance.trainer.trainer import Trainer
 
 BATCH_SIZE = 64
-VARIANTS = ("plain", "plain-fused", "product")
 
 TrainFn = Callable[[Shard, int], None]
-Result = tuple[str, float]
-
-
-def main() -> None:
-    """Run the benchmark and print the results."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("--shards", type=int, default=5)
-    parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--processes", type=int, default=2)
-    arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as cache:
-        seconds, memory = measure(arguments.data, Path(cache), arguments.shards, arguments.rounds, arguments.processes)
-    json.dump(
-        {
-            "shards": arguments.shards,
-            "processes": arguments.processes,
-            "rounds": arguments.rounds,
-            "seconds_per_round": {name: round(statistics.median(times), 3) for name, times in seconds.items()},
-            "fastest_round": {name: round(min(times), 3) for name, times in seconds.items()},
-            "peak_memory_mb_summed": memory,
-        },
-        sys.stdout,
-        indent=2,
-    )
-    print()
-
-
-def measure(
-    data: Path, cache: Path, shards: int, rounds: int, processes: int
-) -> tuple[dict[str, list[float]], dict[str, int]]:
-    """Return each variant's round times, and its peak memory in MB summed over its processes."""
-    for shard in range(shards):  # fill the cache first, so that workers don't race to write the same file
-        load_shard(data, cache, shard, shards)
-    pools = {variant: WorkerPool(variant, data, cache, shards, processes) for variant in VARIANTS}
-    seconds: dict[str, list[float]] = {variant: [] for variant in VARIANTS}
-    for round_number in range(rounds + 1):
-        for variant, pool in pools.items():
-            elapsed = pool.train_round(round_number)
-            if round_number:  # round 0 is a warm-up
-                seconds[variant].append(elapsed)
-    return seconds, {variant: round(pool.stop()) for variant, pool in pools.items()}
 
 
 def load_shard(data: Path, cache: Path, shard: int, shards: int) -> Shard:
@@ -91,7 +38,7 @@ class WorkerPool:
         context = multiprocessing.get_context("spawn")
         self._shards = shards
         self._tasks: SimpleQueue[tuple[int, int] | None] = context.SimpleQueue()
-        self._results: SimpleQueue[Result] = context.SimpleQueue()
+        self._results: SimpleQueue[str] = context.SimpleQueue()
         self._workers = [
             context.Process(
                 target=run_worker, args=(variant, data, cache, shards, self._tasks, self._results), daemon=True
@@ -112,14 +59,12 @@ class WorkerPool:
             self._results.get()
         return time.perf_counter() - start
 
-    def stop(self) -> float:
-        """Stop the workers and return their peak memory in MB, summed."""
+    def stop(self) -> None:
+        """Stop the workers."""
         for _ in self._workers:
             self._tasks.put(None)
-        peak = sum(self._results.get()[1] for _ in self._workers)
         for worker in self._workers:
             worker.join()
-        return peak
 
 
 def run_worker(
@@ -128,21 +73,16 @@ def run_worker(
     cache: Path,
     shards: int,
     tasks: "SimpleQueue[tuple[int, int] | None]",
-    results: "SimpleQueue[Result]",
+    results: "SimpleQueue[str]",
 ) -> None:
     """Train the shards from the queue until it yields None."""
     loaded_shards = [load_shard(data, cache, shard, shards) for shard in range(shards)]
-    train = (
-        p2pfl_node_training(loaded_shards)
-        if variant == "product"
-        else plain_training(loaded_shards, fused=variant == "plain-fused")
-    )
-    results.put(("ready", 0.0))
+    train = p2pfl_node_training(loaded_shards) if variant == "product" else plain_training(loaded_shards)
+    results.put("ready")
     while (task := tasks.get()) is not None:
         round_number, shard = task
         train(loaded_shards[shard], round_number)
-        results.put(("trained", 0.0))
-    results.put(("peak", resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024))
+        results.put("trained")
 
 
 def p2pfl_node_training(loaded_shards: list[Shard]) -> TrainFn:
@@ -160,7 +100,7 @@ def p2pfl_node_training(loaded_shards: list[Shard]) -> TrainFn:
     return train
 
 
-def plain_training(loaded_shards: list[Shard], *, fused: bool) -> TrainFn:
+def plain_training(loaded_shards: list[Shard]) -> TrainFn:
     """Return a standard training loop: torch.optim.Adam, float32 images in memory, reshuffled each round."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
@@ -176,7 +116,7 @@ def plain_training(loaded_shards: list[Shard], *, fused: bool) -> TrainFn:
     def train(shard: Shard, round_number: int) -> None:
         network = Ann()
         network.load_state_dict(base)
-        optimizer = torch.optim.Adam(network.parameters(), lr=1e-3, fused=fused)
+        optimizer = torch.optim.Adam(network.parameters(), lr=1e-3)
         images, labels = tensors[shard.number]
         order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(round_number))
         for start in range(0, len(labels), BATCH_SIZE):
@@ -186,7 +126,3 @@ def plain_training(loaded_shards: list[Shard], *, fused: bool) -> TrainFn:
             optimizer.step()
 
     return train
-
-
-if __name__ == "__main__":
-    main()

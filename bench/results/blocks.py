@@ -79,10 +79,9 @@ LINK_PEERS = {
 QUANTIZED = {"paper": "the paper's network", "resnet": "pretrained ResNet-18", "lora": "LoRA on a pretrained MiniLM"}
 WIDTHS = ("float32", "int8")
 COSTS = {"100": "100 MB, 5 nodes", "100-int8": "the same with 8 bits", "750": "750 MB, 3 nodes, `keep = 2`"}
-RELEASES = {"current": "0.5", "baseline": "0.4"}
 VIRTUAL_ROUNDS = {"trees": "trees, 30 columns, 5 sites", "20": "400 kB, 20 sites", "40": "400 kB, 40 sites"}
 TREE_STUDIES = {
-    "p2pfl-node": "p2pfl-node 0.5, secure aggregation",
+    "p2pfl-node": "p2pfl-node, secure aggregation",
     "flower": f"Flower {flower.VERSION}, XGBoost bagging",
     "flower-scaled": "the same with `scaled-lr`",
 }
@@ -173,13 +172,11 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for rows in (5000, 250_000, 1_000_000)
         ),
     ),
-    "tree_round": _table(
-        ("Release", "Seconds per round", "MB sent by the busiest site"),
-        (
-            (label, f"{{tree_round[{release} round_s]:.2f}}", f"{{tree_round[{release} busiest_mb]:.1f}}")
-            for release, label in RELEASES.items()
-        ),
-    ),
+    "tree_round": """
+| Seconds per round | MB sent by the busiest site |
+|---|---|
+| {tree_round[current round_s]:.2f} | {tree_round[current busiest_mb]:.1f} |
+""",
     "tree_study": _table(
         (
             "",
@@ -241,33 +238,24 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
 | new leader elected | **{failover[leader_s]:.2f}** | {failover[worst leader_s]:.2f} | 20 |
 | next model committed | {failover[model_s]:.2f} | {failover[worst model_s]:.2f} | |
 """,
-    "trial_failover": _table(
-        ("Release", "Seconds to the next leader", "Seconds to the next model"),
-        (
-            (label, f"{{trial_failover[{release} leader_s]:.2f}}", f"{{trial_failover[{release} model_s]:.1f}}")
-            for release, label in RELEASES.items()
-        ),
-    ),
+    "trial_failover": """
+| Seconds to the next leader | Seconds to the next model |
+|---|---|
+| {trial_failover[current leader_s]:.2f} | {trial_failover[current model_s]:.1f} |
+""",
     "history": _table(
-        ("Finished studies", "CPU ms per second, 0.5", "Ratio to one study", "CPU ms per second, 0.4", "Ratio"),
+        ("Finished studies", "CPU ms per second", "Ratio to one study"),
         (
-            (
-                f"{studies:,}",
-                *(f"{{history[{studies} {release} {key}]:.1f}}" for release in RELEASES for key in ("cpu_ms", "ratio")),
-            )
+            (f"{studies:,}", *(f"{{history[{studies} current {key}]:.1f}}" for key in ("cpu_ms", "ratio")))
             for studies in (1, 300, 1000)
         ),
     ),
     "virtual_rounds": _table(
-        ("", "Seconds per round, 0.5", "0.4", "Round trips, 0.5", "0.4", "MB sent by the busiest site, 0.5", "0.4"),
+        ("", "Seconds per round", "Round trips", "MB sent by the busiest site"),
         (
             (
                 label,
-                *(
-                    f"{{virtual_rounds[{case} {release} {key}]:.1f}}"
-                    for key in ("round_s", "round_trips", "busiest_mb")
-                    for release in RELEASES
-                ),
+                *(f"{{virtual_rounds[{case} current {key}]:.1f}}" for key in ("round_s", "round_trips", "busiest_mb")),
             )
             for case, label in VIRTUAL_ROUNDS.items()
         ),
@@ -328,17 +316,9 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         ),
     ),
     "plain_tcp": _table(
-        ("Congestion control", "Seconds per round, plain TCP", "0.5", "Ratio", "0.4", "Ratio"),
+        ("Congestion control", "Seconds per round, plain TCP", "p2pfl-node", "Ratio"),
         (
-            (
-                control.upper(),
-                f"{{plain_tcp[{control} tcp_round_s]:.2f}}",
-                *(
-                    f"{{plain_tcp[{control} {release} {key}]:.2f}}"
-                    for release in RELEASES
-                    for key in ("round_s", "to_tcp")
-                ),
-            )
+            (control.upper(), *(f"{{plain_tcp[{control} {key}]:.2f}}" for key in ("tcp_round_s", "round_s", "to_tcp")))
             for control in ("bbr", "cubic")
         ),
     ),
@@ -410,17 +390,10 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for fault, label in FAULTS.items()
         ),
     ),
-    "images": """
-| Training | Test accuracy, % |
-|---|---|
-| federated, three sites | {images[federated accuracy]:.1f} |
-| one site with all images | {images[pooled accuracy]:.1f} |
-
-| Images at a site | Peak memory of the trainer, MB |
-|---|---|
-| {images[few images]:,.0f} | {images[few peak_mb]:,.0f} |
-| {images[many images]:,.0f} | {images[many peak_mb]:,.0f} |
-""",
+    "image_memory": _table(
+        ("Images at a site", "Peak memory of the trainer, MB"),
+        ((f"{count:,}", f"{{image_memory[{count} peak_mb]:,.0f}}") for count in (400, 4000)),
+    ),
     "label_skew": """
 | With `--freeze`, unedited | Test accuracy, %, mean of three runs | Range |
 |---|---|---|
@@ -460,11 +433,8 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         ),
     ),
     "privacy": _table(
-        ("`epsilon`", "MNIST accuracy, %", "Fraud AUROC"),
-        (
-            (epsilon, f"{{privacy[mnist {epsilon}]:.1f}}", f"{{privacy[fraud {epsilon}]:.3f}}")
-            for epsilon in ("none", "8", "3", "1")
-        ),
+        ("`epsilon`", "MNIST accuracy, %"),
+        ((epsilon, f"{{privacy[{epsilon} accuracy]:.1f}}") for epsilon in ("none", "8", "3", "1")),
     ),
     "private_tables": _table(
         ("Table, training rows", "Pooled; alone", *PRIVATE_STUDIES.values()),

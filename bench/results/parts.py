@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from appliance.protocol.model_metadata import Encoding
-from bench.releases import RELEASE_0_4
 
 Results = dict[str, list[float]]
 SKEWED_ROUNDS = (5, 10)
@@ -152,16 +151,6 @@ def _compression(output: Any) -> Results:
     }
 
 
-def _privacy(output: Any) -> Results:
-    """Extract the accuracy in percent for MNIST, and the AUROC for the fraud dataset."""
-    return {
-        f"{run['data']} {'none' if run['epsilon'] is None else format(run['epsilon'], 'g')}": [
-            100 * run["accuracy"] if run["data"] == "mnist" else run["auroc"]
-        ]
-        for run in output
-    }
-
-
 def _peers(output: Any) -> Results:
     """Extract each framework's summary. Recovery times are omitted if any recovery timed out."""
     results: Results = {}
@@ -191,14 +180,13 @@ def _links(output: Any) -> Results:
 
 
 def _plain_tcp(output: Any) -> Results:
-    """Extract plain TCP's round time and each release's, by congestion control. An incomplete run has no time."""
+    """Extract plain TCP's round time and p2pfl-node's, by congestion control. An incomplete run has no time."""
     results: Results = {}
     for control, case in output.items():
         results[f"{control} tcp_round_s"] = [case["tcp_round_s"]]
-        for release, name in (("current", "p2pfl-node"), ("baseline", "baseline")):
-            run = case["runs"][name]
-            for key in ("round_s", "to_tcp"):
-                results[f"{control} {release} {key}"] = [run[key]] if run["all_sites"] else []
+        run = case["runs"]["p2pfl-node"]
+        for key in ("round_s", "to_tcp"):
+            results[f"{control} {key}"] = [run[key]] if run["all_sites"] else []
     return results
 
 
@@ -222,8 +210,6 @@ def _by_case_and_release(output: Any) -> Results:
     return {f"{case} {key}": values for case, runs in output.items() for key, values in _by_case(runs).items()}
 
 
-_BASELINE = f"--baseline {RELEASE_0_4}"
-
 BENCHMARKS: Mapping[str, Benchmark] = {
     "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
     "network": Benchmark("python -m bench.tabular --model network --splits 1 --nine", _by_case, opt_in=True),
@@ -231,22 +217,22 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
     "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
-    "tree_round": Benchmark(f"python -m bench.trees round {_BASELINE}", _by_case, opt_in=True),
+    "tree_round": Benchmark("python -m bench.trees round", _by_case, opt_in=True),
     "tree_study": Benchmark("python -m bench.trees study", _by_case, opt_in=True),
     "label_skew": Benchmark("python -m bench.label_skew frozen-federated frozen-pooled", _mean_and_range, opt_in=True),
-    "images": Benchmark("python -m bench.images", _by_case, opt_in=True),
+    "image_memory": Benchmark("python -m bench.image_memory", _by_case, opt_in=True),
     "fraud": Benchmark("python -m bench.fraud --seeds 3", dict),
     "joining": Benchmark("python -m bench.personalization", _personalization),
     "table1": Benchmark("p2pfl-node experiment table1 --data mnist:DATA --seeds 3 --out OUT", _table_one),
     "failover": Benchmark("p2pfl-node experiment failover --data mnist:DATA --kills 20 --out OUT", _failover),
-    "trial_failover": Benchmark(f"python -m bench.trial_failover {_BASELINE}", _by_case),
-    "history": Benchmark(f"python -m bench.virtual history {_BASELINE}", _by_case_and_release),
-    "virtual_rounds": Benchmark(f"python -m bench.virtual rounds {_BASELINE}", _by_case_and_release),
+    "trial_failover": Benchmark("python -m bench.trial_failover", _by_case),
+    "history": Benchmark("python -m bench.virtual history", _by_case_and_release),
+    "virtual_rounds": Benchmark("python -m bench.virtual rounds", _by_case_and_release),
     "rounds": Benchmark("python -m bench.rounds DATA --rounds 6 --blocks 2", _rounds),
     "scaling": Benchmark("python -m bench.scaling --nodes 5 10 20 --exchanges sum --rounds 6 --out OUT", _scaling),
     "large": Benchmark("python -m bench.large_cluster --millions 10 100 --rounds 3 --out OUT", _large_cluster),
     "links": Benchmark("python -m bench.wan --suite", _links, opt_in=True),
-    "plain_tcp": Benchmark(f"python -m bench.wan --congestion-control bbr cubic {_BASELINE}", _plain_tcp, opt_in=True),
+    "plain_tcp": Benchmark("python -m bench.wan --congestion-control bbr cubic", _plain_tcp, opt_in=True),
     "cost": Benchmark("python -m bench.round_cost --suite", _cost),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
     "exactness": Benchmark("python -m bench.exactness DATA", _exactness),
@@ -255,7 +241,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "strategies": Benchmark("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),
     "quantization": Benchmark("python -m bench.quantization DATA", dict, opt_in=True),
     "compression": Benchmark("python -m bench.compression DATA --out OUT", _compression),
-    "privacy": Benchmark("python -m bench.privacy DATA", _privacy),
+    "privacy": Benchmark("python -m bench.privacy DATA", _by_case),
     "private_tables": Benchmark("python -m bench.private_tables DATA", dict, opt_in=True),
     "peers": Benchmark("python -m bench.peers DATA --rounds 5 --repeats 2 --out OUT", _peers, opt_in=True),
 }

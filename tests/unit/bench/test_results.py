@@ -138,12 +138,14 @@ def test_link_tables_show_every_case_and_a_dash_for_a_stalled_run() -> None:
 
 def test_plain_tcp_table_has_no_time_for_a_run_that_lacks_a_site() -> None:
     runs = {
-        "p2pfl-node": dataclasses.asdict(measure.Result([5, 5], True, round_s=4.0, to_tcp=1.25)),
-        "baseline": dataclasses.asdict(measure.Result([5, 4], False, round_s=3.0, to_tcp=0.94)),
+        "bbr": dataclasses.asdict(measure.Result([5, 5], True, round_s=4.0, to_tcp=1.25)),
+        "cubic": dataclasses.asdict(measure.Result([5, 4], False, round_s=3.0, to_tcp=0.94)),
     }
-    figures = BENCHMARKS["plain_tcp"].extract({key: {"tcp_round_s": 3.2, "runs": runs} for key in ("bbr", "cubic")})
+    output = {control: {"tcp_round_s": 3.2, "runs": {"p2pfl-node": runs[control]}} for control in runs}
+    figures = BENCHMARKS["plain_tcp"].extract(output)
     table = BLOCKS["plain_tcp"].format_map({"plain_tcp": Measurement("", "", figures)})
-    assert "| CUBIC | 3.20 | 4.00 | 1.25 | – | – |" in table
+    assert "| BBR | 3.20 | 4.00 | 1.25 |" in table
+    assert "| CUBIC | 3.20 | – | – |" in table
 
 
 def test_cost_table_shows_every_case() -> None:
