@@ -88,7 +88,8 @@ def test_failure_on_a_batch_is_reported_before_the_cluster_is_found_too_small(co
 
 
 def test_small_site_is_warned_of_noisy_column_statistics(config):
-    result = check(config, replace(STUDY, rounds=Rounds(last=1), privacy=Privacy(epsilon=8.0)))
+    # The warning depends on the noisy row count. This epsilon puts its threshold far above that noise.
+    result = check(config, replace(STUDY, rounds=Rounds(last=1), privacy=Privacy(epsilon=1.0)))
     assert result.exit_code == 0, result.output
     assert "column statistics" in " ".join(result.stdout.split())
 
