@@ -101,7 +101,7 @@ BLOCKS: Mapping[str, str] = {
 **{trees[nine global]:.1f} %** | {trees[nine alone]:.1f} % if each site trains alone |
 | Time to exchange a 10 MB model among five sites at 50 Mbit/s | **{links[base p2pfl-node round_s]:.1f} s** with \
 secure aggregation | {links[base flower-start_server round_s]:.1f} s without it in Flower, with the server at one site |
-| Median time to elect a new leader after a crash | **{failover[leader_s]:.2f} s** | \
+| Median time to elect a new leader after a crash, over loopback | **{failover[leader_s]:.2f} s** | \
 20 s in [the paper](#paper-and-license) |
 """,
     "trees": _table(
