@@ -31,6 +31,7 @@ _FORMAT_SUFFIX = ", format 2"
 """Marks a study first approved with release 0.5 or later, in which datasets with a common file share their budget."""
 _FILE_NAME = re.compile("[0-9a-f]{64}")
 _VARIANTS_SUFFIX = ".variants"
+_REFUSAL_SUFFIX = ".refused"
 
 
 class VariantApproval(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -198,7 +199,13 @@ class Approvals:
         return self._path(study).with_suffix(_VARIANTS_SUFFIX)
 
     def _refusal_path(self, study: Digest) -> Path:
-        return self._path(study).with_suffix(".refused")
+        return self._path(study).with_suffix(_REFUSAL_SUFFIX)
+
+
+def belongs_to_refused_study(directory: Path, relative: str) -> bool:
+    """Return whether a path, relative to the directory of node.toml, is a decision on a study that is refused there."""
+    path = directory / relative
+    return path.parent == directory / APPROVALS_DIR and path.with_suffix(_REFUSAL_SUFFIX).is_file()
 
 
 def is_automatic(study: Study, settings: StudiesSettings) -> bool:

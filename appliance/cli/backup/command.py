@@ -179,7 +179,10 @@ def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]
     if outcome.kept_configuration:
         yield f"Kept the configuration and keys on this machine. To restore them too, move {file} away, and repeat."
     else:
-        yield "The approvals are those of the backup. Repeat each study refuse that this site has run since."
+        yield (
+            "Restored the backup's approvals, except for studies that are refused on this machine. Repeat each "
+            "study refuse and study approve --variants that this site has run since."
+        )
     for directory in outcome.aside_directories:
         yield f"Replaced files are in {directory}"
     for data in outcome.current_ledgers:

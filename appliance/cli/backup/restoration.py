@@ -24,6 +24,7 @@ from appliance.cli.backup.ledgers import merge_ledgers
 from appliance.cli.backup.review_records import merge_review_records
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import DataName
+from appliance.config.approvals import belongs_to_refused_study
 from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
 from appliance.node.membership.handler import RESTORED_MARKER
@@ -236,6 +237,8 @@ class Restoration:
             if not name.startswith("config/") or name == CONFIG_NAME:
                 continue
             relative = name.removeprefix("config/")
+            if belongs_to_refused_study(directory, relative):
+                continue
             if items[name].sha256 is None:
                 self._make_directory(directory / relative, name)
             elif not _has_content(directory / relative, items[name]):

@@ -19,8 +19,11 @@ from appliance.cluster.raft.hard_state import HardState, VoterHistory
 from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import Entry
 from appliance.common.errors import OperatorError
+from appliance.config.approvals import Approvals, VariantApproval
 from appliance.config.config import load
 from appliance.node.membership.handler import RESTORED_MARKER
+from appliance.protocol.settings import TaskSettings
+from appliance.protocol.study import Study
 from appliance.system.files import lock_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR
 from appliance.trainer.process.sent_results import SENT_RESULTS_DIR
@@ -70,6 +73,28 @@ def test_restore_in_place_keeps_newer_configuration_and_moves_state_aside(site, 
     assert (state / "evidence").read_text() != "newer"
     assert not any((state / name).exists() for name in ("tokens.seed", "locks", "update", "trainer/checkpoint"))
     assert (state / "trainer/rows.csv").exists()
+
+
+def test_restore_of_the_configuration_keeps_a_later_refusal(site, tmp_path):
+    approvals = Approvals(site.parent, "ask")
+    refused, lost = (Study(name=name, task=TaskSettings("tabular", "rows")) for name in ("refused", "lost"))
+    for study in (refused, lost):
+        approvals.add(study, "root")
+        approvals.add_variants(
+            VariantApproval(study=study, proposer="node1", started_at=1.0, initial_model=None, count=3)
+        )
+    run("backup", site, tmp_path / "backup.zip")
+    approvals.remove(lost)
+    approvals.remove(refused)
+    approvals.add_refusal(refused, "root")
+    site.unlink()
+
+    run("restore", site, tmp_path / "backup.zip")
+
+    assert approvals.read_variants(lost.digest).count == 3
+    assert not approvals.covers(refused.digest, has_bundle=False)
+    approvals.add(refused, "root")
+    assert approvals.read_variants(refused.digest) is None
 
 
 def test_keys_of_a_new_cluster_with_the_same_names_are_replaced(site, archive, tmp_path):
