@@ -3,9 +3,11 @@
 groups:
   - name: p2pfl-node
     rules:
+      # Nodes that are down have no metrics. After a day of that, only the alert itself identifies their job.
       - alert: P2pflNoLeader
         expr: >-
-          count by (job) (count_over_time(p2pfl_ready[1d]))
+          (count by (job) (count_over_time(p2pfl_ready[1d]))
+          or (count by (job) (up) and on (job) count_over_time(ALERTS{alertname="P2pflNoLeader"}[1d])))
           unless on (job) max by (job) (p2pfl_ready) == 1
         for: 1m
         labels: {severity: critical}

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import shutil
+import subprocess
 import time
 from collections import namedtuple
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -253,6 +254,35 @@ async def test_each_alert_fires_for_its_fault_and_none_on_healthy_cluster(
             text = " ".join(alert["annotations"].values())
             assert "<no value>" not in text
             assert "error" not in text.lower()
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed")
+def test_alert_lasts_as_long_as_a_total_outage(tmp_path):
+    # One sample per minute. All targets fail after 10 minutes, and one returns after 50 hours.
+    series = {
+        'p2pfl_ready{job="returns"}': "1x10 _x3000 1x120",
+        'up{job="returns"}': "1x10 0x2999 1x120",
+        'p2pfl_ready{job="removed"}': "1x10",
+        'up{job="removed"}': "1x10 0x60",
+        'up{job="another-product"}': "1x10 0x3120",
+    }
+    firing_jobs = {"5m": [], "1h": ["removed", "returns"], "25h": ["returns"], "50h": ["returns"], "51h": []}
+    checks = [
+        {
+            "expr": 'count by (job) (ALERTS{alertname="P2pflNoLeader", alertstate="firing"})',
+            "eval_time": elapsed,
+            "exp_samples": [{"labels": f'{{job="{job}"}}', "value": 1} for job in jobs],
+        }
+        for elapsed, jobs in firing_jobs.items()
+    ]
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
+    path = tmp_path / "test.yml"
+    path.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "tests": [test]}))
+
+    result = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
+
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 async def _check_dashboard(prometheus: Prometheus) -> None:
