@@ -21,8 +21,8 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
         yield f"The epsilon is {AS_REPORTED}: nobody can verify that the noise is added."
     if privacy.epsilon is not None and study.initial is not None:
         yield (
-            "The epsilon covers only this study, which starts from an earlier model. If that model was trained "
-            "without differential privacy, it can still reveal its rows."
+            "The epsilon covers only this study, which uses an earlier model. If that model was trained with "
+            "differential privacy, the epsilons add up. Otherwise it can still reveal its rows."
         )
     if sends_update(study, site):
         yield from _update_risks(study)
