@@ -235,7 +235,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "plain_tcp": Benchmark("python -m bench.wan --congestion-control bbr cubic", _plain_tcp, opt_in=True),
     "cost": Benchmark("python -m bench.round_cost --suite", _cost),
     "attacks": Benchmark("python -m bench.attacks DATA --images 3000 --out OUT", _attacks),
-    "exactness": Benchmark("python -m bench.exactness DATA", _exactness),
+    "exactness": Benchmark("python -m bench.exactness DATA", _exactness, opt_in=True),
     "faults": Benchmark("python -m bench.faults DATA", _faults),
     "alarms": Benchmark("python -m bench.false_alarms DATA", _false_alarms),
     "strategies": Benchmark("python -m bench.strategies --data DATA --images 6000 --out OUT", _strategies),
