@@ -1,5 +1,5 @@
 # Prometheus alerts for p2pfl-node. List this file under rule_files in prometheus.yml, and scrape every node:
-# operator.metrics in node.toml enables the endpoint. Use one Prometheus job per cluster.
+# operator.metrics in node.toml enables the endpoint. Use one Prometheus job per cluster, with no other targets.
 groups:
   - name: p2pfl-node
     rules:
