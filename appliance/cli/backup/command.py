@@ -180,8 +180,8 @@ def _describe(manifest: Manifest, outcome: Outcome, file: Path) -> Iterator[str]
         yield f"Kept the configuration and keys on this machine. To restore them too, move {file} away, and repeat."
     else:
         yield (
-            "Restored the backup's approvals, except for studies that are refused on this machine. Repeat each "
-            "study refuse and study approve --variants that this site has run since."
+            "Approvals that this site has withdrawn since the backup may be back. After you start the node, repeat "
+            "your latest decision on each such study, including its --variants."
         )
     for directory in outcome.aside_directories:
         yield f"Replaced files are in {directory}"
