@@ -50,7 +50,7 @@ class SiteGroup:
         if program is not None:
             return
 
-        if needs_new_process:
+        if needs_new_process or workers.has_working_directory_changed():
             workers.stop_workers()
         self._parallel_sites = workers.count_workers(needs_new_process=needs_new_process)  # 0 means in this process
 

@@ -32,7 +32,16 @@ MAX_LOADED_SITES = 50
 _PARENT_POLL_INTERVAL_S = 1.0
 T = TypeVar("T")
 
-_workers: dict[int, loky.ProcessPoolExecutor] = {}
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Worker:
+    """A worker process, and the working directory that it has inherited."""
+
+    executor: loky.ProcessPoolExecutor
+    working_directory: Path
+
+
+_workers: dict[int, _Worker] = {}
 """The workers, by number. They outlive a run, because each takes seconds to import PyTorch."""
 _workers_lock = threading.Lock()
 _loaded: dict[Path, "TaskSite"] = {}
@@ -60,7 +69,13 @@ def stop_workers() -> None:
     with _workers_lock:
         while _workers:
             _, worker = _workers.popitem()
-            worker.shutdown(kill_workers=True)
+            worker.executor.shutdown(kill_workers=True)
+
+
+def has_working_directory_changed() -> bool:
+    """Return whether a worker was started in another directory, so that relative paths name other files there."""
+    with _workers_lock:
+        return any(worker.working_directory != Path.cwd() for worker in _workers.values())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,10 +115,11 @@ class WorkerSite:
 def _get_worker(number: int) -> loky.ProcessPoolExecutor:
     with _workers_lock:
         if number not in _workers:
-            _workers[number] = loky.ProcessPoolExecutor(
+            executor = loky.ProcessPoolExecutor(
                 max_workers=1, initializer=_exit_with_parent, initargs=(os.getpid(),), env={"OPENBLAS_NUM_THREADS": "1"}
             )
-        return _workers[number]
+            _workers[number] = _Worker(executor=executor, working_directory=Path.cwd())
+        return _workers[number].executor
 
 
 def _exit_with_parent(parent: int) -> None:

@@ -52,6 +52,25 @@ def test_class_weighted_study_detects_rare_class(tmp_path: Path) -> None:
     assert last.f1 > 0.6
 
 
+def test_relative_path_names_the_file_of_the_current_directory_in_a_later_run(tmp_path, monkeypatch):
+    options = {"label": "y", "classes": ["no", "yes"], "numbers": ["x"]}
+    study = Study("relative", task=TaskSettings("tabular", "rows", options=options))
+    sites = [Data("table", Path("rows.csv"), shard=shard, shards=3) for shard in range(3)]
+
+    validation_rows = []
+    for rows in (300, 3000):
+        directory = tmp_path / str(rows)
+        directory.mkdir()
+        monkeypatch.chdir(directory)
+        lines = [f"{row},{('no', 'yes')[row % 2]}" for row in range(rows)]
+        Path("rows.csv").write_text("\n".join(["x,y", *lines, ""]))
+
+        *_, last = Simulation(study, sites, directory).run(1, Aggregation())
+        validation_rows.append(last.samples)
+
+    assert validation_rows[0] < 300 < validation_rows[1]
+
+
 @pytest.fixture
 def sequential() -> Iterator[None]:
     with joblib.parallel_config("sequential"):
