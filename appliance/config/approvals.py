@@ -1,7 +1,7 @@
 """A site's study approvals, stored as files that the operator can write but the node cannot.
 
     approved/<64 hex digits>          named by the study's digest; contains its name, the approver and the time
-    approved/<64 hex digits>.refused  excludes the study from automatic approval
+    approved/<64 hex digits>.refused  excludes the study from automatic approval, and a restore of its approval
     approved/<64 hex digits>.variants extends the approval to variants; contains a ``VariantApproval`` as JSON
 
 The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
@@ -149,16 +149,22 @@ class Approvals:
             elif self._directory.is_dir():
                 fsync_directory(self._directory)  # an earlier removal may not have reached the disk
 
-    def remove_named(self, name: str) -> int:
-        """Revoke the approvals of all studies that have had this name, and count them. Raises OperatorError."""
+    def refuse_named(self, name: str, refused_by: str, note: str = "") -> int:
+        """Replace the approvals of all studies that have had this name with refusals, and count them.
+
+        Raises OperatorError if an approval remains.
+        """
         self.remove_variants(name)
 
-        count = 0
         with self._translate_os_errors():
-            for path in self._find_named(name):
+            paths = list(self._find_named(name))
+            for path in paths:
                 remove_durably(path)
-                count += 1
-        return count
+
+        with contextlib.suppress(OperatorError):  # a full disk must not keep the cluster from learning of the refusal
+            for path in paths:
+                self._write(path.with_suffix(_REFUSAL_SUFFIX), f"{name}, refused by {refused_by}", note)
+        return len(paths)
 
     def _find_named(self, name: str) -> Iterator[Path]:
         """Yield the approval file of each study that has had this name."""

@@ -18,12 +18,13 @@ from appliance.cluster.consensus.wal import ConsensusLog
 from appliance.cluster.raft.hard_state import HardState, VoterHistory
 from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import Entry
-from appliance.common.errors import OperatorError
+from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.config.approvals import Approvals, VariantApproval
 from appliance.config.config import load
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
+from appliance.sdk.approval import refuse
 from appliance.system.files import lock_directory
 from appliance.trainer.process.dataset_record import REVISIONS_DIR
 from appliance.trainer.process.sent_results import SENT_RESULTS_DIR
@@ -95,6 +96,20 @@ def test_restore_of_the_configuration_keeps_a_later_refusal(site, tmp_path):
     assert not approvals.covers(refused.digest, has_bundle=False)
     approvals.add(refused, "root")
     assert approvals.read_variants(refused.digest) is None
+
+
+def test_restore_keeps_a_refusal_that_was_made_while_the_node_was_down(site, tmp_path):
+    approvals = Approvals(site.parent, "ask")
+    study = Study(name="loans", task=TaskSettings("tabular", "rows"))
+    approvals.add(study, "root")
+    run("backup", site, tmp_path / "backup.zip")
+    with pytest.raises(NodeGoneError):
+        refuse(site, "loans")
+    site.unlink()
+
+    run("restore", site, tmp_path / "backup.zip")
+
+    assert not approvals.covers(study.digest, has_bundle=False)
 
 
 def test_keys_of_a_new_cluster_with_the_same_names_are_replaced(site, archive, tmp_path):
