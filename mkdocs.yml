@@ -118,4 +118,5 @@ nav:
       - Architecture: internals/architecture.md
       - Consensus: internals/consensus.md
       - Protocol: internals/protocol.md
+      - Earlier protocols: internals/earlier-protocols.md
       - Threat model: internals/threats.md
