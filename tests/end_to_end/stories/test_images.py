@@ -21,8 +21,8 @@ def test_tutorial_leads_from_three_directories_to_predictions(tmp_path: Path) ->
     printed = _run_script(example_data + commands + export + stop, tmp_path, within_s=380)
     [inferred] = _blocks("tutorials/images.md", "")
     assert inferred in printed
-    with (tmp_path / "demo" / "predictions.csv").open() as file:
+    with (tmp_path / "demo/images" / "predictions.csv").open() as file:
         rows = list(csv.DictReader(file))
     assert len(rows) == 100
     assert sum(row["label"] == row["predicted"] for row in rows) > 90, printed
-    assert (tmp_path / "demo" / "model.pt2").exists()
+    assert (tmp_path / "demo/images" / "model.pt2").exists()

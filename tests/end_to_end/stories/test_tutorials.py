@@ -137,13 +137,13 @@ def test_analysis_page_leads_from_three_tables_to_a_cox_table(tmp_path: Path) ->
     task = 'name = "by-age"\n[task]\nkind = "analysis"\nname = "statistics"\ndata = "table"\n'
     (tmp_path / "by-age.toml").write_text(f'{task}{options}[privacy]\nexchange = "sum"\n')
     script = "".join(_blocks(page)).replace("pip install lifelines\n", "")
-    script = script.replace("kill %%", "p2pfl-node study start ../by-age.toml --wait\nkill %%")
+    script = script.replace("kill %%", "p2pfl-node study start ../../by-age.toml --wait\nkill %%")
     printed = _run_script(script, tmp_path, within_s=220)
 
     assert _missing_output(page, printed) == [], printed
-    with (tmp_path / "demo/paper/cox.csv").open() as file:
+    with (tmp_path / "demo/statistics/paper/cox.csv").open() as file:
         assert [row["term"] for row in csv.DictReader(file)] == ["therapy=yes", "age", "nodes"]
-    assert (tmp_path / "demo/paper/survival.pdf").exists()
+    assert (tmp_path / "demo/statistics/paper/survival.pdf").exists()
 
 
 @pytest.mark.release
