@@ -35,10 +35,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Worker:
-    """A worker process, and the working directory that it has inherited."""
+    """A worker process, and the working directory that it has inherited. Another directory may take that one's path."""
 
     executor: loky.ProcessPoolExecutor
-    working_directory: Path
+    working_directory: os.stat_result
 
 
 _workers: dict[int, _Worker] = {}
@@ -75,7 +75,7 @@ def stop_workers() -> None:
 def has_working_directory_changed() -> bool:
     """Return whether a worker was started in another directory, so that relative paths name other files there."""
     with _workers_lock:
-        return any(worker.working_directory != Path.cwd() for worker in _workers.values())
+        return any(not os.path.samestat(worker.working_directory, os.stat(".")) for worker in _workers.values())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +118,7 @@ def _get_worker(number: int) -> loky.ProcessPoolExecutor:
             executor = loky.ProcessPoolExecutor(
                 max_workers=1, initializer=_exit_with_parent, initargs=(os.getpid(),), env={"OPENBLAS_NUM_THREADS": "1"}
             )
-            _workers[number] = _Worker(executor=executor, working_directory=Path.cwd())
+            _workers[number] = _Worker(executor=executor, working_directory=os.stat("."))
         return _workers[number].executor
 
 

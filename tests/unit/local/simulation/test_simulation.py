@@ -59,7 +59,7 @@ def test_relative_path_names_the_file_of_the_current_directory_in_a_later_run(tm
 
     validation_rows = []
     for rows in (300, 3000):
-        directory = tmp_path / str(rows)
+        directory = tmp_path / "project"
         directory.mkdir()
         monkeypatch.chdir(directory)
         lines = [f"{row},{('no', 'yes')[row % 2]}" for row in range(rows)]
@@ -67,6 +67,7 @@ def test_relative_path_names_the_file_of_the_current_directory_in_a_later_run(tm
 
         *_, last = Simulation(study, sites, directory).run(1, Aggregation())
         validation_rows.append(last.samples)
+        directory.rename(tmp_path / str(rows))  # the next run has another directory at the same path
 
     assert validation_rows[0] < 300 < validation_rows[1]
 
