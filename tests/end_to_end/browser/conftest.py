@@ -40,7 +40,7 @@ class ConsolePage:
         self.port = port
         self.errors: list[str] = []
         """Script errors, and resources that the browser refused to load."""
-        page.set_default_timeout(5000)
+        page.set_default_timeout(30_000)
         page.on("pageerror", lambda error: self.errors.append(str(error)))
         page.on("console", lambda line: self.errors.append(line.text) if line.type == "error" else None)
 

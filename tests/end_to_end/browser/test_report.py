@@ -63,7 +63,6 @@ async def open_report(browser: Browser, folder: Path, **context: object) -> Asyn
     address = (folder / "report.html").as_uri()
     async with await browser.new_context(offline=True, **context) as window:
         view = ConsolePage(FakeNode(), await window.new_page(), port=0)
-        view.page.set_default_timeout(30_000)
         requests: list[str] = []
         view.page.on("request", lambda request: requests.append(request.url))
         await view.page.goto(address)

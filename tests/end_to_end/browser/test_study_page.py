@@ -39,7 +39,6 @@ async def extreme(browser: Browser) -> AsyncIterator[ConsolePage]:
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def validated(browser: Browser) -> AsyncIterator[ConsolePage]:
     async with open_node(browser, study_scenes.validated()) as view:
-        view.page.set_default_timeout(30_000)
         yield view
         assert view.errors == []
 
