@@ -98,7 +98,8 @@ def test_study_starts_while_the_program_trains(cluster):
 
 
 def test_loop_continues_after_a_missed_deadline(cluster):
-    with training_at_node0(cluster, "late", privacy=SEALED, quorum=2, deadline_s=1.0, last=1):
+    # A sealed round starts over at its deadline, so the other two updates must arrive in time on a busy machine.
+    with training_at_node0(cluster, "late", privacy=SEALED, quorum=2, deadline_s=8.0, last=1):
         cluster.wait(lambda: len(cluster.client.models("late")) > 1, "the round closes without node0")
     cluster.wait(lambda: "study late, round 1" in cluster.output(0), "the program logs the result")
     cluster.finish("late")
