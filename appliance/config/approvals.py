@@ -1,7 +1,7 @@
 """A site's study approvals, stored as files that the operator can write but the node cannot.
 
     approved/<64 hex digits>          named by the study's digest; contains its name, the approver and the time
-    approved/<64 hex digits>.refused  excludes the study from automatic approval, and a restore of its approval
+    approved/<64 hex digits>.refused  excludes the study from automatic approval, and from a restore
     approved/<64 hex digits>.variants extends the approval to variants; contains a ``VariantApproval`` as JSON
 
 The directory is next to the node's configuration, which is read-only for the services. A node therefore can't approve a
@@ -136,8 +136,12 @@ class Approvals:
 
     def add_refusal(self, study: Study, refused_by: str, note: str = "") -> None:
         """Exclude a study from automatic approval until ``add``. Raises OperatorError."""
-        if note or not self.is_refused(study.digest):
-            self._write(self._refusal_path(study.digest), f"{study.name}, refused by {refused_by}", note)
+        self.add_refusal_by_digest(study.digest, study.name, refused_by, note)
+
+    def add_refusal_by_digest(self, study: Digest, name: str, refused_by: str, note: str = "") -> None:
+        """Like ``add_refusal``, for a study whose settings are unknown."""
+        if note or not self.is_refused(study):
+            self._write(self._refusal_path(study), f"{name}, refused by {refused_by}", note)
 
     def remove(self, study: Study) -> None:
         """Revoke a study's approval, if it has one. Raises OperatorError."""
@@ -149,22 +153,16 @@ class Approvals:
             elif self._directory.is_dir():
                 fsync_directory(self._directory)  # an earlier removal may not have reached the disk
 
-    def refuse_named(self, name: str, refused_by: str, note: str = "") -> int:
-        """Replace the approvals of all studies that have had this name with refusals, and count them.
-
-        Raises OperatorError if an approval remains.
-        """
+    def remove_named(self, name: str) -> list[Digest]:
+        """Revoke the approvals of all studies that have had this name; return their digests. Raises OperatorError."""
         self.remove_variants(name)
 
+        digests = []
         with self._translate_os_errors():
-            paths = list(self._find_named(name))
-            for path in paths:
+            for path in self._find_named(name):
                 remove_durably(path)
-
-        with contextlib.suppress(OperatorError):  # a full disk must not keep the cluster from learning of the refusal
-            for path in paths:
-                self._write(path.with_suffix(_REFUSAL_SUFFIX), f"{name}, refused by {refused_by}", note)
-        return len(paths)
+                digests.append(f"sha256:{path.name}")
+        return digests
 
     def _find_named(self, name: str) -> Iterator[Path]:
         """Yield the approval file of each study that has had this name."""

@@ -53,20 +53,6 @@ def test_retried_removal_syncs_again_after_fsync_failure(approvals: Approvals, m
     assert len(synced) == 2
 
 
-def test_refusal_by_name_revokes_every_approval_on_a_full_disk(approvals, monkeypatch):
-    studies = [STUDY, msgspec.structs.replace(STUDY, description="deleted")]
-    for study in studies:
-        approvals.add(study, "alice")
-
-    def write(*_, **__):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    monkeypatch.setattr("appliance.config.approvals.write_atomically", write)
-
-    assert approvals.refuse_named(STUDY.name, "alice") == 2
-    assert not any(approvals.covers(study.digest, has_bundle=False) for study in studies)
-
-
 @pytest.mark.parametrize(
     "change",
     [

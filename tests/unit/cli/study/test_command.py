@@ -263,6 +263,20 @@ async def test_start_warns_if_exchange_defaults_to_sealed(fake: FakeNode, tmp_pa
         assert result.stderr.count("defaults to sealed") == notices
 
 
+async def test_refusal_on_a_full_disk_revokes_the_approval_and_warns(folder, fake, monkeypatch):
+    assert (await _invoke(folder, fake, "study", "approve", "loans")).exit_code == 0
+
+    def write(*_, **__):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr("appliance.config.approvals.write_atomically", write)
+    result = await _invoke(folder, fake, "study", "refuse", "loans")
+
+    assert result.exit_code == 0
+    assert "No space left on device" in " ".join(result.stderr.split())
+    assert list((folder / APPROVALS_DIR).iterdir()) == []
+
+
 async def test_approve_and_refuse_are_stored_locally_and_sent_to_cluster(folder: Path, fake: FakeNode) -> None:
     result = await _invoke(folder, fake, "study", "approve", "loans")
     assert result.stdout == "this site approved loans; it trains: round 13\n"

@@ -68,7 +68,7 @@ def test_private_variant_is_rejected_once_the_budget_is_removed(new_trainer):
     "withdraw",
     [
         lambda site: site.remove_variants("base"),
-        lambda site: site.refuse_named("base", "root"),
+        lambda site: site.remove_named("base"),
         lambda site: site.remove(ORIGINAL),
         lambda site: site.add_refusal(order("one").study, "root"),
     ],
