@@ -64,6 +64,10 @@ class Approvals:
         """Return whether the configuration approves a study."""
         return is_automatic(study, self._settings)
 
+    def can_approve_automatically(self) -> bool:
+        """Return whether any study can be approved without an operator: by the configuration, or as a variant."""
+        return self._settings.accept == "all" or any(self._directory.glob(f"*{_VARIANTS_SUFFIX}"))
+
     def is_approved_by_operator(self, study: Study) -> bool:
         """Return whether an operator has approved the study. False if this user can't tell."""
         return os.access(self._path(study.digest), os.F_OK)

@@ -159,7 +159,7 @@ def refuse(file: Path, name: str, note: str) -> None:
     if refusal.warning:
         click.echo(format_warning(refusal.warning), err=True)
     if refusal.study is None:
-        click.echo(f"this site has revoked its approval of the deleted study {name}")
+        click.echo(f"this site does not approve the deleted study {name}")
         return
 
     if api.study(name).view.proposal:

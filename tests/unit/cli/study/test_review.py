@@ -1,6 +1,7 @@
 """What a site has reviewed is what it approves, until it refuses."""
 
 import asyncio
+import errno
 
 import msgspec
 import pytest
@@ -12,7 +13,7 @@ from appliance.cli.study.code import _diff
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
 from appliance.config import template
-from appliance.config.approvals import APPROVALS_DIR, Approvals
+from appliance.config.approvals import APPROVALS_DIR, Approvals, VariantApproval
 from appliance.config.config import load
 from appliance.config.study_file import load_study, render_study
 from appliance.node.api import operator_server
@@ -25,6 +26,7 @@ from appliance.protocol.settings import Data, Privacy, StudiesSettings, TaskSett
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import APPROVAL_TERMS_VERSION
 from appliance.sdk import approval
+from appliance.sdk.approval import refuse
 from appliance.sdk.views.review import StudyReview
 from appliance.sdk.views.status import ReadinessView
 from p2pfl_node import Node
@@ -189,6 +191,20 @@ async def test_refusal_that_cannot_be_stored_reaches_the_cluster_with_a_warning(
     assert [request.approves for request in site.node.requests] == [False]
 
 
+def test_refusal_while_the_node_is_down_reports_a_full_disk(site, monkeypatch):
+    def write(*_, **__):
+        raise OSError(errno.ENOSPC, "full")
+
+    site.approvals.add(BUILT_IN, "root")
+    monkeypatch.setattr("appliance.config.approvals.write_atomically", write)
+
+    result = CliRunner().invoke(main, ["study", "refuse", "loans", "--config", str(site.file)])
+
+    assert result.exit_code == 1
+    assert "restore" in result.stderr
+    assert not site.approvals.is_approved_by_operator(BUILT_IN)
+
+
 def test_refusal_revokes_the_approval_while_the_node_is_down(site):
     site.approvals.add(BUILT_IN, "root")
     result = CliRunner().invoke(main, ["study", "refuse", "loans", "--config", str(site.file)])
@@ -257,6 +273,48 @@ async def test_refusal_revokes_the_approvals_of_deleted_studies_with_that_name(s
     await site.study("refuse", "loans")
     assert [site.approvals.is_approved_by_operator(study) for study in studies] == [False, False, True]
     assert bool(site.node.requests) == is_replaced
+
+
+@pytest.mark.parametrize("name", ["loans", "loans@7"])
+async def test_archived_study_without_an_approval_file_can_be_refused_repeatedly(site, name):
+    site.archive(BUILT_IN, name)
+    for _ in range(2):
+        assert (await site.study("refuse", name)).exit_code == 0
+        assert site.approvals.is_refused(BUILT_IN.digest)
+
+
+@pytest.mark.parametrize("accepts", ["nothing", "all", "variants"])
+async def test_refusal_of_a_deleted_study_warns_if_other_settings_need_no_operator(site, accepts):
+    if accepts == "all":
+        site.accept_all()
+    if accepts == "variants":
+        original = Study("original")
+        site.approvals.add(original, "root")
+        site.approvals.add_variants(
+            VariantApproval(study=original, proposer="node1", started_at=1.0, initial_model=None, count=3)
+        )
+    site.archive(BUILT_IN, "loans")
+
+    result = await site.study("refuse", "loans")
+
+    assert ("automatically" in result.stderr) == (accepts != "nothing")
+
+
+async def test_refusal_of_an_archive_of_the_current_study_names_that_study(site):
+    site.propose(BUILT_IN)
+    site.archive(BUILT_IN, "loans@7")
+    site.approvals.add(BUILT_IN, "root")
+
+    with pytest.raises(OperatorError, match=r"study refuse loans$"):
+        await site.call(refuse, site.file, "loans@7")
+    assert site.approvals.is_approved_by_operator(BUILT_IN)
+
+
+async def test_refusal_that_cannot_be_stored_warns_also_without_an_approval_file(site):
+    site.propose(BUILT_IN)
+    (site.file.parent / APPROVALS_DIR).touch()
+    assert "restore" in (await site.study("refuse", "loans")).stderr
+    assert [request.approves for request in site.node.requests] == [False]
 
 
 async def test_refusal_of_an_archived_namesake_keeps_the_current_approval(site):
