@@ -200,7 +200,9 @@ def test_tutorial_of_release_0_2_still_runs(tmp_path: Path, page: str, finished:
     script = "\n".join(re.findall(r"^```sh\n(.*?)^```", shown.stdout, re.MULTILINE | re.DOTALL))
     # Studies take turns, so the last one to start need not be the last to finish.
     last_wait = "until p2pfl-node study list | grep 'own-loop"
-    script = script.replace(last_wait, f"p2pfl-node study wait my-task\np2pfl-node study wait tuned\n{last_wait}")
+    # The leader starts my-task, and may take longer than node0 does for the other two.
+    first_wait = "until p2pfl-node study list | grep '^my-task .* finished'; do sleep 1; done"
+    script = script.replace(last_wait, f"{first_wait}\np2pfl-node study wait tuned\n{last_wait}")
     printed = _run_script(script, tmp_path, within_s=380)
     for study in finished:
         assert re.search(rf"^{study} .* finished", printed, re.MULTILINE), printed

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.node.membership.cluster_init import default_privacy
+from appliance.protocol.messages import SitePrograms
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.settings import Privacy, Rounds
 from appliance.protocol.study import TRIAL_GRACE_S
@@ -151,3 +152,48 @@ async def test_site_that_missed_a_round_has_a_grace_period_again_once_it_was_bac
         await cluster.run(14)
         for name in cluster.up:
             assert view(cluster, "toy", name).grace_left_s == {victim: pytest.approx(6, abs=3)}
+
+
+async def delay_trial_at_leader(cluster, load_s=5.0):
+    """Start a cluster whose leader is slow to load a study. Return the leader once it loads the trial."""
+    cluster.start()
+    await cluster.until(lambda: len(cluster.up) == 3)
+    trainers = {name: node._services.trainer for name, node in cluster.up.items()}
+    for trainer in trainers.values():
+        trainer.load_s = load_s
+    leader = await cluster.wait_for_leader()
+    await cluster.until(lambda: trainers[leader].loads)
+    for name in trainers.keys() - {leader}:
+        trainers[name].load_s = 0.0
+    return leader
+
+
+@pytest.mark.parametrize(
+    ("at_leader", "load_s"), [(False, 5.0), (True, 20.0)], ids=["the copy is first", "a follower starts the trial"]
+)
+@on_virtual_time
+async def test_trial_and_a_copy_that_start_at_once_both_finish(tmp_path, at_leader, load_s):
+    async with running(tmp_path, nodes=3, start=False, trial=True, rounds=Rounds(last=1, interval_s=0.0)) as cluster:
+        leader = await delay_trial_at_leader(cluster, load_s)
+        site = leader if at_leader else min(cluster.up.keys() - {leader})
+
+        await start(cluster, site, replace(toy_study("copy", 1), trial=True))
+
+        await cluster.until(lambda: [each.state for each in cluster[site].status().studies] == ["finished"] * 2)
+
+
+@pytest.mark.parametrize("reason", ["real study", "named program"])
+@on_virtual_time
+async def test_trial_is_skipped_if_it_would_delay_another_study(tmp_path, reason):
+    async with running(tmp_path, nodes=3, start=False, trial=True) as cluster:
+        leader = await delay_trial_at_leader(cluster)
+        study = toy_study("other", 1)
+        if reason == "named program":
+            study = replace(study, trial=True)
+            cluster[leader]._services.trainer.programs = SitePrograms(named=("other",))
+
+        await start(cluster, min(cluster.up.keys() - {leader}), study)
+        await wait_until_finished(cluster, "other")
+
+        assert [each.name for each in cluster[leader].status().studies] == ["other"]
+        assert not cluster.faults()
