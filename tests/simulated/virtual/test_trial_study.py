@@ -197,3 +197,34 @@ async def test_trial_is_skipped_if_it_would_delay_another_study(tmp_path, reason
 
         assert [each.name for each in cluster[leader].status().studies] == ["other"]
         assert not cluster.faults()
+
+
+@pytest.mark.parametrize("copies", [[], ["copy"]], ids=["alone", "beside a copy"])
+@on_virtual_time
+async def test_deleted_trial_is_not_started_again_by_a_node_that_was_partitioned(tmp_path, copies):
+    async with running(tmp_path, nodes=3, start=False, trial=True, rounds=Rounds(last=1, interval_s=0.0)) as cluster:
+        cluster.start()
+        await cluster.until(lambda: len(cluster.up) == 3)
+        trainers = {name: node._services.trainer for name, node in cluster.up.items()}
+        for trainer in trainers.values():
+            trainer.gone = True
+        leader = await cluster.wait_for_leader()
+        await cluster.run(3)
+
+        others = sorted(cluster.up.keys() - {leader})
+        cluster.network.partition([leader], others)
+        for name in others:
+            trainers[name].gone = False
+        await cluster.until(lambda: all(cluster[name].status().studies for name in others))
+        await cluster.run(5)
+        await submit_request(cluster, others[0], SetStudyState("toy", "delete"))
+        for name in copies:
+            await start(cluster, others[0], replace(toy_study(name, 1), trial=True))
+
+        cluster.network.heal()
+        await cluster.run(30)
+        trainers[leader].gone = False
+        await cluster.run(60)
+
+        assert [each.name for each in cluster[leader].status().studies] == copies
+        assert not cluster.faults()
