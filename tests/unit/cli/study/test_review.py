@@ -310,6 +310,15 @@ async def test_refusal_of_an_archive_of_the_current_study_names_that_study(site)
     assert site.approvals.is_approved_by_operator(BUILT_IN)
 
 
+async def test_archived_study_is_refused_if_its_settings_are_equal_but_its_digest_is_not(site):
+    archived = Study("loans", task=TaskSettings("tabular", options={"l2": 1.0}))
+    site.propose(Study("loans", task=TaskSettings("tabular", options={"l2": 1})))
+    site.archive(archived, "loans@7")
+
+    assert (await site.study("refuse", "loans")).exit_code == 0
+    assert site.approvals.is_refused(archived.digest)
+
+
 async def test_refusal_that_cannot_be_stored_warns_also_without_an_approval_file(site):
     site.propose(BUILT_IN)
     (site.file.parent / APPROVALS_DIR).touch()
