@@ -100,13 +100,13 @@ class OrderChecker:
 async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with LoopbackCluster(3, tmp_path) as cluster:
         watched = [OrderChecker(node, monkeypatch) for node in cluster.nodes.values()]
-        for _ in range(2):  # a former leader is in cooldown before it can lead again
+        # A leader rejects a batch during a transfer, and may reject or lose one after a stall of the process.
+        while min(len(node.data) for node in cluster.nodes.values()) < 30:
             leader = cluster.nodes[await cluster.leader()]
             await asyncio.gather(*[leader.driver.propose(b"x") for _ in range(15)])
             await until(lambda: len({node.driver.status().commit_index for node in cluster.nodes.values()}) == 1)
             await leader.transfer_leadership()
-            await until(lambda leader=leader: not leader.is_established_leader)  # type: ignore[misc]
-        await until(lambda: min(one.applied for one in watched) > 20)
+        assert min(one.applied for one in watched) > 20
         assert [each for one in watched for each in one.violations] == []
         assert min(one.sent for one in watched) > 0
 
