@@ -97,11 +97,16 @@ class OrderChecker:
         self._apply(entries)
 
 
+def count_leader_changes(cluster: LoopbackCluster) -> int:
+    terms = {term for node in cluster.nodes.values() for role, term, _ in node.roles if role is Role.LEADER}
+    return len(terms) - 1
+
+
 async def test_nothing_is_sent_or_applied_before_it_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with LoopbackCluster(3, tmp_path) as cluster:
         watched = [OrderChecker(node, monkeypatch) for node in cluster.nodes.values()]
         # A leader rejects a batch during a transfer, and may reject or lose one after a stall of the process.
-        while min(len(node.data) for node in cluster.nodes.values()) < 30:
+        while min(len(node.data) for node in cluster.nodes.values()) < 30 or count_leader_changes(cluster) < 2:
             leader = cluster.nodes[await cluster.leader()]
             await asyncio.gather(*[leader.driver.propose(b"x") for _ in range(15)])
             await until(lambda: len({node.driver.status().commit_index for node in cluster.nodes.values()}) == 1)
