@@ -201,7 +201,7 @@ async def test_trial_is_skipped_if_it_would_delay_another_study(tmp_path, reason
 
 @pytest.mark.parametrize("copies", [[], ["copy"]], ids=["alone", "beside a copy"])
 @on_virtual_time
-async def test_deleted_trial_is_not_started_again_by_a_node_that_was_partitioned(tmp_path, copies):
+async def test_node_that_catches_up_before_its_model_is_ready_skips_a_deleted_trial(tmp_path, copies):
     async with running(tmp_path, nodes=3, start=False, trial=True, rounds=Rounds(last=1, interval_s=0.0)) as cluster:
         cluster.start()
         await cluster.until(lambda: len(cluster.up) == 3)
