@@ -55,6 +55,8 @@ INPUTS = {
     "PUT /v1/studies/*/residuals": "appliance.node.api.site_server:Residuals",
     "PUT /v1/programs/*/state": "appliance.site.work_orders:ScriptReport",
     "POST /v1/server-apps": "appliance.site.work_orders:ServerAppOutcome",
+    "PUT /v1/programs/*/data": "appliance.protocol.data_reports:DataReport",
+    "PUT /v1/dry-runs/*": "appliance.site.dry_runs:DryRunResult",
 }
 """Inputs that users write."""
 RESPONSES = {
@@ -72,6 +74,10 @@ RESPONSES = {
     "PUT /v1/work/*/metrics": "appliance.node.api.site_server:MetricsResponse",
     "GET /v1/site": "appliance.site.work_orders:SiteInfo",
     "GET /v1/server-apps []": "appliance.site.work_orders:FollowedStudy",
+    "GET /v1/studies/*/summary": "appliance.sdk.views.summary:ResultSummary",
+    "GET /v1/datasets []": "appliance.sdk.views.datasets:SiteDatasets",
+    "GET /v1/reviews *": "appliance.sdk.views.studies:Review",
+    "GET /v1/dry-runs []": "appliance.site.dry_runs:DryRunOrder",
 }
 ROWS = {
     "Node.models": ("appliance.sdk.node:model_row", "GET /v1/lineage []"),
@@ -130,6 +136,14 @@ FORMATS = {
     "trainer/data-revisions: program": "appliance.trainer.programs.program_data:_Record",
     "trainer/data-revisions: tables": "appliance.trainer.process.export_signs:_TextTable",
     "trainer/checkpoint: private result": "appliance.trainer.process.study_session:_PrivateResult",
+    "trainer/privacy: paths": "appliance.trainer.privacy.path_record:PathRecord",
+    "trainer/programs: manifest": "appliance.trainer.loading.scratch_directory:_Manifest",
+    "approved: variants": "appliance.config.approvals:VariantApproval",
+    "published": "appliance.config.publications:Publication",
+    "proposals": "appliance.node.proposals.store:Proposal",
+    "proposals: weights": "appliance.node.proposals.store:_Weights",
+    "reviews": "appliance.sdk.views.studies:Review",
+    "code-origins": "appliance.config.code_origins:CodeOrigin",
 }
 """Wire and on-disk formats."""
 PYTHON = {
