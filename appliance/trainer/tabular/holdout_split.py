@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from appliance.tables.cell_hashes import GOLDEN_GAMMA, Hashes, splitmix64, text_hash
 from appliance.trainer.evaluation.sample_keys import earlier_copies
+from appliance.trainer.tabular.blake2b import blake2b_64
 
 
 def validation_mask(
@@ -49,12 +50,9 @@ def group_mask(names: Sequence[str], groups: NDArray[np.int64], fraction: float,
     Args:
         groups: each row's index into ``names``.
     """
-    from _blake2 import blake2b  # noqa: PLC0415 - optional in CPython. In FIPS mode, RHEL's hashlib rejects digest_size
-
     prefix = f"held out {seed} ".encode()
-    hashers = (blake2b(prefix + name.encode(), digest_size=8, usedforsecurity=False) for name in names)
-    digests = b"".join([hasher.digest() for hasher in hashers])
-    scores = np.frombuffer(digests, "<u8") / 2.0**64
+    digests = blake2b_64(prefix + name.encode() for name in names)
+    scores = digests / 2.0**64
     is_validation_group = scores < fraction
     return is_validation_group[groups]
 

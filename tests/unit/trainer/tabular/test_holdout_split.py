@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from appliance.trainer.tabular.holdout_split import validation_mask
+from appliance.trainer.tabular.holdout_split import group_mask, validation_mask
 
 ROWS = 1000
 
@@ -68,3 +68,19 @@ def test_both_sets_are_non_empty_with_two_or_three_rows() -> None:
 def test_split_matches_golden_value() -> None:
     features = np.arange(20, dtype=np.float32).reshape(10, 2)
     assert np.flatnonzero(validation_mask(features, np.zeros(10, np.uint8), 0.3, 0)).tolist() == [1, 5, 9]
+
+
+@pytest.mark.parametrize(
+    ("fraction", "seed", "sides"),
+    [
+        (0.2, 0, "00000000001000001000010000100100001000000010000001"),
+        (0.5, 0, "00001001001110111000010010100101001000010011000101"),
+        (0.5, 7, "01100111011011001000110001100110110001000010110100"),
+        (0.8, 2026, "01111110111110111100110111000111100111101111111111"),
+    ],
+)
+def test_groups_are_on_the_same_side_as_in_release_0_5(fraction: float, seed: int, sides: str) -> None:
+    """The code of that release computed ``sides``. A change would validate its models on their training rows."""
+    names = [*map(str, range(40)), "", " ", "Zoë", "患者7", "a\0", *("x" * size for size in (116, 117, 118, 245, 1000))]
+    mask = group_mask(names, np.arange(len(names)), fraction, seed)
+    assert mask.tolist() == [side == "1" for side in sides]
