@@ -8,6 +8,7 @@ wheels that pip downloads first. If pip does not know PyTorch's CPU index, set P
 This takes up to 15 minutes, so only ``make test-release`` runs it.
 """
 
+import contextlib
 import os
 import shutil
 import signal
@@ -81,13 +82,58 @@ END
 p2pfl-node study start digits.toml
 """
 ADD_TABLE = """
-{ echo income,repaid; seq -f %g.5,yes 100; } >data/loans.csv
+{ echo debt,repaid; seq -f %g.5,yes 100; } >data/old.csv
 cat >>config/node.toml <<'END'
 [data.loans]
 source = "table"
-path = "/var/lib/p2pfl-trainer/loans.csv"
+path = "/var/lib/p2pfl-trainer/old.csv"
 END
-podman-compose restart
+p2pfl-node reload
+"""
+CHANGE_TABLE = """
+{ echo income,repaid; seq -f %g.5,yes 100; } >data/loans.csv
+sed -i s/old.csv/loans.csv/ config/node.toml
+p2pfl-node reload
+"""
+"""Like many editors, sed replaces the file."""
+START_ANALYSIS = """
+cat >config/incomes.toml <<'END'
+name = "incomes"
+privacy = { exchange = "sum" }
+[task]
+name = "statistics"
+kind = "analysis"
+data = "loans"
+options = { numbers = ["income"], analyses = [{ method = "summary" }] }
+END
+p2pfl-node study start incomes.toml
+"""
+FOUND_CONSORTIUM = """
+p2pfl-node member create bank --host 10.0.0.11
+fingerprint=$(p2pfl-node member found loans bank.member.json | sed -n 's/^ *fingerprint *//p' | tail -n 1)
+p2pfl-node member join loans.cluster.json --data digits --fingerprint "$fingerprint"
+cat >compose.override.yaml <<'END'
+services:
+  trainer:
+    volumes:
+      - ./config/cluster.json:/etc/p2pfl-node/cluster.json:ro,z
+      - ./config/bank.member.json:/etc/p2pfl-node/bank.member.json:ro,z
+END
+"""
+"""The manual of 0.5 prescribed this override, so sites still have it."""
+TRAIN_ALONE = """
+cat >config/{study}.toml <<'END'
+name = "{study}"
+task.name = "ann"
+task.data = "digits"
+rounds.last = 1
+privacy.trusted_sites = true
+END
+p2pfl-node study start {study}.toml --wait
+"""
+ADD_KEYS = """
+p2pfl-node pki renew
+p2pfl-node member create bank --host 10.0.0.11 --replace
 """
 
 pytestmark = [
@@ -118,7 +164,7 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         built = f"--root {folder}/images --runroot {folder}/run"
         sh(f"podman {built} import {folder}/base.tar localhost/debian")
         wheels = f"--volume {folder}/wheels:/wheels:ro --volume {folder}/pip.conf:/etc/pip.conf:ro --network none"
-        build = f"podman {built} build {wheels} --build-arg BASE=localhost/debian"
+        build = f"podman {built} build {wheels} --build-arg BASE=localhost/debian --build-arg PYTHON_RELEASE=3.11"
         sh(blocks(PAGE)[0][1].replace("podman build", build))
         (folder / "storage.conf").write_text(STORAGE.format(folder=folder))
         yield folder
@@ -128,20 +174,61 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.mark.timeout(1800)
 def test_containers_page_runs_three_isolated_sites(images: Path, tmp_path: Path) -> None:
-    with machines(tmp_path, HOSTS) as hosts:
+    with _podman_machines(images, tmp_path, HOSTS) as hosts:
         sites = list(hosts.values())
-        for site in sites:
+        _follow_the_page(hosts)
+        _check_isolation(sites[1])
+        _check_secrets_unreadable(sites[1])
+        _check_restart_after_kill(sites[1])
+        _check_approval_required(sites)
+        _check_reload(sites)
+        _check_publication(sites[0], sites[2])
+        _check_clean_stop(sites[1])
+
+
+@pytest.mark.timeout(1800)
+def test_consortium_member_runs_with_and_without_override_and_hides_its_keys(images: Path, tmp_path: Path) -> None:
+    build = blocks(PAGE)[0][1]
+    [function] = [commands for _, commands in blocks(PAGE) if commands.startswith("p2pfl-node()")]
+
+    with _podman_machines(images, tmp_path, HOSTS[:1]) as hosts:
+        [site] = hosts.values()
+        _run(site, build.replace("podman build ", "true "))
+        _run(site, function)
+        _run(site, _first_block(PAGE, "## Found a consortium"))
+        _run(site, FOUND_CONSORTIUM)
+        _start_and_train(site, "with-override")
+
+        _run(site, "podman-compose down; rm compose.override.yaml")
+        _start_and_train(site, "without-override")
+
+        _run(site, ADD_KEYS)
+        _check_secrets_unreadable(site)
+
+
+@contextlib.contextmanager
+def _podman_machines(images: Path, folder: Path, addresses: Sequence[str]) -> Iterator[dict[str, Machine]]:
+    with machines(folder, addresses) as hosts:
+        for site in hosts.values():
             _run(site, SETUP.format(folder=images))
         try:
-            _follow_the_page(hosts)
-            _check_isolation(sites[1])
-            _check_restart_after_kill(sites[1])
-            _check_approval_required(sites)
-            _check_publication(sites[0], sites[2])
-            _check_clean_stop(sites[1])
+            yield hosts
         finally:
-            for site in sites:
+            for site in hosts.values():
                 _run(site, "podman rm --all --force --time 0 || true")
+
+
+def _first_block(page: str, heading: str) -> str:
+    """Return the first block of commands below a heading."""
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    section = text.partition(heading)[2]
+    return section.partition("```sh\n")[2].partition("\n```")[0]
+
+
+def _start_and_train(site: Machine, study: str) -> None:
+    _run(site, "podman-compose up -d")
+    _wait_until(site, "p2pfl-node status", "leader")
+    _run(site, TRAIN_ALONE.format(study=study))
 
 
 def _follow_the_page(hosts: dict[str, Machine]) -> None:
@@ -180,7 +267,6 @@ def _check_isolation(site: Machine) -> None:
     assert (trainer / "var/lib/p2pfl-trainer/loans.csv").exists()
     assert not (node / "var/lib/p2pfl-trainer").exists()
     assert (node / "etc/p2pfl-node/tls/node.key").exists()
-    assert {path.name for path in (trainer / "etc/p2pfl-node").iterdir()} == {"node.toml", "approved"}
     assert {path.name for path in (trainer / "var/lib/p2pfl-node").iterdir()} == {"site"}
     assert "eth0" in (node.parent / "net/dev").read_text()
     devices = (trainer.parent / "net/dev").read_text().splitlines()[2:]
@@ -192,6 +278,16 @@ def _check_isolation(site: Machine) -> None:
     # Even the directory's owner can't write an approval.
     output = _run(site, "podman-compose exec -T node touch /etc/p2pfl-node/approved/x 2>&1 || true")
     assert "Read-only file system" in output
+
+
+def _check_secrets_unreadable(site: Machine) -> None:
+    _run(site, "p2pfl-node backup node.zip")
+    keys = _run(site, "(cd config && grep -rl 'PRIVATE KEY')").split()
+    assert keys
+
+    for secret in [*keys, "node.zip"]:
+        output = _run(site, f"podman-compose exec -T trainer wc -c {secret} 2>&1 || true")
+        assert f"{secret}: Permission denied" in output
 
 
 def _check_restart_after_kill(site: Machine) -> None:
@@ -211,14 +307,29 @@ def _check_approval_required(sites: Sequence[Machine]) -> None:
         assert "it has not approved the study" in _run(site, "p2pfl-node study show digits")
         _run(site, "p2pfl-node study approve digits")
     _wait_until(first, "p2pfl-node model list --study digits", " 3/3 ")
+    _run(first, "podman-compose exec -T trainer p2pfl-node check digits.toml")
+    _run(first, "p2pfl-node study stop digits")
+
+
+def _check_reload(sites: Sequence[Machine]) -> None:
+    """Run an analysis of a column that only the changed table has."""
+    trainers = [_container_pid(site, "trainer") for site in sites]
+    for site in sites:
+        _run(site, ADD_TABLE)
+        _run(site, CHANGE_TABLE)
+
+    first, *others = sites
+    _run(first, START_ANALYSIS)
+    for site in others:
+        _run(site, "p2pfl-node study approve incomes")
+    _wait_until(first, "p2pfl-node study list | grep ^incomes", "finished")
+    assert [_container_pid(site, "trainer") for site in sites] == trainers
 
 
 def _check_publication(site: Machine, reader: Machine) -> None:
-    reference = (ROOT / "docs/reference/deployment.md").read_text(encoding="utf-8")
-    section = reference.partition("### Publish a description from a container")[2]
-    publish = section.partition("```sh\n")[2].partition("\n```")[0].replace("--rm", "--rm -T")
+    commands = _first_block("reference/deployment.md", "### Publish a description from a container")
+    publish = commands.replace("--rm", "--rm -T")
 
-    _run(site, ADD_TABLE)
     _run(site, f"{publish} --yes")
     _wait_until(reader, "p2pfl-node data list loans", "income")
 

@@ -24,14 +24,19 @@ def _mounts(service: str) -> dict[str, tuple[str, bool]]:
     return {mount_point: (source, "ro" not in "".join(options).split(",")) for source, mount_point, *options in parts}
 
 
-def test_the_trainer_has_the_data_and_neither_keys_nor_network() -> None:
+def test_the_trainer_has_the_data_and_the_configuration_directory_but_no_network() -> None:
     assert SERVICES["trainer"]["network_mode"] == "none"
     assert _mounts("trainer") == {
-        f"{CONFIGURATION}/node.toml": ("./config/node.toml", False),
-        f"{CONFIGURATION}/approved": ("./config/approved", False),
+        CONFIGURATION: ("./config", False),
         "/var/lib/p2pfl-node/site": ("socket", False),
         DATA: ("./data", True),
     }
+
+
+def test_the_trainer_does_not_run_as_the_owner_of_the_keys() -> None:
+    user_ids = dict(re.findall(r"echo '([\w-]+):x:(\d+):.*/etc/passwd", BUILD))
+    assert user_ids == {"p2pfl-node": "7000", "p2pfl-trainer": "7001"}
+    assert not SERVICES["trainer"].keys() & {"user", "cap_add", "privileged"}
 
 
 def test_the_node_has_no_data_and_cannot_write_approvals() -> None:
