@@ -4,6 +4,7 @@ Run ``python -m tests.compatibility.releases.make_consortium DIRECTORY`` in the 
 
 DIRECTORY/consortium.tar.xz has four members with their own trust anchors, site metrics, a split by patient,
 personalized models, an analysis, the studies of ``GENERATED``, a running study with a compressed sum, and a backup.
+It also has a description, approved variants, a pending proposal and two changed tables.
 Two members got SIGKILL. The keys are for tests only, and the data is synthetic.
 """
 
@@ -26,7 +27,7 @@ from tests.compatibility.releases.make_stored import TIMEOUT_S, strip_owner
 from tests.compatibility.releases.stored import MEMBERS, PORT, Consortium
 from tests.end_to_end.process.waiting import until
 
-FIRST_PORT = PORT + 140
+FIRST_PORT = PORT + 180
 """Each release needs 40 ports of its own, because they are committed and the tests run in parallel."""
 
 TRAINING = """privacy = { exchange = "sum", site_metrics = "shared" }
@@ -63,6 +64,7 @@ GENERATED = {
     "bundled": "--data visits --bundle src --task train.py",
     "private": "--data visits --label died",
     "archived": "--data visits --label died",
+    "private-trees": "--data visits --label died --model trees --epsilon 8",
 }
 """The options of ``study new`` for each study."""
 SCRIPT = """import numpy as np
@@ -83,13 +85,20 @@ def record(home: Path) -> None:
         _wait(lambda: _are_finished(cluster), "both finish")
         _wait(lambda: cluster.lineage("risk")[2]["answer"], "version 2 is personalized")
         _run_generated(cluster)
+        _run_variant(cluster)
+        _propose_evaluation(cluster)
+        _publish_description(cluster)
+
         compressed = 'delivery = { compression = "int8" }'
         _start(cluster, "running", f"rounds = {{ interval_s = 3.0 }}\n{compressed}\n{TRAINING}")
         _wait(lambda: len(cluster.lineage("running")) > 2, "the study trains")
+        _change_tables(cluster)
+
         cluster.export(folder / "exported")
         shutil.copy(check.__file__, folder / "exported")
         cluster.call("backup", folder / "node3.zip", node="node3")
         (folder / "expected.json").write_text(json.dumps(cluster.contents(), indent=1))
+        (folder / "descriptions.json").write_text(json.dumps(cluster.descriptions(), indent=1))
         for process in processes[:2]:
             process.kill()
     with tarfile.open(home / "consortium.tar.xz", "w:xz", preset=9) as tar:
@@ -111,12 +120,22 @@ def _found(cluster: Consortium) -> None:
         address = "--host", "127.0.0.1", "--mesh-port", str(FIRST_PORT + 10 * number)
         cluster.call("member", "create", node, *address, "--ca", folder / f"{node}-ca", node=node)
     cluster.call("member", "found", "kept", *folder.glob("*/*.member.json"), "--out", cluster.file)
-    options = "--fingerprint", read_cluster_file(cluster.file).fingerprint, "--accept", "all"
+    fingerprint = read_cluster_file(cluster.file).fingerprint
+
+    # A description is withheld once its table's absolute path changes, so this table stays outside the archive.
+    registry = folder.with_name("registry.csv")
+    _write_visits(registry, rng)
+
     for number, node in enumerate(MEMBERS):
         file = folder / node / "node.toml"
         visits = f"visits=table:{file.with_name('visits.csv')}"
         scans = f"scans=images:{file.with_name('scans')}"
-        cluster.call("member", "join", cluster.file, *options, "--data", visits, "--data", scans, node=node)
+        accept = "ask" if node == "node1" else "all"
+        options = ["--fingerprint", fingerprint, "--accept", accept, "--data", visits, "--data", scans]
+        if node == "node0":
+            options += ["--data", f"registry=table:{registry}"]
+        cluster.call("member", "join", cluster.file, *options, node=node)
+
         values = {("operator", "port"): FIRST_PORT + 2 + 10 * number, ("consensus", "election_timeout_s"): 5.0}
         file.write_text(edit_document(file.read_text().replace(f"{file.parent}/", ""), values, file))
 
@@ -145,13 +164,39 @@ def _generate(cluster: Consortium, name: str) -> Path:
         cluster.call("study", "new", name, *GENERATED[name].split(), "--yes")
 
     file = cluster.folder / f"{name}.toml"
-    last = 8 if name == "trees" else 1
+    last = 8 if "trees" in name else 1
     text = re.sub(r"(?m)^last = \d+", f"last = {last}", file.read_text())
     if name == "private":
         text = re.sub(r"(?m)^watch.*", "", text)
         text = re.sub(r"(?m)^site_metrics.*", "epsilon = 8.0", text)
     file.write_text(text)
     return file
+
+
+def _run_variant(cluster: Consortium) -> None:
+    """Approve two variants at node1, and use one of them."""
+    cluster.call("study", "approve", "trees", "--variants", "2", "--note", "Ethics vote 7")
+    cluster.propose_variant("first-variant")
+    _wait(lambda: _are_finished(cluster), "the variant finishes")
+
+
+def _propose_evaluation(cluster: Consortium) -> None:
+    with contextlib.chdir(cluster.folder):
+        cluster.call("study", "new", "proposed", "--evaluate", "trees", "--all-sites", "--yes")
+        cluster.call("study", "propose", "proposed.toml")
+
+
+def _publish_description(cluster: Consortium) -> None:
+    cluster.call("data", "publish", "registry", "--yes", node="node0")
+    _wait(cluster.descriptions, "the description is listed")
+
+
+def _change_tables(cluster: Consortium) -> None:
+    for node in ("node0", "node2"):
+        cluster.add_visits(node, first_patient=1000)
+
+    count = len(cluster.lineage("running")) + 2
+    _wait(lambda: len(cluster.lineage("running")) > count, "the changed tables train")
 
 
 def _are_finished(cluster: Consortium) -> bool:

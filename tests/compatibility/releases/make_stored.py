@@ -71,7 +71,7 @@ STUDIES: dict[StudyName, str] = {
     "digits": """initial = "first.safetensors"
 task = { name = "ann", data = "digits" }
 training = { learning_rate = 0.005 }
-rounds = { interval_s = 1.5 }
+rounds = { interval_s = 8.0 }
 aggregation = { most_drop = 1.0 }
 delivery = { window_s = 0.2, compression = "int8" }
 """,
@@ -152,7 +152,6 @@ class Recorder:
         (self.folder / "code/small_task.py").write_text(TASK)
         rng = random.Random(7)
         for node in NODES:
-            _write_loans(self.folder / node / "loans.csv", rng)
             path = self.folder / node / "node.toml"
             text = path.read_text()
             for old, new in (
@@ -163,7 +162,8 @@ class Recorder:
                 assert old in text
                 text = text.replace(old, new)
             for data, budget in (("loans", "epsilon = 20.0\n"), ("payments", "")):
-                text += f'\n[data.{data}]\nsource = "table"\npath = "loans.csv"\n{budget}'
+                _write_loans(self.folder / node / f"{data}.csv", rng)  # datasets with one file would share the budget
+                text += f'\n[data.{data}]\nsource = "table"\npath = "{data}.csv"\n{budget}'
             path.write_text(f"{text}\n[trainer]\ncheckpoint_s = 0.1\n")
             (self.folder / node / "study.toml").unlink()
         safetensors.numpy.save_file(_mostly_zeros(), self.folder / "studies/first.safetensors")
@@ -267,7 +267,7 @@ class Recorder:
                 tar.add(path, str(path.relative_to(self.home)), filter=strip_owner)
 
     def _until(self, description: str, condition: Callable[[], bool]) -> None:
-        until(condition, description, within_s=TIMEOUT_S, every_s=0.3)
+        until(condition, description, within_s=TIMEOUT_S, every_s=2)
         print(description, flush=True)
 
 

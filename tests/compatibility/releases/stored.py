@@ -1,6 +1,7 @@
 """The on-disk state of released versions, recorded by ``make_stored.py`` and ``make_consortium.py``."""
 
 import contextlib
+import csv
 import json
 import os
 import re
@@ -90,16 +91,51 @@ class Consortium(Cluster):
                 stack.callback(processes[-1].terminate)
             yield processes
 
+    def get(self, path: str, node: NodeName = "node1") -> Any:
+        """Return the JSON response of a node's operator API."""
+        api = NodeApi(self.folder / node / "state")
+        return json.loads(api.get(path))
+
     def lineage(self, study: StudyName) -> list[dict[str, Any]]:
         """Unlike ``model list``, also return the versions of an analysis."""
-        return json.loads(NodeApi(self.folder / "node1/state").get(f"/v1/lineage?study={study}"))
+        return self.get(f"/v1/lineage?study={study}")
+
+    def descriptions(self) -> dict[NodeName, Any]:
+        """Return the descriptions of datasets that node1 has received, by site."""
+        return {each["site"]: each["datasets"] for each in self.get("/v1/datasets") if each["datasets"]}
 
     def contents(self) -> dict[StudyName, Any]:
         """Return what a later release must read of each study."""
-        return {
-            name: {"digest": each["digest"], "state": each["view"]["state"], "lineage": self.lineage(name)}
-            for name, each in self.studies().items()
-        }
+        contents = {}
+        for name, study in self.studies().items():
+            view = study["view"]
+            lineage = [] if view["proposal"] else self.lineage(name)
+            contents[name] = {
+                "digest": study["digest"],
+                "state": view["state"],
+                "lineage": lineage,
+                "terms": study["terms"],
+                "proposal": view["proposal"],
+                "variant_sites": view["variant_sites"],
+                "data": view["data"],
+            }
+        return contents
+
+    def propose_variant(self, name: StudyName) -> None:
+        """Propose a variant of the study ``trees`` with fewer rounds."""
+        text = (self.folder / "trees.toml").read_text()
+        text = text.replace('name = "trees"', f'name = "{name}"')
+        text = re.sub(r"(?m)^last = \d+", "last = 4", text)
+
+        file = self.folder / f"{name}.toml"
+        file.write_text(text)
+        self.call("study", "propose", file)
+
+    def add_visits(self, node: NodeName, first_patient: int) -> None:
+        """Append the rows of 20 new patients to a site's table."""
+        rows = [[first_patient + row, 40 + row, 1.5, "a", first_patient // 10 + row, "no"] for row in range(20)]
+        with (self.folder / node / "visits.csv").open("a", newline="") as file:
+            csv.writer(file).writerows(rows)
 
     def export(self, out: Path) -> None:
         out.mkdir()
@@ -112,16 +148,24 @@ class Consortium(Cluster):
         self.call("evidence", "risk", "--out", out / "risk-evidence.json")
         if (self.folder / "trees.toml").exists():
             self._export_generated(out)
+        if (self.folder / "private-trees.toml").exists():
+            self._export_private_trees(out)
 
     def _export_generated(self, out: Path) -> None:
         """Export from the studies that are recorded from 0.4 on."""
         for study, data in (("trees", "visits.csv"), ("private", "visits.csv"), ("images", "scans")):
-            predict = "model", "predict", "best", self.folder / "node1" / data, "--study", study
+            version = "latest" if study == "private" else "best"  # a small private study may have no metrics
+            predict = "model", "predict", version, self.folder / "node1" / data, "--study", study
             self.call(*predict, "--common", "--out", out / f"{study}.csv")
         self.call("model", "export", "best", "--study", "archived", "--out", out / "archived.safetensors")
         self.call("study", "code", "bundled", "--out", out / "code")
         for study in ("trees", "private", "bundled", "archived"):
             self.call("evidence", study, "--out", out / f"{study}-evidence.json")
+
+    def _export_private_trees(self, out: Path) -> None:
+        predict = "model", "predict", "latest", self.folder / "node1/visits.csv", "--study", "private-trees"
+        self.call(*predict, "--common", "--out", out / "private-trees.csv")
+        self.call("evidence", "private-trees", "--out", out / "private-trees-evidence.json")
 
 
 def _command(*args: str | Path) -> list[str]:

@@ -13,10 +13,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from cryptography import x509
 
+from appliance.config.config import load
 from appliance.evidence import check
+from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.trainer.privacy.ledger import Ledger
 from tests.archives import DATA_FILTER
 from tests.compatibility.releases.stored import CONSORTIA, MEMBERS, PORTS, RELEASES, Cluster, Consortium, unpack
 from tests.end_to_end.process.waiting import until
@@ -86,13 +90,16 @@ def test_state_stored_by_release_loads_and_training_resumes(cluster: Cluster) ->
     assert not list(cluster.folder.rglob("*.unreadable*")), "all stored files must be readable"
 
 
-@pytest.mark.ci_cases("f85c0870")
+@pytest.mark.ci_cases("e975137d")
 @pytest.mark.parametrize("archive", CONSORTIA, ids=lambda file: file.name.partition(".")[0])
 def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Path, tmp_path: Path) -> None:
     shutil.unpack_archive(archive, tmp_path, **DATA_FILTER)
     cluster, exported, again = Consortium(tmp_path), tmp_path / "exported", tmp_path / "again"
     expected = json.loads((tmp_path / "expected.json").read_text())
     cluster.call("restore", tmp_path / "node3.zip", node="node3")
+    is_from_0_5_on = "proposed" in expected
+    if is_from_0_5_on:
+        cluster.add_visits("node2", first_patient=2000)
 
     def train() -> None:
         count = len(cluster.lineage("running")) + 1
@@ -106,12 +113,24 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
     with cluster.running(tmp_path / "log"):
         until(cluster.has_leader, "a leader", within_s=90)
         train()
-        cluster.call("member", "finalize")
-        train()
+        if cluster.get("/v1/status")["protocol"] < PROTOCOL_VERSION:
+            cluster.call("member", "finalize")
+            train()
+        assert {cluster.get("/v1/status", node)["protocol"] for node in MEMBERS} == {PROTOCOL_VERSION}
+
         contents = cluster.contents()
+        cluster.call("study", "stop", "running")  # its rounds would slow down the remaining steps
         cluster.export(again)
         if (tmp_path / "archived.toml").exists():
             cluster.call("study", "result", "archived", "--out", again / "report")
+
+        if is_from_0_5_on:
+            check_decisions(expected, contents)
+            check_changed_tables(expected["running"], contents["running"])
+            check_description_is_shared(cluster)
+            check_one_variant_is_left(cluster)
+            check_proposal_runs(cluster, expected["proposed"]["digest"])
+            check_private_trees_count_against_budget(cluster, expected)
 
     for name, study in expected.items():
         assert (contents[name]["digest"], contents[name]["state"]) == (study["digest"], study["state"])
@@ -126,6 +145,65 @@ def test_consortium_stored_by_release_loads_and_its_backup_restores(archive: Pat
         check_with_both_scripts(file, again / file.name, cluster.file)
     cluster.call("evidence", "--recompute", exported / "paper-evidence.json", "--trust", cluster.file)
     assert not list(tmp_path.rglob("*.unreadable*")), "all stored files must be readable"
+
+
+def check_decisions(stored: dict[str, Any], current: dict[str, Any]) -> None:
+    assert current["trees"]["terms"]["node1"] == {"note": "Ethics vote 7", "variants": 2, "variants_used": 1}
+    assert current["proposed"]["proposal"] == "pending"
+    for name, study in stored.items():
+        for key in ("terms", "variant_sites", "proposal"):
+            assert current[name][key] == study[key], f"{key} of {name}"
+
+
+def check_changed_tables(stored: dict[str, Any], current: dict[str, Any]) -> None:
+    """The release recorded one change each at node0 and node2. Only the table of node2 has changed again."""
+    sites = current["data"]["sites"]
+    assert {name: site["changes"] for name, site in sites.items()} == {"node0": 1, "node2": 2}
+    assert stored["data"]["sites"]["node0"].items() <= sites["node0"].items()
+    assert set(stored["data"]["validation_changes"]) <= set(current["data"]["validation_changes"])
+
+    samples_before = max(model["samples"] for model in stored["lineage"])
+    samples_after = max(model["samples"] for model in current["lineage"])
+    assert samples_after > samples_before
+
+
+def check_description_is_shared(cluster: Consortium) -> None:
+    stored = json.loads((cluster.folder / "descriptions.json").read_text())
+    assert until(cluster.descriptions, "node1 has the description of node0", within_s=60) == stored
+
+
+def check_one_variant_is_left(cluster: Consortium) -> None:
+    cluster.propose_variant("second-variant")
+    wait_until_finished(cluster, "second-variant")
+    assert cluster.lineage("second-variant")[-1]["updates"] == 3
+
+    cluster.propose_variant("third-variant")
+    assert study_view(cluster, "third-variant")["proposal"] == "pending"
+
+
+def check_proposal_runs(cluster: Consortium, digest: str) -> None:
+    cluster.call("study", "approve", "proposed", "--digest", digest)
+    wait_until_finished(cluster, "proposed")
+    assert study_view(cluster, "proposed")["metrics"]
+
+
+def check_private_trees_count_against_budget(cluster: Consortium, stored: dict[str, Any]) -> None:
+    """Each of the two private studies has epsilon 8, so a budget of 9 is exceeded only if the trees count too."""
+    config = load(cluster.folder / "node1/node.toml")
+    limited = msgspec.structs.replace(config.data["visits"], epsilon=9.0)
+    ledger = Ledger(config.state / "trainer/privacy", "visits", {"visits": limited})
+    assert not ledger.get(stored["private-trees"]["digest"]).is_unused
+
+    network = stored["private"]["digest"]
+    assert ledger.limit_violation(network, ledger.get(network))
+
+
+def study_view(cluster: Consortium, name: str) -> dict[str, Any]:
+    return next(each["view"] for each in cluster.get("/v1/studies") if each["study"]["name"] == name)
+
+
+def wait_until_finished(cluster: Consortium, name: str) -> None:
+    until(lambda: study_view(cluster, name)["state"] == "finished", f"{name} finishes", within_s=240, every_s=0.5)
 
 
 def check_lineage(stored: list[dict[str, Any]], models: list[dict[str, Any]]) -> None:
