@@ -1,4 +1,4 @@
-"""Nodes of release 0.4 and of this checkout train together, and are upgraded one by one without losing a round."""
+"""Nodes of release 0.5 and of this checkout train together, and are upgraded one by one without losing a round."""
 
 import contextlib
 import random
@@ -27,8 +27,8 @@ from tests.end_to_end.stories.release_nodes import (
 )
 from tests.ports import free_ports
 
-RELEASE = "f85c0870"
-OLD, NEW = "0.4.0", __version__
+RELEASE = "e975137d"
+OLD, NEW = "0.5.0", __version__
 SIZE = 4
 FINALIZE = "member finalize"
 # Avoid rollbacks caused by random variation, and elections caused by load.
@@ -50,7 +50,7 @@ T = TypeVar("T")
 
 
 class MixedCluster:
-    """Four nodes created by ``init`` of release 0.4. Each runs a trainer of its own version."""
+    """Four nodes created by ``init`` of release 0.5. Each runs a trainer of its own version."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -144,6 +144,15 @@ def asks_to_finalize(node: Node) -> bool:
     return FINALIZE in " ".join(node.run("status").stdout.split())
 
 
+def finalize_earlier_upgrade(cluster: MixedCluster, requester: Node) -> None:
+    cluster.wait(lambda: cluster.protocols() == {3}, "all nodes have protocol 3")
+    assert asks_to_finalize(requester)
+
+    # The command fails until the requester has heard from every member.
+    cluster.wait(lambda: requester.run(*FINALIZE.split()).returncode == 0, "all members sign")
+    cluster.wait(lambda: cluster.protocols() == {4}, "all nodes have protocol 4")
+
+
 def generate_bundled_study(cluster: MixedCluster, author: Node) -> str:
     """Return the text of a study that carries a script, and runs one round at all sites."""
     (cluster.folder / "src").mkdir()
@@ -169,10 +178,17 @@ def run_to_end(cluster: MixedCluster, name: str, text: str, starter: Node) -> No
 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
-def test_rolling_upgrade_from_0_4_loses_no_round_and_is_reversible(cluster: MixedCluster) -> None:
+def test_rolling_upgrade_from_0_5_loses_no_round_and_is_reversible(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
+    # 0.6 adds no protocol. To test finalization, begin as a cluster that has not finalized its upgrade to 0.5.
+    for node in cluster.nodes:
+        text = node.file.read_text()
+        node.file.write_text(text.replace("protocol = 4", "protocol = 3"))
+
     in_parallel(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
     cluster.wait(cluster.leader, "old and new nodes agree on a leader")
+    finalize_earlier_upgrade(cluster, node2)
+
     run_to_end(cluster, "private", PRIVATE_STUDY, node3)
     run_to_end(cluster, "summary", ANALYSIS, node0)
     run_to_end(cluster, "bundled", generate_bundled_study(cluster, node0), node0)
@@ -183,17 +199,12 @@ def test_rolling_upgrade_from_0_4_loses_no_round_and_is_reversible(cluster: Mixe
     cluster.restart(node0, NEW)
     cluster.restart(node1, NEW)
 
-    assert asks_to_finalize(node2)
-    assert cluster.protocols() == {3}
-
-    # A cluster of only new nodes has stored nothing that 0.4 can't read.
-    cluster.restart(node3, OLD)
-    assert node2.run(*FINALIZE.split()).returncode == 1
-    cluster.restart(node3, NEW)
-
-    node2.check_output(*FINALIZE.split())
-    cluster.wait(lambda: cluster.protocols() == {4}, "all nodes have protocol 4")
     assert not asks_to_finalize(node2)
+    node2.check_output(*FINALIZE.split())  # it changes nothing, so a downgrade remains possible
+    assert cluster.protocols() == {4}
+
+    # A cluster of only new nodes has stored nothing that 0.5 can't read.
+    cluster.restart(node3, OLD)
     assert cluster.train()["samples"] == before["samples"]
 
     # A node that was down may lack signatures, so one complete file is enough.

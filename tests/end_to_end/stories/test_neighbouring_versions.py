@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from appliance import __version__
+from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
 from appliance.config.study_file import render_study
 from appliance.protocol.operator_requests import Finalize, SetStudyState
@@ -150,7 +151,7 @@ def story(make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyP
     return upgrade
 
 
-@pytest.mark.release  # test_releases.py finalizes the upgrade of a real release
+@pytest.mark.release  # test_mixed_releases.py finalizes an upgrade with a real release
 def test_rolling_upgrade_enables_new_features_only_after_finalization(story: UpgradeCluster) -> None:
     cluster = story.cluster
     story.restart("node2", NEXT)
@@ -159,6 +160,8 @@ def test_rolling_upgrade_enables_new_features_only_after_finalization(story: Upg
     assert "node0 and node1 run versions that don't support training.xyz" in story.start("node2", XYZ)
     story.restart("node1", NEXT)
     assert f"node0 runs {__version__}, which doesn't support training.xyz" in story.start("node2", XYZ)
+    with pytest.raises(OperatorError, match="node0"):
+        cluster["node2"].api.submit_request(Finalize())
     story.restart("node0", NEXT)
     assert "member finalize" in story.start("node2", XYZ)
     assert story.start("node0") == ""
