@@ -75,6 +75,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.auxiliary_process import AuxiliaryProcess  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
+    from appliance.trainer.process.sandbox_report import SandboxReporter  # noqa: PLC0415 - as above
     from appliance.trainer.process.supervisor import Supervised, SupervisedProcess, Supervisor  # noqa: PLC0415 - slow
 
     if parent is not None:
@@ -89,6 +90,8 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         setup = create_setup(file, config, settings, directory)
         dry_run = functools.partial(_dry_run, file=file, config=config, settings=settings, folder=directory)
         processes += [SupervisedProcess(setup), AuxiliaryProcess(setup), DryRunProcess(setup, dry_run)]
+        if _is_service(directory):
+            processes.append(SandboxReporter(setup.socket))
 
     Supervisor(processes).run()
 
@@ -142,8 +145,12 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
     return replace(result, reason=_explain_sandbox(result.reason, config, folder))
 
 
+def _is_service(folder: Path) -> bool:
+    return folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ  # systemd has started it
+
+
 def _explain_sandbox(message: str, config: Config, folder: Path) -> str:
-    if folder == TRAINER_SERVICE_DIR and "INVOCATION_ID" in os.environ:  # systemd has started it
+    if _is_service(folder):
         return explain_hidden_paths(message, config.trainer_paths)
     return message
 

@@ -4,6 +4,8 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
+from appliance.system import selinux
+
 HOME_DIRECTORIES = (Path("/home"), Path("/root"), Path("/run/user"))
 TEMPORARY_DIRECTORIES = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108 - only compared
 HIDDEN_DIRECTORIES = (*HOME_DIRECTORIES, *TEMPORARY_DIRECTORIES)
@@ -11,7 +13,7 @@ KEY_DIRECTORIES = (Path("/etc/p2pfl-node/pki"), Path("/etc/pki/tls/private"), Pa
 
 
 def explain_hidden_paths(message: str, paths: Iterable[Path | None]) -> str:
-    """Return the error message. If it names one of ``paths`` that the unit hides, append the cause and the remedy."""
+    """Return the error message. If it names one of ``paths`` that the unit or SELinux hides, append the remedy."""
     for path in paths:
         if path is None or str(path) not in message:
             continue
@@ -24,4 +26,7 @@ def explain_hidden_paths(message: str, paths: Iterable[Path | None]) -> str:
                     f"{message}; {setting}= hides {directory} from the trainer service, so move {path.name} to "
                     "another directory, such as /srv"
                 )
+
+        if "Permission denied" in message and selinux.is_enforcing() and not selinux.has_readable_label(path):
+            return f"{message}; with SELinux, it also needs the label {selinux.DATA_TYPE} (docs/operations/rhel.md)"
     return message

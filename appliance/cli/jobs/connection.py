@@ -25,6 +25,7 @@ class Connection:
         writer, reader, log: the worker's standard input, output and error.
         directory: the working directory of the job; None keeps the worker's directory.
         describe_exit: returns why the worker has ended without a result.
+        needs_sandbox: whether the worker must refuse the job if systemd has not applied its mounts.
     """
 
     writer: IO[bytes]
@@ -32,6 +33,7 @@ class Connection:
     log: IO[bytes]
     directory: Path | None
     describe_exit: Callable[[], str]
+    needs_sandbox: bool = False
 
     def execute(
         self, job: Job[Result], caller: Caller, output: IO[bytes] | None, print_line: Callable[[str], None]
@@ -66,7 +68,11 @@ class Connection:
 
     def _send_job(self, job: Job[Result]) -> None:
         request = messages.Request(
-            version=__version__, module=type(job).__module__, name=type(job).__name__, directory=self.directory
+            version=__version__,
+            module=type(job).__module__,
+            name=type(job).__name__,
+            directory=self.directory,
+            needs_sandbox=self.needs_sandbox,
         )
         with contextlib.suppress(ConnectionError):  # the worker may have replied with the reason
             messages.send(self.writer, request)

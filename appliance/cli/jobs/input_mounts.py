@@ -4,7 +4,6 @@ What the trainer can't read is copied, and the copy is mounted over the highest 
 therefore sees nothing else of that directory, and no permission changes.
 """
 
-import contextlib
 import itertools
 import os
 import pwd
@@ -23,12 +22,12 @@ from appliance.cli.shared.disclosure import format_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.site.client import INSTALLED_STATE_DIR
+from appliance.system import selinux
 from appliance.system.files import require_space
-from appliance.system.hidden_paths import HIDDEN_DIRECTORIES, KEY_DIRECTORIES, TEMPORARY_DIRECTORIES
+from appliance.system.hidden_paths import HOME_DIRECTORIES, KEY_DIRECTORIES, TEMPORARY_DIRECTORIES
 
 MAX_NEIGHBOURS = 200
 _MAX_LISTED_NAMES = 5
-_SELINUX_LABEL = b"system_u:object_r:p2pfl_trainer_data_t:s0"
 
 
 class Mount(NamedTuple):
@@ -43,7 +42,8 @@ class InputMounts:
         """``copies`` is an empty directory that only root can enter."""
         self._user = user
         self._copies = copies
-        self._hidden = HIDDEN_DIRECTORIES if hides_homes else TEMPORARY_DIRECTORIES
+        self._homes = HOME_DIRECTORIES if hides_homes else ()
+        self._hidden = (*self._homes, *TEMPORARY_DIRECTORIES)
         self._mounts: dict[Path, Path] = {}
         """The sources, by target."""
 
@@ -53,8 +53,10 @@ class InputMounts:
         Args:
             with_neighbours: also provide the public files beside the inputs, and in the working directory.
         """
-        with contextlib.suppress(OSError):  # without SELinux, or without the policy module
-            os.setxattr(self._copies, "security.selinux", _SELINUX_LABEL)
+        selinux.label_as_data(self._copies)
+        for home in filter(Path.is_dir, self._homes):
+            self._make_directory(self._path_of_copy(home))
+            self._mounts[home] = self._path_of_copy(home)
 
         existing = [path for path in inputs.paths if os.path.exists(path)]  # the job reports a missing path
         for path in existing:
@@ -183,6 +185,11 @@ class InputMounts:
         unreadable = self._as_trainer("find", "-L", path, "!", "-readable", "!", "-type", "l", "-print", "-quit")
         if unreadable.returncode != 0 or unreadable.stdout:
             return False
+
+        if selinux.is_enforcing():
+            entries = itertools.chain([path], path.rglob("*"))
+            if not all(map(selinux.has_readable_label, entries)):
+                return False
 
         for entry in path.rglob("*"):
             if entry.is_symlink():

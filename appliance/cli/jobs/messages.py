@@ -22,12 +22,14 @@ class Request(Struct, frozen=True):
         version: the command's release.
         module, name: the module and the name of the job's class.
         directory: the job's working directory; None keeps the worker's directory.
+        needs_sandbox: as in ``Connection``.
     """
 
     version: str
     module: str
     name: str
     directory: Path | None
+    needs_sandbox: bool = False
 
 
 class Progress(Struct, frozen=True, tag="progress"):

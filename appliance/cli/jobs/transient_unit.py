@@ -86,7 +86,7 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
     """Start a worker, and afterwards end all of its processes. This needs root. Raises OperatorError."""
     name = f"p2pfl-job-{secrets.token_hex(6)}"
     unit_file = _RUNTIME_UNITS / f"{name}.service"
-    sockets = Path("/run", name)
+    sockets = Path("/run/systemd", name)  # SELinux lets systemd open sockets only in its own directory
     copies = Path("/var/cache", name)  # /run is in memory
 
     overrides = _OVERRIDES.format(
@@ -110,7 +110,8 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
                 mounts = input_mounts.provide(job.inputs, directory, with_neighbours=is_own_code)
                 overrides += _mount_settings(mounts)
             if hides_homes:
-                overrides += "ProtectHome=tmpfs\n"  # as empty as with "yes", but it allows mounts
+                # The mounts cover the homes. "yes" would discard them, and systemd 239 ignores "tmpfs" in this unit.
+                overrides += "ProtectHome=no\n"
 
         with state_errors("write", unit_file):
             sockets.mkdir(mode=0o700)
@@ -129,6 +130,7 @@ def unit_worker(job: Job[Any], user: pwd.struct_passwd, *, is_own_code: bool) ->
             log=streams.enter_context(log.makefile("rb")),
             directory=directory,
             describe_exit=functools.partial(_describe_exit, unit_file.name),
+            needs_sandbox=True,
         )
 
 

@@ -19,7 +19,9 @@ from appliance import __version__
 from appliance.cli.jobs import messages
 from appliance.cli.shared.missing_modules import describe_missing_module
 from appliance.common.errors import ApplianceError, OperatorError
+from appliance.common.problems.faults import SANDBOX_ADVICE
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.system.sandbox import has_sandbox
 from appliance.trainer.programs.descendants import fork_under_subreaper
 
 _STDIN = 0
@@ -103,6 +105,8 @@ def _run(reader: IO[bytes], writer: IO[bytes]) -> list[object]:
                 f"this command is of release {request.version}, and the trainer of {__version__}; "
                 "use /usr/bin/p2pfl-node"
             )
+        if request.needs_sandbox and not has_sandbox():
+            raise OperatorError(f"systemd has not applied the trainer's sandbox, so nothing was run. {SANDBOX_ADVICE}")
         if request.directory is not None:
             with contextlib.suppress(OSError):  # the job then fails only if it has a relative path
                 os.chdir(request.directory)

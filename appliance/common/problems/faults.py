@@ -88,6 +88,16 @@ UNSERVED_STUDY = _fault_with_advice(
     advice="the programs at this site request only other studies' work, so start this study's program, or p2pfl-node "
     "trainer",
 )
+SANDBOX_ADVICE = (
+    "systemd omits all of a unit's mounts if one is denied. With SELinux, ausearch -m avc shows the denial. In a "
+    "container, systemd needs CAP_SYS_ADMIN."
+)
+NO_SANDBOX = _error_fault(
+    area="sandbox",
+    remedy=f"{SANDBOX_ADVICE} Correct the cause, and restart the trainer.",
+    service_command="systemctl restart p2pfl-trainer",
+    line="the trainer runs without its file system sandbox, so /home and /tmp are not hidden from a study's code",
+)
 TRAINING_DISK_FULL = ABSENCES["disk"]._replace(kind="fault-training", message=OTHER_ERROR.message)
 SUSPECT_DATA = Problem(
     kind="fault-data",

@@ -43,6 +43,7 @@ class SiteTrainer(Protocol):
     info: SiteInfo
     code: StudyCode | None
     round_study: StudyName | None
+    lacks_sandbox: bool
     problems: tuple[SiteProblem, ...]
     readiness: Readiness
     scripts: ScriptReports

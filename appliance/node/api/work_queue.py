@@ -69,6 +69,7 @@ class WorkQueue:
         readiness: whether this site can run each study that it has approved.
         program_data: the trainer's report on the data of the script or app that it runs, by the study's digest.
         scripts: the trainer's reports on the bundles' scripts.
+        lacks_sandbox: whether the trainer service has reported that systemd did not apply its mounts.
     """
 
     def __init__(self, clock: Clock, evaluations: EvaluationStore, queued_jobs: QueuedJobs | None = None) -> None:
@@ -100,6 +101,7 @@ class WorkQueue:
         self.readiness = Readiness()
         self.program_data: dict[Digest, DataReport] = {}
         self.scripts = ScriptReports(clock)
+        self.lacks_sandbox = False
 
     # --- called by the node ------------------------------------------------------------------------------------------
 

@@ -156,7 +156,7 @@ class Machine:
         return json.loads(self.run(f"cat {MARKER} 2>/dev/null || echo null; rm -f {MARKER}"))
 
     def leftovers(self):
-        files = "find /run /run/systemd/system /var/cache -maxdepth 1 -name 'p2pfl-job-*'"
+        files = "find /run/systemd /run/systemd/system /var/cache -maxdepth 1 -name 'p2pfl-job-*'"
         return self.run(f"{files}; systemctl list-units --state=active,deactivating --no-legend 'p2pfl-job-*'")
 
 
@@ -244,6 +244,14 @@ def test_study_is_drafted_from_roots_private_table(machine, directory):
     assert "600 rows" in output
     machine.run(f"rm {directory}/loans.toml")
     assert machine.run(f"stat -c '%U %a' {directory}/own.csv") == "root 600\n"
+
+
+@pytest.mark.smoke
+def test_job_with_an_input_in_roots_home_sees_no_other_file_of_a_home(machine):
+    code = "import os\nassert os.statvfs('/home').f_flag & os.ST_RDONLY\n" + PROBE + SCRIPT
+    machine.draft("inputs", 'name = "script"\noptions.script = "main.py"', code=code)
+    machine.run(f"cp {DATA} input.csv; p2pfl-node simulate inputs.toml --data table:input.csv --sites 1")
+    assert machine.take_probe() == SANDBOX
 
 
 def test_own_drafts_are_simulated_with_roots_private_files(machine):

@@ -172,6 +172,26 @@ def test_site_trains_on_data_that_node_cannot_read(site: HardenedGuest) -> None:
     report(f"{DATA}, mode 0600, trains the task tabular, and the node finds no such file")
 
 
+@pytest.mark.smoke
+def test_status_shows_a_trainer_without_its_mounts(site: HardenedGuest) -> None:
+    def has_fault() -> bool:
+        return "sandbox" in Cluster([site]).status(site)["fault_areas"]
+
+    train_single_node(site, f"--data table:{DATA}", study=STUDY)
+    assert not has_fault()
+
+    # The same process without the hidden directories, as systemd starts it after a denied mount.
+    drop_in = f"/etc/systemd/system/{TRAINER}.service.d/bare.conf"
+    restart = f"systemctl daemon-reload; systemctl restart {TRAINER}"
+    settings = "[Service]\nInaccessiblePaths=\nProtectHome=no\nProtectKernelModules=no"
+    site.run(f"echo '{settings}' >{drop_in}; {restart}")
+    until(has_fault, "the fault", 60)
+    report(site.run("p2pfl-node status || true"))
+
+    site.run(f"rm {drop_in}; {restart}")
+    until(lambda: not has_fault(), "the recovery", 60)
+
+
 def test_study_trains_only_after_operator_approval(site: HardenedGuest) -> None:
     """The node claims that its site has approved the study, as a compromised one would (invariant 16)."""
     train_single_node(site, "--task ann")

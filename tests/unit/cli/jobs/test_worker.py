@@ -1,5 +1,6 @@
 """A job in another process: its result, its output, and what a study's code can forge."""
 
+import functools
 import os
 import pwd
 import subprocess
@@ -9,7 +10,8 @@ from typing import Any, ClassVar
 
 import pytest
 
-from appliance.cli.jobs import messages
+from appliance.cli.jobs import child_process, messages
+from appliance.cli.jobs.connection import Connection
 from appliance.cli.jobs.job import Code, Job
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
@@ -65,6 +67,13 @@ def run(tmp_path, monkeypatch):
 def test_output_goes_to_the_commands_file_and_prints_are_escaped(run, tmp_path, capfd):
     assert run("write", tmp_path / "out") == (tmp_path / "out").stat().st_size
     assert capfd.readouterr() == ("", "\\x1b[2J\n")
+
+
+def test_worker_without_its_sandbox_runs_nothing(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(child_process, "Connection", functools.partial(Connection, needs_sandbox=True))
+    with pytest.raises(OperatorError, match="sandbox"):
+        run("write", tmp_path / "out")
+    assert not (tmp_path / "out").exists()
 
 
 def test_crash_keeps_the_earlier_file(run, tmp_path):
