@@ -1,10 +1,31 @@
-"""The SELinux policy declares the types that the documentation gives for custom data paths and ports."""
+"""The SELinux module agrees with the manual and the units, and has the rules that only Red Hat's policy needs."""
 
 import re
 from pathlib import Path
 
+from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
+from appliance.system.selinux import DATA_TYPE
+
 ROOT = Path(__file__).parents[3]
 PAGES = (ROOT / "packaging/rpm/README.md", *(ROOT / "docs").rglob("*.md"))
+MODULE = ROOT / "packaging/selinux/p2pfl_node"
+
+
+def read_rules():
+    """Return the module's source without comments, with the template of each service filled in."""
+    source = MODULE.with_suffix(".te").read_text()
+    for service in re.findall(r"^p2pfl_service\((\w+)\)", source, re.MULTILINE):
+        source += MODULE.with_suffix(".if").read_text().replace("$1_", f"{service}_")
+    return re.sub(r"#.*", "", source)
+
+
+def type_of(path):
+    """Return the type that the module gives a path, or None. The last match counts."""
+    contexts = re.findall(r"^(/\S+).*:(\w+),s0", MODULE.with_suffix(".fc").read_text(), re.MULTILINE)
+    for pattern, name in reversed(contexts):
+        if re.fullmatch(pattern, str(path)):
+            return name
+    return None
 
 
 def test_policy_declares_all_documented_types() -> None:
@@ -12,3 +33,35 @@ def test_policy_declares_all_documented_types() -> None:
     assert {"p2pfl_trainer_data_t", "p2pfl_node_port_t"} <= named, "for data and for ports"
     declared = set(re.findall(r"^type (\w+);", (ROOT / "packaging/selinux/p2pfl_node.te").read_text(), re.MULTILINE))
     assert named <= declared
+
+
+def test_each_type_on_which_a_unit_mounts_is_a_mount_point():
+    """After a denied mount, systemd 252 fails the unit, and systemd 239 starts it without a sandbox."""
+    units = "".join(file.read_text() for file in (ROOT / "systemd").glob("*.service"))
+    paths = [(INSTALLED_STATE_DIR / SOCKET).parent]  # a job hides it
+    paths += [f"/var/lib/{name}" for name in re.findall(r"^StateDirectory=(.+)", units, re.MULTILINE)]
+    for value in re.findall(r"^\w+Paths=(.+)", units, re.MULTILINE):
+        paths += [word.removeprefix("-") for word in value.split()]
+
+    types = {DATA_TYPE, *filter(None, map(type_of, paths))}
+    assert "p2pfl_node_key_t" in types
+    assert types <= set(re.findall(r"files_(?:security_)?mountpoint\((\w+)\)", read_rules()))
+
+
+def test_services_may_use_the_sockets_from_the_initramfs():
+    rules = read_rules()
+    for domain in ("p2pfl_node_t", "p2pfl_trainer_t"):
+        assert re.search(rf"allow {domain} .*\bkernel_t\b.*:unix_dgram_socket sendto", rules)
+        assert re.search(rf"allow {domain} .*\bsyslogd_var_run_t\b.*:sock_file write", rules)
+
+
+def test_watch_is_optional_because_older_policies_lack_the_permission():
+    rules = read_rules()
+    assert re.search(rf"allow p2pfl_trainer_t .*{DATA_TYPE}.*:dir watch", rules)
+    mandatory = re.sub(r"^(\t*)optional_policy\(`.*?^\1'\)", "", rules, flags=re.MULTILINE | re.DOTALL)
+    assert "watch" not in mandatory
+
+
+def test_keys_that_a_restore_moves_aside_keep_their_type():
+    assert type_of("/etc/p2pfl-node/before-restore/pki/node.key") == "p2pfl_node_key_t"
+    assert type_of("/etc/p2pfl-node/node.toml") == "p2pfl_node_conf_t"
