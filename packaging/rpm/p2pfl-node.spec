@@ -23,6 +23,16 @@
 %global use_source_date_epoch_as_buildtime 1
 %global clamp_mtime_to_source_date_epoch 1
 %global _buildhost reproducible
+# This Python would not find the libraries that a site has installed beside those of another version. Every package
+# makes this check, because rpm would otherwise upgrade only some of them.
+%global check_added_libraries %{expand:
+added=$(grep -sLx rpm %{tree}/lib/python*/site-packages/*.dist-info/INSTALLER | grep -vF %{site}/ || :)
+if [ -n "$added" ]; then
+    echo "%%{name}: these added libraries would be lost with Python %{python_version}:" >&2
+    dirname $added >&2
+    echo "Move them to your own environment first; see 'Switch to Python 3.12' in docs/operations/upgrade.md" >&2
+    exit 1
+fi}
 
 Name:           p2pfl-node
 Version:        @VERSION@
@@ -84,6 +94,8 @@ License:        Apache-2.0
 Group:          System Environment/Base
 BuildArch:      noarch
 Requires:       %{name}-core = %{version}-%{release}
+# The two packages require each other. If this one came first, it would find no files to label.
+Requires(post): %{name}-core = %{version}-%{release}
 Requires:       selinux-policy-base
 # semanage, which labels the ports, is in a separate package.
 Requires(post): policycoreutils, policycoreutils-python-utils
@@ -154,7 +166,19 @@ import appliance.trainer.images.predict, appliance.trainer.vision as vision; vis
 import torchvision, onnxscript, appliance.analysis.display.plots"
 %endif
 
+%if %{with_trainer}
+%pre
+%{check_added_libraries}
+
+%pre -n p2pfl-trainer
+%{check_added_libraries}
+%endif
+
+%pre selinux
+%{check_added_libraries}
+
 %pre core
+%{check_added_libraries}
 systemd-sysusers --replace=/usr/lib/sysusers.d/p2pfl-node.conf - >/dev/null 2>&1 <<'EOF' || :
 u p2pfl-node - "p2pfl-node" /var/lib/p2pfl-node /sbin/nologin
 u p2pfl-trainer - "p2pfl-trainer" /var/lib/p2pfl-trainer /sbin/nologin

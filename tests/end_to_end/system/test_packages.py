@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.system.cluster import report, train_single_node
+from tests.end_to_end.system.cluster import Cluster, report, train_single_node
 from tests.end_to_end.system.control import TOOLS
 from tests.end_to_end.system.guests import CACHE, Guest, Lab, sh
-from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, URL
+from tests.end_to_end.system.repository import INSTALL_RHEL_STUB, URL, VERSIONS
 
 INSTALL = "dnf install --assumeyes --quiet --setopt=install_weak_deps=False"
 VALIDATE = """\
@@ -18,6 +18,7 @@ from cyclonedx.schema import SchemaVersion
 from cyclonedx.validation.json import JsonStrictValidator
 print(JsonStrictValidator(SchemaVersion.V1_6).validate_str(sys.stdin.read()))
 """
+TREE = "/usr/lib64/p2pfl-node"
 OWN_PYTHON = "/opt/torch/bin/python"
 BUNDLED_SCRIPT = """
 import os, pwd, socket
@@ -124,12 +125,25 @@ def test_core_package_trains_with_sites_own_python(bare: Guest) -> None:
     report(f"p2pfl-node-core alone trains with {OWN_PYTHON}")
 
 
-def test_core_package_for_python_3_12_trains(bare: Guest) -> None:
-    """RHEL 10 has no other Python, and no PyTorch is packaged for that one: the trainer's is the site's own."""
+def test_switch_to_python_3_12_loses_no_added_library_and_trains(bare: Guest) -> None:
     if "3.12" not in bare.run("ls /opt"):
         pytest.skip("guests of Debian 12 have no Python 3.12")
-    bare.run("rpm -i --quiet /mnt/p2pfl-node-core-*.rpm")
+    bare.run(f"{INSTALL} selinux-policy-targeted p2pfl-node-core-{VERSIONS[0]}")
     bare.run(f"echo P2PFL_PYTHON={OWN_PYTHON} >>/etc/sysconfig/p2pfl-trainer")
     train_single_node(bare, "--task ann")
-    assert bare.run("/usr/lib64/p2pfl-node/bin/python -V").startswith("Python 3.12.")
-    report("p2pfl-node-core for Python 3.12 runs on that one, and trains")
+    added = f"{TREE}/lib/python3.11/site-packages/added"
+    bare.run(f"mkdir {added}-1.0.dist-info; echo pip >{added}-1.0.dist-info/INSTALLER; touch {added}.py")
+    bare.run(f"dnf upgrade --assumeyes --quiet; {TREE}/bin/python -c 'import added'")
+
+    switch = f"{INSTALL} /mnt/*.rpm"
+    assert "added-1.0" in bare.run(f"! {switch} 2>&1")
+    assert bare.run("rpm -qa --qf '%{VERSION}\\n' 'p2pfl-*'").split() == [VERSIONS[1], VERSIONS[1]]
+    bare.run(f"{TREE}/bin/python -c 'import added'")
+
+    bare.run(f"rm -r {added}*; {switch}; systemctl stop p2pfl-node-restart; systemctl restart p2pfl-node")
+    assert bare.run(f"{TREE}/bin/python -V").startswith("Python 3.12.")
+    cluster = Cluster([bare])
+    cluster.wait_version(1)
+    cluster.wait_version(cluster.version(bare) + 2)
+    assert _trainer_command(bare).startswith(OWN_PYTHON)
+    report("after the switch to Python 3.12, the study continues with the site's own libraries")
