@@ -11,6 +11,7 @@
 # make test-install   checks that pip, without constraints.txt, keeps an installed PyTorch or downloads one
 # make test-system-smoke   one pass through the guests: build, install, provision, kill the leader; as root
 # make test-system   the packages in five guests with systemd, dnf and firewalld; as root, a quarter of an hour or more
+# make test-selinux   the packages in an emulated guest with SELinux enforcing; as root, an hour or more
 # make test-release   every test that .ci/run leaves out, except the long searches; as root, for hours
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
 # make docs   builds the manual in build/site
@@ -67,7 +68,7 @@ ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
 .PHONY: setup-flower test-flower setup-fuzz test-gpu test-install test-wheels nightly lint lock rpm repo clean
 .PHONY: setup-ci setup-debian setup-history setup-guests lint-workflow test-results test-stories-parallel test-stories-alone
-.PHONY: test-release test-rest
+.PHONY: test-release test-rest test-selinux
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -181,7 +182,7 @@ test-rest: $(FUZZER) $(UPSTREAM)/raftos
 
 test-release: export CI := true
 test-release: setup-flower
-	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-rest test-results test-stories test-flower test-system
+	$(MAKE) --jobs 1 --keep-going MARKS="release and not nightly" test-rest test-results test-stories test-flower test-system test-selinux
 
 # flwr conflicts with the node's libraries, so it has its own environments. The oldest has nothing else.
 setup-flower: $(PYTHONS)/flower-oldest/.ready $(PYTHONS)/flower-newest/.ready
@@ -262,6 +263,9 @@ test-system: $(READY)
 
 test-system-smoke: $(READY)
 	@$(BIN)/python -m tests.end_to_end.system --smoke
+
+test-selinux: $(READY)
+	@$(BIN)/python -m tests.end_to_end.system --selinux
 
 setup-system: $(READY)
 	@$(BIN)/python -m tests.end_to_end.system --setup-only

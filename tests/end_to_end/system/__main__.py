@@ -15,11 +15,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 
-from tests.end_to_end.system import control, image, repository
+from tests.end_to_end.system import control, image, repository, selinux_guest
 from tests.end_to_end.system.guests import CACHE, CGROUPS, remove_cgroups
 
 ROOT = Path(__file__).parents[3]
 TOOLS = ("systemd-nspawn", "mmdebstrap", "rpmbuild", "createrepo_c", "gpg", "nft", "ip", "unshare", "checkmodule")
+SELINUX_TOOLS = ("qemu-system-x86_64", "setfiles")
 PACKAGES = Path(__file__).with_name("packages.txt")
 EXIT_SKIPPED = 77
 """The exit status for a skipped test suite, by GNU convention."""
@@ -45,6 +46,7 @@ def main() -> int:
     """Run the system tests. Return pytest's exit status, or 77 if the host can't run them."""
     parser = argparse.ArgumentParser(epilog="Other options go to pytest.", allow_abbrev=False)
     parser.add_argument("--smoke", action="store_true", help="only build, install, provision and kill the leader")
+    parser.add_argument("--selinux", action="store_true", help="only run the emulated guest with SELinux enforcing")
     parser.add_argument("--setup-only", action="store_true", help="only build the guests' image and Ansible")
     args, pytest_args = parser.parse_known_args()
     # Treat SIGTERM like Ctrl-C: killing the run below also removes its namespaces and guests.
@@ -52,14 +54,25 @@ def main() -> int:
     if problem := _missing_prerequisite():
         print(f"test-system: {problem}", file=sys.stderr)
         return EXIT_SKIPPED
+    if args.selinux and not all(map(shutil.which, SELINUX_TOOLS)):
+        print("test-selinux: on Debian 12, run: apt-get install qemu-system-x86 policycoreutils", file=sys.stderr)
+        return EXIT_SKIPPED
     if args.setup_only:
         image.build(CACHE)
         control.build()
         return 0
-    _build(_smoke_parts() if args.smoke else _all_parts())
-    if args.smoke:
-        pytest_args += ["-m", "smoke"]
-    options = ["-v", "-s", "--exitfirst", "--timeout", "900", str(Path(__file__).parent), *pytest_args]
+
+    if args.selinux:
+        _build(_selinux_parts())
+        selinux_guest.build_disk(selinux_guest.FOLDER, CACHE / "rpms")
+        marks = "selinux"
+    elif args.smoke:
+        _build(_smoke_parts())
+        marks = "smoke"
+    else:
+        _build(_all_parts())
+        marks = "not selinux"
+    options = ["-v", "-s", "--exitfirst", "--timeout", "900", "-m", marks, str(Path(__file__).parent), *pytest_args]
     tests = [sys.executable, "-m", "pytest", *options]
     try:
         return subprocess.run(
@@ -77,6 +90,13 @@ def _smoke_parts() -> dict[str, Callable[[], object]]:
         "the guests' root file system": lambda: image.build(CACHE),
         "Ansible": control.build,
         "the packages, and their signed repository": lambda: repository.build(CACHE, repository.VERSIONS[:1]),
+    }
+
+
+def _selinux_parts() -> dict[str, Callable[[], object]]:
+    return {
+        "the guest's root file system": lambda: selinux_guest.build_rootfs(selinux_guest.FOLDER),
+        "the packages": lambda: repository.build(CACHE, repository.VERSIONS[:1]),
     }
 
 

@@ -23,6 +23,7 @@ ORDER = (
     "test_provisioning",
     "test_failures",
     "test_operations",
+    "test_selinux",
 )
 MIN_RAM_FOR_TMPFS = 15 * 2**30
 """With this much RAM, the guests' disks go on a tmpfs: they hold 5 GB, which takes a minute to delete from disk."""

@@ -43,8 +43,8 @@ def build(cache: Path) -> Path:
     except AssertionError as error:
         print(f"test-system: {error}\ntest-system: {FALLBACK}", flush=True)
         recipe = "Debian 12, until Debian 11 can be had"
-        _install("bookworm", rootfs)
-    _mimic_rhel(rootfs)
+        install("bookworm", rootfs)
+    mimic_rhel(rootfs)
     _add_ssh_user(rootfs)
     _configure_systemd(rootfs)
     marker.write_text(recipe)
@@ -54,19 +54,19 @@ def build(cache: Path) -> Path:
 def _install_debian_11(rootfs: Path) -> None:
     pythons = [f"--setup-hook={_install_python(version)}" for version in PYTHONS]
     # As on RHEL, and on later Debians, /bin is /usr/bin.
-    _install("bullseye", rootfs, "--include=usrmerge", *pythons)
+    install("bullseye", rootfs, "--include=usrmerge", *pythons)
     for version in PYTHONS:
         (rootfs / f"usr/bin/python{version}").symlink_to(f"/opt/python{version}/bin/python{version}")
     # conda-forge built this one for a glibc that did not know of it yet.
     (rootfs / "opt/python3.11/lib/python3.11/sitecustomize.py").write_text("import os\n\nos.O_PATH = 0o10000000\n")
 
 
-def _install(release: str, rootfs: Path, *options: str) -> None:
+def install(release: str, rootfs: Path, *options: str, packages: str = PACKAGES) -> None:
     sh("rm", "-rf", rootfs)
     mirror = sh("apt-get", "indextargets", "--format", "$(REPO_URI)").split()[0]
     excluded = [f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in ("doc", "man", "locale")]
     minimal = ["--mode=root", "--variant=minbase", '--aptopt=Apt::Install-Recommends "false"', *excluded]
-    sh("mmdebstrap", *minimal, *options, f"--include={PACKAGES}", release, rootfs, f"deb {mirror} {release} main")
+    sh("mmdebstrap", *minimal, *options, f"--include={packages}", release, rootfs, f"deb {mirror} {release} main")
 
 
 def _install_python(version: str) -> str:
@@ -79,7 +79,7 @@ def _install_python(version: str) -> str:
     )
 
 
-def _mimic_rhel(rootfs: Path) -> None:
+def mimic_rhel(rootfs: Path) -> None:
     version = (rootfs / "etc/debian_version").read_text().strip()
     for name in ("os-release", "debian_version"):
         (rootfs / "etc" / name).unlink()

@@ -19,7 +19,8 @@ CI_TARGETS = re.findall(r"^step (test\S*)$", (ROOT / ".ci/run").read_text(), re.
 REPEATING_TARGETS = {"test-lowest", "test-newest"}
 """These lack PyTorch, so a test that only they select may never run."""
 SYSTEM_COMMANDS = {
-    ".venv/bin/python -m tests.end_to_end.system": "pytest tests/end_to_end/system",
+    ".venv/bin/python -m tests.end_to_end.system": "pytest tests/end_to_end/system -m 'not selinux'",
+    ".venv/bin/python -m tests.end_to_end.system --selinux": "pytest tests/end_to_end/system -m selinux",
     ".venv/bin/python -m tests.end_to_end.system --smoke": "pytest tests/end_to_end/system -m smoke",
 }
 
