@@ -55,6 +55,16 @@ def test_services_may_use_the_sockets_from_the_initramfs():
         assert re.search(rf"allow {domain} .*\bsyslogd_var_run_t\b.*:sock_file write", rules)
 
 
+def test_trainer_may_read_the_configuration_of_openssl():
+    assert "miscfiles_read_generic_certs(p2pfl_trainer_t)" in read_rules()
+
+
+def test_policy_is_installed_after_the_files_that_it_labels():
+    spec = (ROOT / "packaging/rpm/p2pfl-node.spec").read_text()
+    package = spec[spec.index("%package selinux") : spec.index("%description selinux")]
+    assert "Requires(post): %{name}-core" in package
+
+
 def test_watch_is_optional_because_older_policies_lack_the_permission():
     rules = read_rules()
     assert re.search(rf"allow p2pfl_trainer_t .*{DATA_TYPE}.*:dir watch", rules)
