@@ -24,7 +24,7 @@ install -o p2pfl-node -g p2pfl-node -m 0600 node1/tls/* {PKI}
 install -o p2pfl-trainer -g p2pfl-trainer -m 0600 bank1.csv /var/lib/p2pfl-trainer
 sed -e 's,^state = .*,state = "{STATE}",' -e 's,"tls/,"pki/,' \\
     -e 's,^path = .*,path = "/var/lib/p2pfl-trainer/bank1.csv",' node1/node.toml >{CONFIGURATION}
-systemctl start p2pfl-node
+systemctl start p2pfl-node p2pfl-trainer
 """
 
 
