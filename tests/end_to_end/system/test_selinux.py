@@ -65,10 +65,10 @@ def test_installed_node_runs_the_readmes_study_to_its_predictions(guest):
     assert guest.run("getenforce") == "Enforcing\n"
     for user, domain in (("p2pfl-node", "p2pfl_node_t"), ("p2pfl-trainer", "p2pfl_trainer_t")):
         assert guest.run(f"ps -o label= -u {user} | cut -d: -f3 | sort -u").split() == [domain]
-    assert "P2PFL_" in guest.run("journalctl -q -o export -u p2pfl-node")
 
     records = guest.run("grep p2pfl /var/log/audit/audit.log").splitlines()
     assert [record for record in records if "denied" in record] == []
+    assert "P2PFL_" in guest.run("journalctl -q -o export -u p2pfl-node")
 
 
 def test_verify_on_rhel_passes(guest):

@@ -71,6 +71,15 @@ def test_watch_is_optional_because_older_policies_lack_the_permission():
     mandatory = re.sub(r"^(\t*)optional_policy\(`.*?^\1'\)", "", rules, flags=re.MULTILINE | re.DOTALL)
     assert "watch" not in mandatory
 
+    _, _, last_block = MODULE.with_suffix(".te").read_text().rpartition("optional_policy")
+    assert "watch" in last_block
+
+
+def test_no_comment_in_a_macro_has_a_quote():
+    """For m4, an apostrophe ends the macro. The module still compiles, without the remaining rules."""
+    for suffix in (".te", ".if"):
+        assert not re.findall(r"^\t+#.*['`].*", MODULE.with_suffix(suffix).read_text(), re.MULTILINE)
+
 
 def test_keys_that_a_restore_moves_aside_keep_their_type():
     assert type_of("/etc/p2pfl-node/before-restore/pki/node.key") == "p2pfl_node_key_t"
