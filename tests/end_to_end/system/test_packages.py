@@ -135,7 +135,7 @@ def test_switch_to_python_3_12_loses_no_added_library_and_trains(bare: Guest) ->
     bare.run(f"mkdir {added}-1.0.dist-info; echo pip >{added}-1.0.dist-info/INSTALLER; touch {added}.py")
     bare.run(f"dnf upgrade --assumeyes --quiet; {TREE}/bin/python -c 'import added'")
 
-    switch = f"{INSTALL} /mnt/*.rpm"
+    switch = "dnf upgrade --assumeyes /mnt/*.rpm"
     assert "added-1.0" in bare.run(f"! {switch} 2>&1")
     assert bare.run("rpm -qa --qf '%{VERSION}\\n' 'p2pfl-*'").split() == [VERSIONS[1], VERSIONS[1]]
     bare.run(f"{TREE}/bin/python -c 'import added'")

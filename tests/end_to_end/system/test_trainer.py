@@ -56,6 +56,19 @@ printf '[Service]\\nWatchdogSec=6\\nRestartSec=1\\n' >/etc/systemd/system/{TRAIN
 systemctl daemon-reload
 mkdir /opt/tasks
 """
+WITHOUT_MOUNTS = """
+[Service]
+InaccessiblePaths=
+PrivateTmp=no
+ProtectControlGroups=no
+ProtectHome=no
+ProtectKernelLogs=no
+ProtectKernelModules=no
+ProtectKernelTunables=no
+ProtectProc=default
+ProtectSystem=no
+"""
+"""Gives the trainer the host's file system, as systemd 239 does after a denied mount."""
 SPY = f"""
 import socket
 from pathlib import Path
@@ -172,7 +185,6 @@ def test_site_trains_on_data_that_node_cannot_read(site: HardenedGuest) -> None:
     report(f"{DATA}, mode 0600, trains the task tabular, and the node finds no such file")
 
 
-@pytest.mark.smoke
 def test_status_shows_a_trainer_without_its_mounts(site: HardenedGuest) -> None:
     def has_fault() -> bool:
         return "sandbox" in Cluster([site]).status(site)["fault_areas"]
@@ -180,11 +192,9 @@ def test_status_shows_a_trainer_without_its_mounts(site: HardenedGuest) -> None:
     train_single_node(site, f"--data table:{DATA}", study=STUDY)
     assert not has_fault()
 
-    # The same process without the hidden directories, as systemd starts it after a denied mount.
     drop_in = f"/etc/systemd/system/{TRAINER}.service.d/bare.conf"
     restart = f"systemctl daemon-reload; systemctl restart {TRAINER}"
-    settings = "[Service]\nInaccessiblePaths=\nProtectHome=no\nProtectKernelModules=no"
-    site.run(f"echo '{settings}' >{drop_in}; {restart}")
+    site.run(f"echo '{WITHOUT_MOUNTS}' >{drop_in}; {restart}")
     until(has_fault, "the fault", 60)
     report(site.run("p2pfl-node status || true"))
 
