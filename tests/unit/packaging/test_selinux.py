@@ -59,6 +59,10 @@ def test_trainer_may_read_the_configuration_of_openssl():
     assert "miscfiles_read_generic_certs(p2pfl_trainer_t)" in read_rules()
 
 
+def test_systemd_may_remove_the_trainers_temporary_directories():
+    assert re.search(r"allow init_t p2pfl_trainer_tmp_t:dir .*rmdir", read_rules())
+
+
 def test_policy_is_installed_after_the_files_that_it_labels():
     spec = (ROOT / "packaging/rpm/p2pfl-node.spec").read_text()
     package = spec[spec.index("%package selinux") : spec.index("%description selinux")]
