@@ -1,6 +1,5 @@
 """Entry point of the CLI. Commands are imported lazily, which reduces the node's memory use."""
 
-import importlib
 from typing import Any
 
 import click
@@ -13,6 +12,7 @@ from appliance.cli.shared.options import PROGRAM
 from appliance.cli.shared.stdout_errors import install_checked_stdout
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.system.imports import import_and_freeze
 
 _COMMANDS = {
     "init": "init",
@@ -46,7 +46,7 @@ class _LazyGroup(Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002 - override
         if cmd_name not in _COMMANDS:
             return None
-        module = importlib.import_module(f"appliance.cli.{_COMMANDS[cmd_name]}")
+        module = import_and_freeze(f"appliance.cli.{_COMMANDS[cmd_name]}")
         command: click.Command = getattr(module, cmd_name)
         return command
 

@@ -21,6 +21,7 @@ from appliance.site.client import SOCKET
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.system.files import TRAINER_SERVICE_DIR
 from appliance.system.hidden_paths import explain_hidden_paths
+from appliance.system.imports import import_and_freeze
 from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.programs.descendants import exit_with_parent
 
@@ -72,6 +73,7 @@ def trainer(files: Sequence[Path], folder: Path | None, parent: int | None) -> N
         folder = folder.absolute()
     data_settings = [DataSettings(file, config) for file, config in zip(files, configs, strict=True)]
     log_setup.configure_logging(configs[0].node, configs[0].logging.level)
+    import_and_freeze("appliance.trainer.process.supervisor")
     from appliance.trainer.privacy.ledger import record_ledger_paths  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.auxiliary_process import AuxiliaryProcess  # noqa: PLC0415 - imports PyTorch
     from appliance.trainer.process.dry_run_process import DryRunProcess  # noqa: PLC0415 - as above
