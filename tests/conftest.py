@@ -1,6 +1,7 @@
 """Options and hooks for the whole test suite."""
 
 import gc
+import os
 import signal
 from pathlib import Path
 
@@ -11,6 +12,9 @@ import pytest
 hypothesis.settings.register_profile("short", deadline=None, max_examples=25, derandomize=True)
 hypothesis.settings.register_profile("nightly", deadline=None, max_examples=2000, derandomize=False)
 hypothesis.settings.load_profile("short")
+
+# The workers already fill the cores, so the thread pools of PyTorch, OpenBLAS and LightGBM would only spin.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 pytest_plugins = ["tests.prerequisites"]
 
@@ -39,6 +43,18 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.release)
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     # Otherwise every full garbage collection traverses PyTorch and all collected tests.
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_sessionfinish() -> None:
+    # pytest and the interpreter would each traverse the remaining objects several times.
+    gc.collect()
     gc.freeze()

@@ -67,8 +67,10 @@ class Trainer:
         self.process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
+        environment = dict(os.environ)
+        del environment["OMP_NUM_THREADS"]  # the suite's limit would hide a thread pool in the supervisor
         with self._log.open("ab") as log:
-            self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
+            self.process = subprocess.Popen(self._command, stdout=log, stderr=log, env=environment)
 
     @property
     def output(self) -> str:
@@ -252,7 +254,7 @@ for number in range(100):
 print("all")
 """
     # Spin-waiting threads would take minutes on a busy machine.
-    environment = {**os.environ, "OMP_WAIT_POLICY": "passive"}
+    environment = {**os.environ, "OMP_WAIT_POLICY": "passive", "OMP_NUM_THREADS": "2"}
     command = [sys.executable, "-c", program]
     result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False, env=environment)
     assert result.stdout == "all\n", result.stderr
