@@ -101,8 +101,10 @@ def test_stored_log_entries_round_trip(stored: Path, release: str) -> None:
     kinds = set()
     for state in states(stored):
         content = (state / "consensus/log").read_bytes()
+        position = 0
         for entry in entries(state):
-            assert msgspec.msgpack.encode(entry) in content, "nodes sign its hash"
+            position = content.find(msgspec.msgpack.encode(entry), position)
+            assert position >= 0, "nodes sign its hash"
             if entry.kind == "data":
                 decoded = decode_entry_payload(entry.data)
                 assert round_trips(entry.data, msgspec.msgpack.encode(decoded), release)
