@@ -63,6 +63,10 @@ FLOWER_NEWEST := 1.42.0
 FLOWER_APP_PACKAGES := flwr-datasets==0.6.1 datasets==4.8.5 huggingface_hub==1.33.0 transformers==5.24.1
 CPU_INDEX := https://download.pytorch.org/whl/cpu
 ACTIONLINT := $(PYTHONS)/actionlint/bin/actionlint
+# conda-forge builds Python with profile-guided optimization, as RHEL does. pyenv does not, which slows every test.
+CI_PYTHON := $(PYTHONS)/ci/bin/python3.11
+# Otherwise each of the tests' many processes compiles its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
@@ -78,8 +82,13 @@ setup: $(READY)
 setup-fuzz: $(FUZZER)
 
 # Everything that .ci/run needs, with the downloads in parallel.
-setup-ci:
-	$(MAKE) --jobs 4 --keep-going setup setup-debian setup-pythons setup-history setup-flower setup-guests $(ACTIONLINT)
+setup-ci: $(CI_PYTHON)
+	$(MAKE) --jobs 4 --keep-going PYTHON="$(CURDIR)/$(CI_PYTHON)" \
+		setup setup-debian setup-pythons setup-history setup-flower setup-guests $(ACTIONLINT)
+	$(MAKE) $(BIN)/mkdocs
+
+$(CI_PYTHON):
+	micromamba create --yes --quiet --prefix "$(CURDIR)/$(PYTHONS)/ci" --override-channels --channel conda-forge python=3.11
 
 # Unlike tinyproxy, tinyproxy-bin installs no service. The story of examples/slurm starts its own daemons.
 setup-debian: export DEBIAN_FRONTEND := noninteractive
@@ -115,8 +124,9 @@ $(RUNTIME): pyproject.toml constraints.txt
 	$(INSTALL) --editable .
 	@touch $@
 
+# The tests import few of these libraries' modules.
 $(READY): $(RUNTIME)
-	$(INSTALL) --editable ".[test,reports]"
+	$(INSTALL) --no-compile --editable ".[test,reports]"
 	@touch $@
 
 $(FUZZER): $(READY)
@@ -124,7 +134,7 @@ $(FUZZER): $(READY)
 	@touch $@
 
 $(BIN)/mkdocs: $(RUNTIME)
-	$(INSTALL) --editable ".[docs]"
+	$(INSTALL) --no-compile --editable ".[docs]"
 	@touch $@
 
 $(BIN)/uv: $(RUNTIME)

@@ -26,7 +26,7 @@ jobs:
       fail-fast: false
       matrix:
         targets:
-          - docs lint-workflow test
+          - docs lint-workflow lint test
           - test-results test-gpu
           - test-slow
           - test-stories

@@ -1,5 +1,6 @@
 """.ci/run runs every step, and fails if one fails or can't run."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -22,7 +23,7 @@ TESTS = [
     "test-install",
     "test-system-smoke",
 ]
-STEPS = ["setup-ci", "docs", "lint-workflow", *TESTS]
+STEPS = ["setup-ci", "docs", "lint-workflow", "lint", *TESTS]
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def checkout(tmp_path: Path) -> Path:
     (tmp_path / ".ci").mkdir()
     (tmp_path / "bin").mkdir()
     shutil.copy(ROOT / ".ci/run", tmp_path / ".ci/run")
-    for name in ("bash", "dirname"):
+    for name in ("bash", "dirname", "mkdir", "tee", "cat"):
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
     make = tmp_path / "bin/make"
     make.write_text('#!/bin/sh\necho "$1" >>targets\n[ "$1" != "$FAILS" ] && [ "$CI" = true ]\n')
@@ -50,7 +51,7 @@ def _targets(checkout: Path) -> list[str]:
 
 def test_ci_runs_every_step_as_make_target(checkout: Path) -> None:
     assert _run(checkout).returncode == 0
-    assert [target for target in _targets(checkout) if target.startswith("test")] == TESTS
+    assert sorted(_targets(checkout)) == sorted(STEPS)
     makefile = (ROOT / "Makefile").read_text()
     assert [target for target in _targets(checkout) if f"\n{target}:" not in makefile] == []
 
@@ -60,7 +61,8 @@ def test_failed_step_fails_ci_and_remaining_steps_still_run(checkout: Path, step
     result = _run(checkout, fails=step)
     assert result.returncode == 1
     assert f"ci: make {step}: FAILED" in result.stdout
-    assert result.stdout.count(": passed") == len(STEPS) - 1
+    passed = re.findall(r"make (\S+): passed, .*CPU: \d+ s", result.stdout)
+    assert set(passed) == set(STEPS) - {step}
 
 
 def test_workflow_runs_only_make_and_has_every_step_of_ci() -> None:
