@@ -81,6 +81,8 @@ def build_disk(folder: Path, rpms: Path) -> None:
     # Unpacking PyTorch is slow under emulation. The guest itself installs the services and the policy.
     unpacked = [*rpms.glob("el8-provides-*.rpm"), *rpms.glob(f"p2pfl-trainer-{VERSIONS[0]}-*.rpm")]
     sh("rpm", "--root", rootfs, "--dbpath", "/var/lib/rpm", "--install", "--nodeps", "--noscripts", *unpacked)
+    # Unlike RHEL's rpm, Debian's labels nothing that it installs. This directory needs another label than its parent.
+    (rootfs / "usr/lib64/p2pfl-node/bin").mkdir()
 
     sh("cp", *rootfs.glob("boot/vmlinuz-*"), folder / "kernel")
     sh("cp", *rootfs.glob("boot/initrd.img-*"), folder / "initramfs")
