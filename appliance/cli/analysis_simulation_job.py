@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.subgroups import SITE_NAME_BYTES
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
-from appliance.cli.simulation_sites import SimulatedSites
+from appliance.cli.jobs.simulated_sites import SimulatedSites
 from appliance.local.simulation.site import naming_site
 from appliance.local.simulation.site_code import verify_site_code
 from appliance.protocol.bundle import Bundle

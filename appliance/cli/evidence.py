@@ -9,11 +9,10 @@ from typing import Any
 
 import click
 
-from appliance.cli.jobs.consent import digest_option
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.model_options import check_overwrite
-from appliance.cli.shared.options import config_option
+from appliance.cli.shared.options import config_option, digest_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName

@@ -11,9 +11,9 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
+from appliance.cli.jobs.simulated_sites import SimulatedSites
 from appliance.cli.jobs.site_python import trainer_python
-from appliance.cli.shared.model_options import trainer_dir
-from appliance.cli.simulation_sites import SimulatedSites
+from appliance.cli.jobs.trainer_directory import trainer_dir
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.config.base_model import BaseModel
 from appliance.config.start_rules import ClusterFacts

@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from appliance.cli.jobs.simulated_sites import SimulatedSites
 from appliance.cli.jobs.site_python import trainer_python
-from appliance.cli.simulation_sites import SimulatedSites
 from appliance.common.absence_reasons import format_names
 from appliance.config.privacy_limit import find_budget
 from appliance.config.start_rules import ClusterFacts

@@ -10,9 +10,9 @@ from rich.text import Text
 
 from appliance.aggregation.share_comparison import ADVICE
 from appliance.cli.jobs.trainer_links import require_trusted_output
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.rendering import console, table
 from appliance.cli.shared.run_warnings import OVERLAP_WARNING, describe_removed, unaccounted_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.cli.simulation_job import Curve, SimulationResult
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.local.experiment.plots import draw_all

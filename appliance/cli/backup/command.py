@@ -17,8 +17,9 @@ from appliance.cli.backup.contents import find_workspaces
 from appliance.cli.backup.creation import create_backup
 from appliance.cli.backup.file_access import acting_as_owner
 from appliance.cli.backup.restoration import Outcome, Restoration
+from appliance.cli.jobs.trainer_directory import trainer_dir
 from appliance.cli.shared.help_layout import Command
-from appliance.cli.shared.model_options import check_overwrite, trainer_dir
+from appliance.cli.shared.model_options import check_overwrite
 from appliance.cli.shared.options import FILE, config_option
 from appliance.cli.shared.stdout_errors import BrokenPipeExit
 from appliance.cli.shared.wrapping import wrap

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.errors import OperatorError
 from appliance.common.sizes import format_rate, format_size
 from appliance.config.config import Config

@@ -15,10 +15,10 @@ from appliance.cli.check.environment import report_environment
 from appliance.cli.check.participation import budget_warning, find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.job import Caller, Code, Inputs, Job
-from appliance.cli.shared.disclosure import format_warning
-from appliance.cli.shared.model_options import trainer_dir
+from appliance.cli.jobs.trainer_directory import trainer_dir
 from appliance.cli.shared.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
 from appliance.cli.shared.run_warnings import describe_removed
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.errors import OperatorError, StateError
 from appliance.config.base_model import BaseModel, Producer
 from appliance.config.config import Config

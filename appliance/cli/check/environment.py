@@ -2,7 +2,7 @@
 
 from appliance.cli.check.report import report_rows
 from appliance.cli.jobs.site_python import study_python, trainer_python
-from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.config.config import Config
 from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data

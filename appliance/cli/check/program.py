@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from appliance.cli.check.participation import find_exclusion
 from appliance.cli.check.report import DryRun, report_rows
 from appliance.cli.jobs.site_python import trainer_python
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.run_warnings import unaccounted_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size

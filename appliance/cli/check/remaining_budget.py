@@ -5,7 +5,7 @@ import tempfile
 from pathlib import Path
 
 from appliance.cli.check.participation import describe_remainder
-from appliance.cli.shared.model_options import trainer_dir
+from appliance.cli.jobs.trainer_directory import trainer_dir
 from appliance.common.errors import StateError
 from appliance.config.config import Config
 from appliance.protocol.metric_noise import SIZES_FRACTION

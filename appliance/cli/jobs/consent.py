@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from appliance.cli.jobs.job import Code
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import config_argument
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.errors import OperatorError
 from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
 from appliance.config.approvals import Approvals
@@ -18,12 +18,6 @@ from appliance.config.code_origins import ORIGINS_FILE, CodeOrigin, read_origins
 from appliance.protocol.settings import StudiesSettings
 from appliance.sdk.client import NodeApi
 from appliance.site.client import SOCKET
-
-digest_option = click.option(
-    "--digest",
-    default="",
-    help="Run the unapproved code of another member once, if its study has this digest, as printed by study show.",
-)
 
 
 class ConsentError(OperatorError):

@@ -18,7 +18,7 @@ import click
 
 from appliance.cli.jobs.job import Inputs
 from appliance.cli.jobs.trainer_links import resolve_trusted
-from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.site.client import INSTALLED_STATE_DIR

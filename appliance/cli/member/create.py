@@ -7,7 +7,6 @@ import click
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.member_options import (
     PORT,
@@ -20,6 +19,7 @@ from appliance.cli.shared.member_options import (
     reporting_file_errors,
 )
 from appliance.cli.shared.options import FILE, config_option
+from appliance.cli.shared.wrapping import format_warning
 from appliance.cluster.pki.certificate_files import read_certificates
 from appliance.cluster.pki.certificates import node_name_error
 from appliance.common.errors import OperatorError

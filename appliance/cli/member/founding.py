@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.member_options import (
     confirm_fingerprint,
@@ -17,6 +16,7 @@ from appliance.cli.shared.member_options import (
     reporting_file_errors,
 )
 from appliance.cli.shared.options import FILE, DataSource, config_option
+from appliance.cli.shared.wrapping import format_warning
 from appliance.cluster.mesh.proxy_settings import load_proxy, read_proxy_credentials
 from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.jobs.consent import digest_option
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.runner import run_job
+from appliance.cli.jobs.trainer_directory import can_read_trainer_dir
 from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.cli.model.export_formats import Export
@@ -16,13 +16,12 @@ from appliance.cli.model.export_job import Converted, ExportJob
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.model_options import (
     VERSION,
-    can_read_trainer_dir,
     check_overwrite,
     model_api,
     study_option,
     warn_of_restarted_selection,
 )
-from appliance.cli.shared.options import config_option
+from appliance.cli.shared.options import config_option, digest_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version

@@ -15,9 +15,9 @@ from appliance.aggregation.serialization import Arrays, network_arrays, read_lay
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
 from appliance.aggregation.trees.monotone_check import verify_constraints
+from appliance.cli.jobs.trainer_directory import trainer_dir
 from appliance.cli.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
 from appliance.cli.shared.cohort_disclosure import export_notes
-from appliance.cli.shared.model_options import trainer_dir
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.config import Config

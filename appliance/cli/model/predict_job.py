@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 from msgspec import Struct, field
 
 from appliance.cli.jobs.job import Caller, Inputs, Job
-from appliance.cli.shared.model_options import can_read_trainer_dir, trainer_dir
+from appliance.cli.jobs.trainer_directory import can_read_trainer_dir, trainer_dir
 from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError

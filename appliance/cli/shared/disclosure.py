@@ -1,9 +1,8 @@
 """Warnings for the operator who checks or refuses a study, or removes a member."""
 
-import textwrap
-
 import click
 
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
@@ -11,10 +10,6 @@ from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails, StudyView
-
-
-def format_warning(text: str) -> str:
-    return textwrap.fill(f"Warning: {text}", width=79, subsequent_indent="  ", break_on_hyphens=False)
 
 
 def trusted_sites_warning(study: Study, members: int) -> str:

@@ -1,6 +1,5 @@
 """Options and helpers that the ``model`` commands share."""
 
-import os
 import textwrap
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,8 +14,6 @@ from appliance.config.config import Config
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import VERSION_ALIASES, require_training
 from appliance.sdk.views.studies import StudyView
-from appliance.site.client import INSTALLED_STATE_DIR
-from appliance.system.files import TRAINER_SERVICE_DIR
 
 
 class _VersionType(click.IntRange):
@@ -76,20 +73,6 @@ def warn_of_restarted_selection(requested: Version | str, view: StudyView) -> No
     if requested in VERSION_ALIASES and view.data.selection_warning:
         text = escape_unprintable(f"Warning: {view.data.selection_warning}")
         click.echo(textwrap.fill(text, width=80), err=True)
-
-
-def trainer_dir(config: Config) -> Path:
-    """Return the trainer's state directory. The installed trainer service has a separate one."""
-    default = config.state / "trainer"
-    if config.state == INSTALLED_STATE_DIR and not default.exists():
-        return TRAINER_SERVICE_DIR
-    return default
-
-
-def can_read_trainer_dir(config: Config) -> bool:
-    """Return whether this user may read the trainer's directory. A missing directory counts as readable."""
-    directory = trainer_dir(config)
-    return os.access(directory, os.R_OK | os.X_OK) or not os.path.exists(directory)
 
 
 def check_overwrite(*paths: Path, force: bool) -> None:

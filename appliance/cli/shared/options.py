@@ -87,3 +87,10 @@ class DataSource(click.ParamType[tuple[str, Path | None]]):
             return source, Path(os.path.expanduser(path))  # the shell leaves a ~ after the colon
         known = "digits, mnist:PATH (with MNIST/raw in it), table:FILE, images:DIR"
         return self.fail(f"{value!r} is not one of {known}", param, ctx)
+
+
+digest_option = click.option(
+    "--digest",
+    default="",
+    help="Run the unapproved code of another member once, if its study has this digest, as printed by study show.",
+)

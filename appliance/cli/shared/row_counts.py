@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES
-from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.protocol.metric_noise import min_validation_rows
 from appliance.protocol.settings import Privacy
 from appliance.protocol.study import Study

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 import click
 from msgspec.structs import replace
 
-from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable

@@ -13,3 +13,7 @@ def wrap(text: str, prefix: str = "", *, indent: int | None = None, width: int =
     return textwrap.fill(
         text, width, initial_indent=prefix, subsequent_indent=spaces, break_on_hyphens=False, break_long_words=False
     )
+
+
+def format_warning(text: str) -> str:
+    return textwrap.fill(f"Warning: {text}", width=79, subsequent_indent="  ", break_on_hyphens=False)

@@ -6,11 +6,10 @@ from pathlib import Path
 import click
 
 from appliance.cli.shared import disclosure
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, is_given, with_config
 from appliance.cli.shared.progress import show_progress
-from appliance.cli.shared.wrapping import wrap
+from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study.show import print_disclosure
 from appliance.cli.study.site_review import review_budget
 from appliance.cli.study.wait import run_on_trainer

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import click
 
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import FILE, config_argument, config_option
+from appliance.cli.shared.wrapping import format_warning
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest

@@ -7,7 +7,6 @@ from typing import Any
 
 import click
 
-from appliance.cli.jobs.consent import digest_option
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
@@ -15,7 +14,7 @@ from appliance.cli.scaffold.from_code import draft_from_task, draft_from_templat
 from appliance.cli.scaffold.study_text import Target
 from appliance.cli.scaffold.weights import find_weights, with_base_model, with_weights
 from appliance.cli.shared.bundles import parse_flower_config, python_option
-from appliance.cli.shared.options import FILE
+from appliance.cli.shared.options import FILE, digest_option
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import parse_study
 from appliance.config.task_types.registry import task_type

@@ -11,13 +11,12 @@ from rich.text import Text
 
 from appliance.cli.check.start import find_origin
 from appliance.cli.shared.bundles import find_local_bundle
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console, table
-from appliance.cli.shared.wrapping import wrap
+from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study.approve import approve, refuse
 from appliance.cli.study.code import code
 from appliance.cli.study.metrics import metrics

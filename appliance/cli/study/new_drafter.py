@@ -15,8 +15,7 @@ from appliance.cli.scaffold.from_code import draft_from_study
 from appliance.cli.scaffold.from_result import draft_evaluation
 from appliance.cli.scaffold.site_choice import choose_sites
 from appliance.cli.scaffold.study_text import Target
-from appliance.cli.shared.disclosure import format_warning
-from appliance.cli.shared.wrapping import wrap
+from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study import data_lookup
 from appliance.cli.study.description_lookup import fetch_descriptions, substitute_descriptions
 from appliance.cli.study.new_options import NewOptions

@@ -15,9 +15,8 @@ from appliance.cli.scaffold.earlier_splits import split_warnings
 from appliance.cli.scaffold.from_bundle import write_copy
 from appliance.cli.scaffold.weights import find_omitted
 from appliance.cli.scaffold.weights_copy import install_weights, require_replaceable, write_files_directory
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.options import config_argument, is_given, program_command
-from appliance.cli.shared.wrapping import wrap
+from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study.description_lookup import is_forbidden
 from appliance.cli.study.site_options import site_warnings
 from appliance.common.errors import OperatorError

@@ -8,12 +8,12 @@ import click
 from rich.table import Table
 from rich.text import Text
 
-from appliance.cli.shared.disclosure import format_warning
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_argument, config_option, with_config
 from appliance.cli.shared.rendering import console, details_grid
 from appliance.cli.shared.site_results import print_site_results
 from appliance.cli.shared.summary_output import print_best_model
+from appliance.cli.shared.wrapping import format_warning
 from appliance.cli.study.code import review_code
 from appliance.cli.study.site_review import review_site
 from appliance.common.absence_reasons import format_names

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 import click
 
 from appliance.cli.check.start import StartCheck
-from appliance.cli.shared.disclosure import format_warning
+from appliance.cli.shared.wrapping import format_warning
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.config.approvals import is_automatic

@@ -20,7 +20,7 @@ RESTRICTED = (
     "appliance.trainer.",
     "appliance.local.simulation.",
     "appliance.tables.table.",
-    "appliance.cli.shared.model_options.trainer_dir",
+    "appliance.cli.jobs.trainer_directory.trainer_dir",
     "runpy",
 )
 HARMLESS = (
@@ -32,12 +32,12 @@ HARMLESS = (
     "appliance.trainer.flower.capture.",
     "appliance.trainer.flower.plan.",
     # It tests a permission, and opens nothing.
-    "appliance.cli.shared.model_options.can_read_trainer_dir",
+    "appliance.cli.jobs.trainer_directory.can_read_trainer_dir",
     # Without the task, which only its job loads, it converts the model's bytes.
     "appliance.cli.model.export_formats.Export",
     "appliance.cli.jobs.runner.run_job",
 )
-LEDGER_ACCESS = ("appliance.trainer.privacy.", "appliance.cli.shared.model_options.trainer_dir")
+LEDGER_ACCESS = ("appliance.trainer.privacy.", "appliance.cli.jobs.trainer_directory.trainer_dir")
 EXCEPTIONS = {
     "trainer": RESTRICTED,  # it is the trainer, which checks the approvals itself
     "backup": LEDGER_ACCESS,  # one archive holds the keys and the trainer's state
