@@ -10,8 +10,8 @@ from appliance.cli.data_job import DescribeJob
 from appliance.cli.data_list import list_datasets
 from appliance.cli.data_publish import publish, withdraw
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.shared.help_layout import Group, Section
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.rendering import console, table
 from appliance.cli.shared.row_counts import wrap_warning

@@ -12,8 +12,8 @@ import click
 from appliance.cli.data_job import PublishJob
 from appliance.cli.data_list import print_description
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.shared.help_layout import Command
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_argument, config_option
 from appliance.cli.shared.wrapping import wrap
 from appliance.common.errors import OperatorError

@@ -9,8 +9,8 @@ import msgspec
 
 from appliance.analysis.result import decode_tables
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.recompute_job import RecomputeJob
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest

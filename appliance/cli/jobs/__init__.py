@@ -1,1 +1,1 @@
-"""Runs the part of a command that executes a study's code or reads the trainer's files. See ``runner.run_job``."""
+"""Runs the part of a command that executes a study's code or reads the trainer's files. See ``execute_job``."""

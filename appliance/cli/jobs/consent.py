@@ -2,15 +2,12 @@
 
 import contextlib
 import os
-import sys
 
-import click
 from msgspec.structs import replace
 
 from appliance.cli.jobs.job import Code
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.shared.options import config_argument
-from appliance.cli.shared.wrapping import format_warning
+from appliance.cli.jobs.terminal import Terminal
 from appliance.common.errors import OperatorError
 from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
 from appliance.config.approvals import Approvals
@@ -24,7 +21,7 @@ class ConsentError(OperatorError):
     """This site has not agreed to run the code."""
 
 
-def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
+def require_consent(code: Code, site: LocalSite, digest: str, terminal: Terminal) -> bool:
     """Raise ConsentError unless the code is this site's own, or approved, or the user agrees to this one run.
 
     Code is recognized by its digest, so a renamed or edited copy of a study file needs the same consent.
@@ -32,12 +29,13 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
     Returns whether the code is another member's.
     """
     if site.load_error:
-        _report_unusable_config(site)
+        _report_unusable_config(site, terminal)
 
+    config_argument = terminal.config_argument(site.file)
     origins = _select_origins(_find_origins(site), code, site)
     same_study = [origin for origin in origins if origin.study == code.study]
     if same_study:
-        _require_not_refused(same_study[0], site)
+        _require_not_refused(same_study[0], config_argument)
         origins = same_study
 
     if not origins:
@@ -51,26 +49,26 @@ def require_consent(code: Code, site: LocalSite, digest: str) -> bool:
 
     if digest:
         _require_digest(origins, digest)
-    elif not _confirm(origins[-1]):
-        raise ConsentError(_describe_missing_consent(origins[-1], site))
+    elif not _confirm(origins[-1], terminal):
+        raise ConsentError(_describe_missing_consent(origins[-1], config_argument))
     return True
 
 
-def _require_not_refused(origin: CodeOrigin, site: LocalSite) -> None:
+def _require_not_refused(origin: CodeOrigin, config_argument: str) -> None:
     """Raise ConsentError if this site has refused a study that the node still lists."""
     if origin.is_refused and origin.is_listed:
         raise ConsentError(
             f"this command runs the code of the study {origin.name}, which this site has refused; to reverse that, "
-            f"review it (p2pfl-node study show {origin.name}{config_argument(site.file)}) and approve it"
+            f"review it (p2pfl-node study show {origin.name}{config_argument}) and approve it"
         )
 
 
-def _report_unusable_config(site: LocalSite) -> None:
+def _report_unusable_config(site: LocalSite, terminal: Terminal) -> None:
     """Raise ConsentError, or only warn if the file is missing: ``P2PFL_CONFIG`` may be set before there is a node."""
     try:
         site.file.stat()
     except FileNotFoundError:
-        click.echo(format_warning(f"P2PFL_CONFIG: {site.file} is missing, so its node's consent is unknown"), err=True)
+        terminal.warn(f"P2PFL_CONFIG: {site.file} is missing, so its node's consent is unknown")
         return
     except OSError:
         pass  # load_error has the reason
@@ -141,14 +139,9 @@ def _require_digest(origins: list[CodeOrigin], digest: str) -> None:
         raise ConsentError(f"the study {origins[-1].name} has another digest than {digest}: review it again")
 
 
-def _confirm(origin: CodeOrigin) -> bool:
-    """Ask the user whether to run the code once. Without a terminal, return False."""
-    if sys.stdin is None or not sys.stdin.isatty():
-        return False
-
-    click.echo(format_warning(f"{_describe(origin)}. It can read and change all data of the trainer."), err=True)
-    click.echo(f"The study's digest is {short_digest(origin.study)}.", err=True)
-    return click.confirm("Have you reviewed it, and do you want to run it once?", err=True)
+def _confirm(origin: CodeOrigin, terminal: Terminal) -> bool:
+    warning = f"{_describe(origin)}. It can read and change all data of the trainer."
+    return terminal.confirm_run(warning, short_digest(origin.study))
 
 
 def _describe(origin: CodeOrigin) -> str:
@@ -156,13 +149,13 @@ def _describe(origin: CodeOrigin) -> str:
     return f"this command runs the code of {origin.by}'s study {origin.name}, which this site {decision}"
 
 
-def _describe_missing_consent(origin: CodeOrigin, site: LocalSite) -> str:
+def _describe_missing_consent(origin: CodeOrigin, config_argument: str) -> str:
     if not origin.is_listed:
         return (
             f"{_describe(origin)}; that study is deleted, so review your copy of the code, and then add "
             f"--digest {short_digest(origin.study)}"
         )
     return (
-        f"{_describe(origin)}; review it (p2pfl-node study show {origin.name}{config_argument(site.file)}), and then "
+        f"{_describe(origin)}; review it (p2pfl-node study show {origin.name}{config_argument}), and then "
         "approve it, or add --digest with its digest to run it once"
     )

@@ -10,11 +10,10 @@ import pwd
 import shutil
 import stat
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
-
-import click
 
 from appliance.cli.jobs.job import Inputs
 from appliance.cli.jobs.trainer_links import resolve_trusted
@@ -293,4 +292,5 @@ def _children(directory: Path, *, is_code: bool) -> Iterator[Path]:
     if private:
         names = ", ".join(private[:_MAX_LISTED_NAMES])
         text = f"the code can't open the private files of {directory}, such as {names}. If it needs one: chmod -R a+rX"
-        click.echo(format_warning(escape_unprintable(text)), err=True)
+        warning = format_warning(escape_unprintable(text))
+        sys.stderr.write(f"{warning}\n")

@@ -111,7 +111,7 @@ class Inputs(Struct, frozen=True):
 
 
 class Job(Struct, Generic[Result], frozen=True):
-    """A request that ``run_job`` executes. Its fields and its result must be encodable with msgspec.
+    """A request that ``execute_job`` executes. Its fields and its result must be encodable with msgspec.
 
     A study's code can forge the result. A command therefore escapes its text, and takes no path from it.
     """

@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
@@ -16,9 +15,8 @@ from appliance.cli.jobs.consent import ConsentError, require_consent
 from appliance.cli.jobs.job import Code, Job, Result
 from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.jobs.site_python import trainer_python
+from appliance.cli.jobs.terminal import Terminal
 from appliance.cli.jobs.trainer_links import require_trusted_output
-from appliance.cli.shared.progress import ProgressReporter, show_progress
-from appliance.cli.shared.prompts import prompt_choice
 from appliance.cli.shared.service_user import TRAINER_USER, find_service_user
 from appliance.common.errors import OperatorError
 from appliance.system.hidden_paths import explain_hidden_paths
@@ -27,7 +25,9 @@ from appliance.system.output_files import replacing
 _ACCESS_ERRORS = ("No such file", "Permission denied", "Read-only file system")
 
 
-def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites: Sequence[LocalSite] = ()) -> Result:
+def execute_job(
+    job: Job[Result], site: LocalSite, terminal: Terminal, *, digest: str = "", other_sites: Sequence[LocalSite] = ()
+) -> Result:
     """Run a job, and return its result, which is untrusted. Raises OperatorError.
 
     Another member's code needs this site's consent. For root on an installed node, the job has the user, the
@@ -44,7 +44,7 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites:
     if job.code is not None:
         is_own_code = True
         for asked_site in sites:
-            is_foreign = _require_consent_of(asked_site, job.code, digest, names_site=bool(other_sites))
+            is_foreign = _require_consent_of(asked_site, job.code, digest, terminal, names_site=bool(other_sites))
             if is_foreign:
                 is_own_code = False
 
@@ -53,18 +53,17 @@ def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites:
         installed = site.find_other_installed()
         if installed is not None:
             local_code = replace(job.code, is_from_node=False)
-            is_foreign = require_consent(local_code, installed, digest)
+            is_foreign = require_consent(local_code, installed, digest, terminal)
             if is_foreign:
                 site = installed
                 is_own_code = False
 
     try:
-        with _start_worker(job, site, is_own_code=is_own_code) as worker, _progress_bar(job.activity) as bar:
-            caller = _Terminal(bar)
+        with _start_worker(job, site, is_own_code=is_own_code) as worker, terminal.attending(job.activity) as caller:
             if worker is None:
                 return job.run(caller)
             with _open_output(job.output) as output:
-                return worker.execute(job, caller, output, bar.log)
+                return worker.execute(job, caller, output, caller.print_line)
     except OperatorError as error:
         message = _add_remedy(str(error), job, site)
         error.args = (message,)
@@ -79,10 +78,10 @@ def _prefer_installed(sites: Sequence[LocalSite]) -> LocalSite:
     return sites[0]
 
 
-def _require_consent_of(site: LocalSite, code: Code, digest: str, *, names_site: bool) -> bool:
+def _require_consent_of(site: LocalSite, code: Code, digest: str, terminal: Terminal, *, names_site: bool) -> bool:
     """Call ``require_consent``. With ``names_site``, its error begins with the site's configuration file."""
     try:
-        return require_consent(code, site, digest)
+        return require_consent(code, site, digest, terminal)
     except ConsentError as error:
         if names_site:
             raise ConsentError(f"{site.file}: {error}") from None
@@ -104,12 +103,6 @@ def _start_worker(job: Job[Any], site: LocalSite, *, is_own_code: bool) -> Abstr
     if python or (data is not None and data.needs_own_process):
         return child_worker(python, data=data)
     return contextlib.nullcontext()
-
-
-def _progress_bar(activity: str) -> AbstractContextManager[ProgressReporter]:
-    if activity:
-        return show_progress(activity)
-    return contextlib.nullcontext(ProgressReporter(bar=None, text=""))
 
 
 @contextlib.contextmanager
@@ -146,19 +139,3 @@ def _add_remedy(message: str, job: Job[Any], site: LocalSite) -> str:
     if job.code is not None and is_access_error:
         return f"{message}; the code runs as {TRAINER_USER}, in its sandbox (docs/reference/running-code.md)"
     return message
-
-
-@dataclass(frozen=True, slots=True)
-class _Terminal:
-    """The ``Caller`` in the command's own process, which uses the user's terminal."""
-
-    bar: ProgressReporter
-
-    def progress(self, text: str, done: float = 0, total: float | None = None) -> None:
-        self.bar.update(text, done, total)
-
-    def ask(self, question: str, answers: Sequence[str], default: str | None) -> str:
-        return prompt_choice(question, answers, default)
-
-    def writing(self, target: Path) -> AbstractContextManager[Path]:
-        return contextlib.nullcontext(target)

@@ -7,13 +7,13 @@ from pathlib import Path
 import click
 
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.jobs.trainer_directory import can_read_trainer_dir
 from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
 from appliance.cli.model.export_formats import Export
 from appliance.cli.model.export_job import Converted, ExportJob
 from appliance.cli.shared.help_layout import Command, Section
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.model_options import (
     VERSION,
     check_overwrite,

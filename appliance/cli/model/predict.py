@@ -9,9 +9,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.model.predict_job import PredictJob
 from appliance.cli.shared.help_layout import Command, Section
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.label_options import LabelOptions, label_options
 from appliance.cli.shared.model_options import (
     VERSION,

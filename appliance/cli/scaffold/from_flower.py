@@ -10,7 +10,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
+from appliance.cli.jobs.runner import execute_job
+from appliance.cli.jobs.terminal import Terminal
 from appliance.cli.scaffold.draft import Draft, PinnedFile
 from appliance.cli.scaffold.flower_job import RecordingJob
 from appliance.cli.scaffold.from_bundle import with_bundle
@@ -60,7 +61,9 @@ class FlowerChoices:
     weights: Sequence[Path] = ()
 
 
-def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: LocalSite, target: Target) -> Draft:
+def draft_from_flower(
+    out: Path, folder: Path, choices: FlowerChoices, site: LocalSite, target: Target, terminal: Terminal
+) -> Draft:
     """Draft a study from the app in ``folder``. Raises OperatorError if a study can't reproduce the app."""
     if not (folder / "pyproject.toml").is_file():
         raise OperatorError(f"--flower: {folder} has no pyproject.toml, so it is not a Flower app")
@@ -84,7 +87,7 @@ def draft_from_flower(out: Path, folder: Path, choices: FlowerChoices, site: Loc
     )
     with linked_weights(weights) as files_dir:
         try:
-            runs = run_job(replace(job, files_dir=files_dir), site, digest=choices.digest)
+            runs = execute_job(replace(job, files_dir=files_dir), site, terminal, digest=choices.digest)
         except OperatorError as error:
             error.args = (_add_remedy(str(error), folder, find_omitted(omitted, weights)),)
             raise

@@ -14,6 +14,7 @@ from appliance.cli.scaffold.from_code import draft_from_task, draft_from_templat
 from appliance.cli.scaffold.study_text import Target
 from appliance.cli.scaffold.weights import find_weights, with_base_model, with_weights
 from appliance.cli.shared.bundles import parse_flower_config, python_option
+from appliance.cli.shared.job_terminal import CommandTerminal
 from appliance.cli.shared.options import FILE, digest_option
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import parse_study
@@ -117,7 +118,7 @@ class CodeOptions:
                 digest=self.digest,
                 weights=self.weights,
             )
-            return draft_from_flower(out, self.flower, choices, site, target)
+            return draft_from_flower(out, self.flower, choices, site, target, CommandTerminal())
 
         code_dir = site.config.studies.code if site.config else None
         if template is not None:

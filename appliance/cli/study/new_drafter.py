@@ -7,7 +7,6 @@ import click
 
 from appliance.cli.check.start import StartCheck
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.scaffold.described_sites import DescribedSites
 from appliance.cli.scaffold.draft import Draft
 from appliance.cli.scaffold.draft_job import DraftJob
@@ -15,6 +14,7 @@ from appliance.cli.scaffold.from_code import draft_from_study
 from appliance.cli.scaffold.from_result import draft_evaluation
 from appliance.cli.scaffold.site_choice import choose_sites
 from appliance.cli.scaffold.study_text import Target
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study import data_lookup
 from appliance.cli.study.description_lookup import fetch_descriptions, substitute_descriptions

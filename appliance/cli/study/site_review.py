@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
+from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.study.review_job import Readiness, ReviewJob
 from appliance.common.errors import OperatorError
 from appliance.config.approvals import Approvals

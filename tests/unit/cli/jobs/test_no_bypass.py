@@ -1,4 +1,4 @@
-"""No command runs a study's code or reads the trainer's files, except through ``run_job``.
+"""No command runs a study's code or reads the trainer's files, except through ``execute_job``.
 
 The test follows the names that each definition uses, from all commands, and stops at jobs.
 """
@@ -35,7 +35,7 @@ HARMLESS = (
     "appliance.cli.jobs.trainer_directory.can_read_trainer_dir",
     # Without the task, which only its job loads, it converts the model's bytes.
     "appliance.cli.model.export_formats.Export",
-    "appliance.cli.jobs.runner.run_job",
+    "appliance.cli.jobs.runner.execute_job",
 )
 LEDGER_ACCESS = ("appliance.trainer.privacy.", "appliance.cli.jobs.trainer_directory.trainer_dir")
 EXCEPTIONS = {

@@ -14,8 +14,8 @@ from appliance.cli.jobs import child_process, messages
 from appliance.cli.jobs.connection import Connection
 from appliance.cli.jobs.job import Code, Job
 from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import run_job
 from appliance.cli.jobs.trainer_links import resolve_trusted
+from appliance.cli.shared.job_terminal import run_job
 from appliance.common.errors import OperatorError
 
 pytestmark = pytest.mark.slow
