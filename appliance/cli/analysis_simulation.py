@@ -4,12 +4,12 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.analysis_simulation_job import AnalysisOutcome, AnalysisSimulationJob
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
-from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.jobs.row_counts import wrap_warning
+from appliance.jobs.simulation.analysis_job import AnalysisOutcome, AnalysisSimulationJob
 from appliance.node.api.results import build_result
 from appliance.tables.report_lines import warning_line
 

@@ -6,19 +6,19 @@ import click
 from rich.text import Text
 
 from appliance.aggregation.column_statistics import read_statistics
-from appliance.cli.data_job import DescribeJob
 from appliance.cli.data_list import list_datasets
 from appliance.cli.data_publish import publish, withdraw
-from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.rendering import console, table
-from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
 from appliance.config.task_types.registry import task_type
+from appliance.drafting.descriptions.data_job import DescribeJob
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line

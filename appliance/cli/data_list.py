@@ -12,9 +12,9 @@ from rich.text import Text
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_argument, config_option
 from appliance.cli.shared.rendering import console, table
-from appliance.cli.shared.wrapping import wrap
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.wrapping import wrap
 from appliance.config.config import load
 from appliance.protocol.data_descriptions import MIN_DESCRIBED_ROWS, DataDescription, DescribedColumn
 from appliance.sdk.client import NodeApi

@@ -9,18 +9,18 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.data_job import PublishJob
 from appliance.cli.data_list import print_description
-from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_argument, config_option
-from appliance.cli.shared.wrapping import wrap
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import wrap
 from appliance.config.config import Config, load
 from appliance.config.privacy_limit import find_budget
 from appliance.config.publications import ColumnChoices, DescriptionDraft, Publication, Publications
+from appliance.drafting.descriptions.data_job import PublishJob
+from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import Data
 
 

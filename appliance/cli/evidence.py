@@ -9,7 +9,6 @@ from typing import Any
 
 import click
 
-from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.model_options import check_overwrite
 from appliance.cli.shared.options import config_option, digest_option
@@ -19,6 +18,7 @@ from appliance.common.ids import StudyName
 from appliance.config.cluster_file import read_cluster_file
 from appliance.config.config import Config, load
 from appliance.evidence import check
+from appliance.jobs.local_site import LocalSite
 from appliance.sdk.client import NodeApi
 from appliance.system.files import read_if_exists, write_atomically
 

@@ -8,8 +8,6 @@ import click
 import msgspec
 
 from appliance.analysis.result import decode_tables
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.recompute_job import RecomputeJob
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError
@@ -17,6 +15,8 @@ from appliance.common.ids import compute_digest
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.bundle_files import read_bundle
 from appliance.config.task_types.registry import task_type
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.recompute_job import RecomputeJob
 from appliance.protocol.settings import TaskSettings
 from appliance.trainer.loading.task_code import resolve_factory
 

@@ -7,11 +7,11 @@ import click
 from appliance import __version__
 from appliance.cli.cpu_check import check_cpu
 from appliance.cli.shared.help_layout import Group, Section
-from appliance.cli.shared.missing_modules import describe_missing_module
 from appliance.cli.shared.options import PROGRAM
 from appliance.cli.shared.stdout_errors import install_checked_stdout
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.jobs.missing_modules import describe_missing_module
 from appliance.system.imports import import_and_freeze
 
 _COMMANDS = {
@@ -26,8 +26,8 @@ _COMMANDS = {
     "member": "member.command",
     "model": "model.command",
     "evidence": "evidence",
-    "backup": "backup.command",
-    "restore": "backup.command",
+    "backup": "backup",
+    "restore": "backup",
     "data": "data",
     "simulate": "simulate",
     "demo": "demo",

@@ -9,12 +9,11 @@ from rich.table import Table
 from rich.text import Text
 
 from appliance.aggregation.share_comparison import ADVICE
-from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.cli.shared.rendering import console, table
-from appliance.cli.shared.run_warnings import OVERLAP_WARNING, describe_removed, unaccounted_warning
-from appliance.cli.shared.wrapping import format_warning
-from appliance.cli.simulation_job import Curve, SimulationResult
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import format_warning
+from appliance.jobs.simulation.training_job import Curve, SimulationResult
+from appliance.jobs.trainer_links import require_trusted_output
 from appliance.local.experiment.plots import draw_all
 from appliance.local.experiment.result import Chart, Line
 from appliance.local.simulation.events import Events
@@ -24,6 +23,7 @@ from appliance.protocol.metrics import MetricSpec
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import StrategyName
 from appliance.protocol.study import Study
+from appliance.readiness.run_warnings import OVERLAP_WARNING, describe_removed, unaccounted_warning
 
 
 def print_result(study: Study, result: SimulationResult, names: Sequence[str], plots: Path | None) -> None:

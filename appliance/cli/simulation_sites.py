@@ -6,12 +6,12 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.simulated_sites import SimulatedSites
 from appliance.cli.shared.bundles import parse_flower_config
 from appliance.cli.shared.label_options import LabelOptions
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.simulation.sites import SimulatedSites
 from appliance.protocol.settings import Data, SourceName
 from appliance.protocol.study import Study
 

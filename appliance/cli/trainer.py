@@ -136,7 +136,7 @@ def _program_settings(file: Path, config: Config, settings: DataSettings, study:
 
 
 def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSettings, folder: Path) -> DryRunResult:
-    from appliance.cli.check.readiness import check_readiness  # noqa: PLC0415 - only the child needs it
+    from appliance.readiness.trainer_dry_run import check_readiness  # noqa: PLC0415 - only the child needs it
 
     try:
         config = replace(config, data=dict(settings.read()))

@@ -13,9 +13,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import appliance
-from appliance.cli.jobs import messages
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
+from appliance.jobs import messages
 from appliance.protocol.settings import Data
 from appliance.system.files import state_errors
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR

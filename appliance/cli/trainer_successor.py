@@ -5,10 +5,10 @@ import os
 import sys
 from typing import NoReturn
 
-from appliance.cli.jobs import messages
 from appliance.cli.shared import log_setup
 from appliance.cli.trainer import create_setup
 from appliance.cli.trainer_process import SuccessorRequest
+from appliance.jobs import messages
 from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.process.export_signs import follow_writes
 from appliance.trainer.process.task_process import SharedStatus, serve

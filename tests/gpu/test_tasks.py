@@ -98,7 +98,7 @@ def test_tutorial_task_passes_check_and_trains(factory, tmp_path):
 )
 def test_template_passes_check_and_trains(template, options, tmp_path):
     declare_operators()
-    text = (ROOT / f"appliance/cli/scaffold/templates/{template}.py.txt").read_text()
+    text = (ROOT / f"appliance/drafting/templates/{template}.py.txt").read_text()
     module = {"__name__": "my_task", "__file__": str(tmp_path / "my_task.py")}
     exec(string.Template(text).safe_substitute(name="mine"), module)  # noqa: S102 - our template
     trainer = Trainer(Training(epochs=1, batch_size=200), module["make"](Data(), options, tmp_path))

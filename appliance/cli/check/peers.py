@@ -12,7 +12,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from appliance.cli.shared.wrapping import wrap
 from appliance.cluster.mesh.dialer import TlsDialer
 from appliance.cluster.mesh.listen_address import find_listen_address
 from appliance.cluster.mesh.probe import PathProbe, PathReport
@@ -26,6 +25,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.problems.connections import find_path_problem
 from appliance.common.routes import Cause, Route
+from appliance.common.wrapping import wrap
 from appliance.config.cluster_file import ClusterFile
 from appliance.config.config import Config
 from appliance.node.membership.identities import load_identities

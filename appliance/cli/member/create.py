@@ -19,11 +19,11 @@ from appliance.cli.shared.member_options import (
     reporting_file_errors,
 )
 from appliance.cli.shared.options import FILE, config_option
-from appliance.cli.shared.wrapping import format_warning
 from appliance.cluster.pki.certificate_files import read_certificates
 from appliance.cluster.pki.certificates import node_name_error
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.wrapping import format_warning
 from appliance.config.toml import parse_toml, read_config_text
 from appliance.node.membership.member_addresses import is_loopback
 from appliance.node.membership.member_identity import MemberIdentity, find_own_name

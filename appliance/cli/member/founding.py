@@ -16,11 +16,11 @@ from appliance.cli.shared.member_options import (
     reporting_file_errors,
 )
 from appliance.cli.shared.options import FILE, DataSource, config_option
-from appliance.cli.shared.wrapping import format_warning
 from appliance.cluster.mesh.proxy_settings import load_proxy, read_proxy_credentials
 from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.wrapping import format_warning
 from appliance.config.cluster_file import ClusterFile, encode_file, read_cluster_file, read_member_file
 from appliance.config.config import load
 from appliance.config.template import Value

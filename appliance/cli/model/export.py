@@ -6,12 +6,6 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.trainer_directory import can_read_trainer_dir
-from appliance.cli.jobs.trainer_links import require_trusted_output
-from appliance.cli.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
-from appliance.cli.model.export_formats import Export
-from appliance.cli.model.export_job import Converted, ExportJob
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.model_options import (
@@ -27,6 +21,12 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import load
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.model.adapter_files import CONFIG_FILE, WEIGHTS_FILE
+from appliance.jobs.model.export_formats import Export
+from appliance.jobs.model.export_job import Converted, ExportJob
+from appliance.jobs.trainer_directory import can_read_trainer_dir
+from appliance.jobs.trainer_links import require_trusted_output
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
 from appliance.system.files import state_errors, write_atomically

@@ -8,8 +8,6 @@ import click
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.model.predict_job import PredictJob
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.label_options import LabelOptions, label_options
@@ -22,12 +20,14 @@ from appliance.cli.shared.model_options import (
 )
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
-from appliance.cli.shared.row_counts import wrap_warning
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.config.config import load
 from appliance.config.task_types.registry import task_type
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.model.predict_job import PredictJob
+from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.sdk.model_versions import describe_version

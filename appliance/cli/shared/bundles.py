@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from appliance.cli.shared.options import config_argument
-from appliance.cli.shared.wrapping import format_warning
 from appliance.common.errors import OperatorError
+from appliance.common.wrapping import format_warning
 from appliance.config.bundle_files import SUFFIX, changed_source_warning, read_study_bundle
 from appliance.config.config import Config
 from appliance.config.pinned_files import find_files_directory

@@ -2,10 +2,10 @@
 
 import click
 
-from appliance.cli.shared.wrapping import format_warning
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.wrapping import format_warning
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi

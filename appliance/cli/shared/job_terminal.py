@@ -9,14 +9,14 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.jobs.job import Job, Result
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.runner import execute_job
-from appliance.cli.jobs.terminal import AttendedCaller
 from appliance.cli.shared.options import config_argument
 from appliance.cli.shared.progress import ProgressReporter, show_progress
 from appliance.cli.shared.prompts import prompt_choice
-from appliance.cli.shared.wrapping import format_warning
+from appliance.common.wrapping import format_warning
+from appliance.jobs.job import Job, Result
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.runner import execute_job
+from appliance.jobs.terminal import AttendedCaller
 
 
 def run_job(job: Job[Result], site: LocalSite, *, digest: str = "", other_sites: Sequence[LocalSite] = ()) -> Result:

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 import click
 
 from appliance.cli.shared.options import PROGRAM, config_argument
-from appliance.cli.shared.wrapping import WIDTH, wrap
 from appliance.cluster.pki.anchors import format_name, parse_authorities
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.wrapping import WIDTH, wrap
 from appliance.node.membership.member_addresses import find_host_error
 from appliance.protocol.members import MemberRecord, member_fingerprint, parse_address
 from appliance.protocol.settings import OUTBOUND_ONLY_SUFFIX, Member, join_host_port

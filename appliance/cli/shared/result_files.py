@@ -12,9 +12,9 @@ import msgspec
 from appliance.analysis.display.tables import DisplayTable, display_tables
 from appliance.analysis.result import Cell
 from appliance.analysis.result_view import ResultView
-from appliance.cli.jobs.trainer_links import require_trusted_output
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.jobs.trainer_links import require_trusted_output
 from appliance.system.installation import install_advice
 
 JSON_FILE = "result.json"

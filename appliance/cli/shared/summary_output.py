@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 import click
 from msgspec.structs import replace
 
-from appliance.cli.shared.wrapping import format_warning
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import format_warning
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyView
 from appliance.sdk.views.summary import Performance, ResultSummary

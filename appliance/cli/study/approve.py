@@ -9,13 +9,13 @@ from appliance.cli.shared import disclosure
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, is_given, with_config
 from appliance.cli.shared.progress import show_progress
-from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study.show import print_disclosure
 from appliance.cli.study.site_review import review_budget
 from appliance.cli.study.wait import run_on_trainer
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
+from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import load
 from appliance.protocol.approval_terms import MAX_NOTE_CHARS, MAX_VARIANTS, ApprovalTerms
 from appliance.sdk import approval

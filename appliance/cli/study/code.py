@@ -9,11 +9,11 @@ import click
 
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import FILE, config_argument, config_option
-from appliance.cli.shared.wrapping import format_warning
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
 from appliance.common.invisible_characters import escape_invisible
+from appliance.common.wrapping import format_warning
 from appliance.config.bundle_files import write_bundle
 from appliance.config.config import Config, load
 from appliance.config.privacy_limit import find_budget

@@ -7,18 +7,18 @@ from typing import Any
 
 import click
 
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.scaffold.draft import Draft
-from appliance.cli.scaffold.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
-from appliance.cli.scaffold.from_code import draft_from_task, draft_from_template
-from appliance.cli.scaffold.study_text import Target
-from appliance.cli.scaffold.weights import find_weights, with_base_model, with_weights
 from appliance.cli.shared.bundles import parse_flower_config, python_option
 from appliance.cli.shared.job_terminal import CommandTerminal
 from appliance.cli.shared.options import FILE, digest_option
 from appliance.common.errors import OperatorError
 from appliance.config.study_file import parse_study
 from appliance.config.task_types.registry import task_type
+from appliance.drafting.draft import Draft
+from appliance.drafting.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
+from appliance.drafting.from_code import draft_from_task, draft_from_template
+from appliance.drafting.study_text import Target
+from appliance.drafting.weights import find_weights, with_base_model, with_weights
+from appliance.jobs.local_site import LocalSite
 
 _OPTIONS = (
     click.option(
@@ -107,7 +107,7 @@ class CodeOptions:
     ) -> Draft:
         """Draft the study of an app, a template or a task."""
         if self.flower is not None:
-            from appliance.cli.scaffold.from_flower import FlowerChoices, draft_from_flower  # noqa: PLC0415 - imports NumPy (slow)
+            from appliance.drafting.from_flower import FlowerChoices, draft_from_flower  # noqa: PLC0415 - imports NumPy (slow)
 
             run_config = parse_flower_config("--run-config", self.run_config)
             choices = FlowerChoices(
@@ -118,7 +118,7 @@ class CodeOptions:
                 digest=self.digest,
                 weights=self.weights,
             )
-            return draft_from_flower(out, self.flower, choices, site, target, CommandTerminal())
+            return draft_from_flower(out, self.flower, choices, site, target, terminal=CommandTerminal())
 
         code_dir = site.config.studies.code if site.config else None
         if template is not None:

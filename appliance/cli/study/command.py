@@ -9,14 +9,12 @@ import click
 import msgspec
 from rich.text import Text
 
-from appliance.cli.check.start import find_origin
 from appliance.cli.shared.bundles import find_local_bundle
 from appliance.cli.shared.help_layout import Group, Section
 from appliance.cli.shared.key_notices import print_key_notices
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.progress import show_progress
 from appliance.cli.shared.rendering import console, table
-from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study.approve import approve, refuse
 from appliance.cli.study.code import code
 from appliance.cli.study.metrics import metrics
@@ -33,6 +31,7 @@ from appliance.cli.study.wait import (
 )
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
+from appliance.common.wrapping import format_warning, wrap
 from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
 from appliance.config.initial_schema import missing_schema_warning
@@ -47,6 +46,7 @@ from appliance.node.status.formatting import (
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
+from appliance.readiness.start import find_origin
 from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
 from appliance.sdk.comparisons import compare_studies

@@ -7,12 +7,12 @@ from pathlib import Path
 import click
 import msgspec
 
-from appliance.cli.jobs.local_site import LocalSite
 from appliance.cli.shared.options import is_given
-from appliance.cli.shared.wrapping import format_warning
 from appliance.common.errors import OperatorError
+from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
 from appliance.config.local_sites import read_local_sites
+from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import Data
 
 

@@ -3,12 +3,12 @@
 import os
 from collections.abc import Sequence
 
-from appliance.cli.check.start import StartCheck
-from appliance.cli.scaffold.described_sites import DescribedSites
 from appliance.cli.study.data_lookup import find_table, given_path
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
+from appliance.drafting.described_sites import DescribedSites
 from appliance.protocol.versioning import DATASET_RULES_VERSION
+from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
 
 

@@ -9,9 +9,6 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from appliance.cli.check.start import StartCheck
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.scaffold.from_code import TEMPLATES
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.label_options import label_options
 from appliance.cli.shared.options import FILE, config_option
@@ -24,6 +21,9 @@ from appliance.cli.study.site_options import resolve_sites
 from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName
 from appliance.config.config import Config, load
+from appliance.drafting.from_code import TEMPLATES
+from appliance.jobs.local_site import LocalSite
+from appliance.readiness.start import StartCheck
 
 _EXAMPLES = {
     "Predict a column of a table, with all sites": (

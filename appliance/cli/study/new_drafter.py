@@ -5,22 +5,22 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.check.start import StartCheck
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.scaffold.described_sites import DescribedSites
-from appliance.cli.scaffold.draft import Draft
-from appliance.cli.scaffold.draft_job import DraftJob
-from appliance.cli.scaffold.from_code import draft_from_study
-from appliance.cli.scaffold.from_result import draft_evaluation
-from appliance.cli.scaffold.site_choice import choose_sites
-from appliance.cli.scaffold.study_text import Target
 from appliance.cli.shared.job_terminal import run_job
-from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study import data_lookup
 from appliance.cli.study.description_lookup import fetch_descriptions, substitute_descriptions
 from appliance.cli.study.new_options import NewOptions
 from appliance.common.ids import StudyName
+from appliance.common.wrapping import format_warning, wrap
+from appliance.drafting.described_sites import DescribedSites
+from appliance.drafting.draft import Draft
+from appliance.drafting.draft_job import DraftJob
+from appliance.drafting.from_code import draft_from_study
+from appliance.drafting.from_result import draft_evaluation
+from appliance.drafting.site_choice import choose_sites
+from appliance.drafting.study_text import Target
+from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import MIN_UPDATES, Data
+from appliance.readiness.start import StartCheck
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +78,7 @@ class Drafter:
 
     def _from_images(self, dataset: str, own: Data) -> tuple[Draft, list[Data]]:
         """Return the draft of an image classifier, and the other sites' images."""
-        from appliance.cli.scaffold.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
+        from appliance.drafting.from_images import ImageChoices, ImageDraftJob  # noqa: PLC0415 - needs Pillow
 
         labels = self.options.labels
         if labels.tables:
@@ -107,11 +107,11 @@ class Drafter:
 
     def _from_table(self, label: str) -> tuple[Draft, list[Data]]:
         """Return the draft of a tabular model, and the other sites' tables."""
-        from appliance.cli.scaffold.feature_choice import FeatureChoices  # noqa: PLC0415 - needs PyArrow
-        from appliance.cli.scaffold.from_descriptions import DescribedTableJob  # noqa: PLC0415
-        from appliance.cli.scaffold.from_table import TableDraftJob  # noqa: PLC0415
-        from appliance.cli.scaffold.split_choice import SplitChoices  # noqa: PLC0415
-        from appliance.cli.scaffold.tabular_plan import TableChoices  # noqa: PLC0415
+        from appliance.drafting.feature_choice import FeatureChoices  # noqa: PLC0415 - needs PyArrow
+        from appliance.drafting.from_descriptions import DescribedTableJob  # noqa: PLC0415
+        from appliance.drafting.from_table import TableDraftJob  # noqa: PLC0415
+        from appliance.drafting.split_choice import SplitChoices  # noqa: PLC0415
+        from appliance.drafting.tabular_plan import TableChoices  # noqa: PLC0415
 
         choices = TableChoices(
             label=label,
@@ -143,9 +143,9 @@ class Drafter:
         return _run_draft_job(job, self.site), others
 
     def _from_statistics_template(self) -> Draft:
-        from appliance.cli.scaffold.analysis_columns import AnalysisChoices  # noqa: PLC0415 - needs PyArrow
-        from appliance.cli.scaffold.analysis_from_descriptions import DescribedStatisticsJob  # noqa: PLC0415
-        from appliance.cli.scaffold.analysis_from_table import StatisticsDraftJob  # noqa: PLC0415
+        from appliance.drafting.analysis_columns import AnalysisChoices  # noqa: PLC0415 - needs PyArrow
+        from appliance.drafting.analysis_from_descriptions import DescribedStatisticsJob  # noqa: PLC0415
+        from appliance.drafting.analysis_from_table import StatisticsDraftJob  # noqa: PLC0415
 
         options = self.options
         choices = AnalysisChoices(
@@ -174,7 +174,7 @@ class Drafter:
         return _run_draft_job(job, self.site)
 
     def _from_analysis_template(self) -> Draft:
-        from appliance.cli.scaffold.analysis_from_table import PluginDraftJob  # noqa: PLC0415 - needs PyArrow
+        from appliance.drafting.analysis_from_table import PluginDraftJob  # noqa: PLC0415 - needs PyArrow
 
         dataset, table = self._find_own_table()
         code_dir = self._code_dir or Path()

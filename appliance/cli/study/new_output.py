@@ -7,28 +7,28 @@ from pathlib import Path
 
 import click
 
-from appliance.cli.check.start import StartCheck
-from appliance.cli.jobs.local_site import LocalSite
-from appliance.cli.jobs.trainer_links import require_trusted_output
-from appliance.cli.scaffold.draft import Draft
-from appliance.cli.scaffold.earlier_splits import split_warnings
-from appliance.cli.scaffold.from_bundle import write_copy
-from appliance.cli.scaffold.weights import find_omitted
-from appliance.cli.scaffold.weights_copy import install_weights, require_replaceable, write_files_directory
 from appliance.cli.shared.options import config_argument, is_given, program_command
-from appliance.cli.shared.wrapping import format_warning, wrap
 from appliance.cli.study.description_lookup import is_forbidden
 from appliance.cli.study.site_options import site_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import format_warning, wrap
 from appliance.config.approvals import APPROVALS_DIR, is_automatic
 from appliance.config.config import Config
 from appliance.config.pinned_files import SUFFIX as FILES_SUFFIX
 from appliance.config.pinned_files import find_files_directory
 from appliance.config.study_file import parse_valid_study
 from appliance.config.task_types.registry import task_type
+from appliance.drafting.draft import Draft
+from appliance.drafting.earlier_splits import split_warnings
+from appliance.drafting.from_bundle import write_copy
+from appliance.drafting.weights import find_omitted
+from appliance.drafting.weights_copy import install_weights, require_replaceable, write_files_directory
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.trainer_links import require_trusted_output
 from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
+from appliance.readiness.start import StartCheck
 from appliance.site.client import SOCKET
 
 _MAX_SHOWN_VALUES = 20

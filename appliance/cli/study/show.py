@@ -13,11 +13,11 @@ from appliance.cli.shared.options import config_argument, config_option, with_co
 from appliance.cli.shared.rendering import console, details_grid
 from appliance.cli.shared.site_results import print_site_results
 from appliance.cli.shared.summary_output import print_best_model
-from appliance.cli.shared.wrapping import format_warning
 from appliance.cli.study.code import review_code
 from appliance.cli.study.site_review import review_site
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
+from appliance.common.wrapping import format_warning
 from appliance.config.config import Config, load
 from appliance.node.status.formatting import (
     describe_command,

@@ -4,14 +4,14 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from appliance.cli.check.start import StartCheck
-from appliance.cli.shared.wrapping import format_warning
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
+from appliance.common.wrapping import format_warning
 from appliance.config.approvals import is_automatic
 from appliance.config.start_rules import find_membership_error
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import STUDY_SITES_VERSION
+from appliance.readiness.start import StartCheck
 
 
 def resolve_sites(

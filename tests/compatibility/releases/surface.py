@@ -123,7 +123,7 @@ FORMATS = {
     "entry: protocol upgrade": "appliance.protocol.operator_requests:ProtocolUpgrade",
     "member file": "appliance.config.cluster_file:MemberFile",
     "cluster file": "appliance.config.cluster_file:ClusterFile",
-    "backup manifest": "appliance.cli.backup.archive:Manifest",
+    "backup manifest": "appliance.backup.archive:Manifest",
     "model description": "appliance.aggregation.model_description:Description",
     "queued job": "appliance.node.api.programs:QueuedJob",
     "residual bins": "appliance.federation.storage.residuals:BinsByModel",

@@ -15,8 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.analysis.run import run_locally
-from appliance.cli import analysis_simulation_job
 from appliance.config.study_file import render_study, study_from_mapping
+from appliance.jobs.simulation import analysis_job
 from appliance.local.simulation import workers
 from appliance.protocol.settings import Data
 from appliance.trainer.loading.task_code import code_digest
@@ -160,7 +160,7 @@ def test_analysis(cluster):
         transcripts.append(transcript)
         return transcript, error
 
-    with mock.patch.object(analysis_simulation_job, "run_locally", record):
+    with mock.patch.object(analysis_job, "run_locally", record):
         run(cluster, "simulate", "analysis.toml", *config_options(cluster))
     cluster.wait_state("analysis", "finished")
     assert transcripts[0].digest == cluster["node0"].api.lineage("analysis")[-1].digest

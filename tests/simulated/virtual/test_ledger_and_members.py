@@ -5,7 +5,7 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from appliance.cli.backup.ledgers import recorded_studies
+from appliance.backup.ledgers import recorded_studies
 from appliance.protocol.operator_requests import AddMember
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS
 from tests.simulated.virtual.loop import on_virtual_time

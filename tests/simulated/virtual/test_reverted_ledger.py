@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from appliance.cli.backup import command
+from appliance.cli import backup
 from appliance.protocol.operator_requests import RollBack
 from appliance.protocol.settings import Privacy
 from appliance.trainer.privacy.restore_record import read_record
@@ -70,8 +70,8 @@ async def test_archived_study_counts_after_a_lost_disk_and_keeps_the_site_within
 
         node = cluster["node2"]
         api = SimpleNamespace(active_status=node.status, studies=lambda archived: node.archived_studies())
-        monkeypatch.setattr(command, "NodeApi", lambda _: api)
-        command._compare_with_cluster(cluster.configs["node2"], ledgers(cluster, "node2"))
+        monkeypatch.setattr(backup, "NodeApi", lambda _: api)
+        backup._compare_with_cluster(cluster.configs["node2"], ledgers(cluster, "node2"))
         assert charged_sites(cluster) == ["node2"]
 
         study = private_study("b", last=1)

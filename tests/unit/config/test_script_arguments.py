@@ -5,11 +5,11 @@ import tomllib
 
 import pytest
 
-from appliance.cli.scaffold.from_bundle import draft_from_entry
-from appliance.cli.scaffold.study_text import Target
 from appliance.common.errors import OperatorError
 from appliance.config.start_rules import ANY_CLUSTER, validate_start
 from appliance.config.task_types.registry import task_type
+from appliance.drafting.from_bundle import draft_from_entry
+from appliance.drafting.study_text import Target
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study

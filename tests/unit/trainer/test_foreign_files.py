@@ -2,8 +2,8 @@
 
 import pytest
 
-from appliance.cli.scaffold.from_bundle import write_copy
 from appliance.common.errors import OperatorError
+from appliance.drafting.from_bundle import write_copy
 from appliance.protocol.bundle import Bundle
 from appliance.trainer.personalization.store import LocalModelStore
 from appliance.trainer.training.checkpoint import MAX_PRIVATE_CHECKPOINTS, CheckpointStore

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from appliance.analysis.versions import VERSIONS
-from appliance.cli.recompute_job import RecomputeJob
+from appliance.jobs.recompute_job import RecomputeJob
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.transcript import Transcript
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, analyze, model, patients

@@ -7,7 +7,6 @@ import safetensors.torch
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from appliance.cli.check.start import StartCheck
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
@@ -17,6 +16,7 @@ from appliance.config.tabular_options import parse_options
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
+from appliance.readiness.start import StartCheck
 from appliance.sdk.views.models import EvaluationView
 from appliance.trainer.tabular.task import TabularTask, build_network
 from tests.ports import free_ports

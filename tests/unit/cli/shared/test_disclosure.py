@@ -4,7 +4,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from appliance.cli.shared.row_counts import no_metrics_warning, rounding_report
+from appliance.jobs.row_counts import no_metrics_warning, rounding_report
 from appliance.protocol.settings import Aggregation, Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.review.risks import privacy_risks, repetition_warning, result_risks

@@ -14,7 +14,6 @@ import torch
 from msgspec.structs import replace
 from PIL import Image
 
-from appliance.cli.jobs.job import Inputs
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.common.ids import start_id
@@ -23,6 +22,7 @@ from appliance.config.image_options import ImageOptions
 from appliance.config.privacy_limit import find_budget
 from appliance.config.study_file import load_study
 from appliance.config.task_types.registry import task_type
+from appliance.jobs.job import Inputs
 from appliance.local.simulation.workers import stop_workers
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import WorkOrder

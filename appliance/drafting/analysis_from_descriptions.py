@@ -1,0 +1,154 @@
+"""Drafts the built-in statistics from the sites' published descriptions. It reads no row."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
+from appliance.drafting.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns
+from appliance.drafting.cohort import Cohort
+from appliance.drafting.columns import Column, Kind
+from appliance.drafting.described_columns import PooledColumn, PooledColumns
+from appliance.drafting.described_label import described_label
+from appliance.drafting.described_sites import DescribedSites
+from appliance.drafting.draft import Draft
+from appliance.drafting.draft_job import DraftJob
+from appliance.drafting.label import Label
+from appliance.drafting.statistics_plan import draft_analyses
+from appliance.drafting.study_text import Target, comment
+from appliance.jobs.job import Ask, Caller
+from appliance.tables.value_matching import normalize_value
+
+_UNCHECKED = "rare and missing values, ranges and persons with several rows"
+
+
+class DescribedStatisticsJob(DraftJob, frozen=True):
+    """With ``asks``, an ambiguity is a question to the user instead of an error."""
+
+    sites: DescribedSites
+    choices: AnalysisChoices
+    asks: bool
+
+    def run(self, caller: Caller) -> Draft:
+        if sites := self.sites.with_budget:
+            raise OperatorError(
+                f"{self.sites.dataset} has a privacy budget at {format_names(sites)}, which allows no analysis; "
+                "choose other sites with --site"
+            )
+
+        ask = caller.ask if self.asks else None
+        columns = _DescribedColumns(self.sites, self.target, ask)
+        draft = draft_analyses(self.name, columns, self.choices, self.target)
+        return replace(draft, copied={})  # all members can already read the values
+
+
+class _DescribedColumns(AnalysisColumns):
+    def __init__(self, sites: DescribedSites, target: Target, ask: Ask | None) -> None:
+        super().__init__(f"the dataset {sites.dataset}", target, ask)
+        self._columns = PooledColumns(sites)
+        self.report += sites.report()
+        self.warnings.append(f"descriptions don't show {_UNCHECKED}. Each row counts as another person.")
+        self.warnings += sites.warnings()
+
+    def study_name(self, name: str) -> str:
+        return self._columns.require(name).name
+
+    def term(self, name: str) -> Column:
+        column = self._columns.require(name)
+        kind = column.common_kind()
+        if kind == Kind.CATEGORY:
+            return self.as_category(column.category)
+        if kind not in {Kind.NUMBER, Kind.DATE}:
+            raise OperatorError(f"an analysis can't use {column.name} ({column.describe_types()}); leave it out")
+        if kind == Kind.DATE:
+            self.warnings.append(f"{column.name} has dates or durations, which are read as days (dates: since 1970).")
+        return column.as_kind(Kind.NUMBER)
+
+    def remaining_columns(self, named: Sequence[str]) -> list[Column]:
+        return [_default_term(column) for column in self._columns if column.name not in named]
+
+    def label(self, name: str, choices: AnalysisChoices) -> Label:
+        return described_label(self._columns.require(name), choices.classes, is_regression=choices.is_regression)
+
+    def duration(self, name: str, until: float | None) -> tuple[Column, float]:
+        column = self._columns.require(name)
+        if not column.may_hold_numbers:
+            raise OperatorError(f"the time {column.name} must be a duration ({column.describe_types()})")
+        if until is None:
+            raise OperatorError(
+                f"descriptions don't show the range of {column.name}; say where the curves end, with --until TIME"
+            )
+        if Kind.DATE in column.kinds:
+            self.warnings.append(f"{column.name} must be the duration of follow-up. A date gives a wrong result.")
+        return column.as_kind(Kind.NUMBER), until
+
+    def holds_numbers(self, name: str) -> bool:
+        return self._columns.find(name).may_hold_numbers
+
+    def as_category(self, column: Column) -> Column:
+        name = column.name
+        pooled = self._columns.find(name)
+        if not pooled.category.values:
+            raise OperatorError(f"an analysis must list the values of {name}, which are not described; leave it out")
+        if sites := pooled.incomplete_sites:
+            self.warnings.append(
+                f"not all values of {name} are described at {format_names(sites)}. A site with a value that the "
+                f"study does not list can't run it; leave the column out, or have such values mapped there."
+            )
+        return pooled.category
+
+    def default_reference(self, column: Column) -> str:
+        """Return the first of the values that most sites list. One site's own value would make a poor baseline."""
+        listings = Counter[str]()
+        for version in self._columns.find(column.name).detailed.values():
+            listings.update(map(normalize_value, version.values))
+        return max(column.values, key=lambda value: listings[normalize_value(value)])
+
+    def codes(self, name: str) -> tuple[int, bool]:
+        column = self._columns.find(name)
+        count = len(column.category.values)
+        # A longer list may be a count, whose rare values are not described.
+        return count, count == len(ZERO_ONE) and not column.incomplete_sites
+
+    def group(self, _: Sequence[Column]) -> None:
+        """A description calls its group an identifier, and does not say whether its values repeat."""
+
+    def review(self, used: Sequence[Column], cohort: Cohort) -> None:
+        self._columns.review_cohort(cohort)
+        numbers = [column.name for column in used if column.kind == Kind.NUMBER]
+        self.expect, unit_warnings = self._columns.expectations(numbers)
+        self.warnings += unit_warnings
+        if categories := [column.name for column in used if column.kind == Kind.CATEGORY]:
+            self.warnings.append(
+                f"the study lists only the frequent values of {format_names(categories)}. A site that has another "
+                "value must map it in node.toml, and is told so at its approval."
+            )
+
+        for column in used:
+            pooled = self._columns.find(column.name)
+            if column.is_disjoint:
+                self.warnings.append(
+                    f"some sites share no value of {column.name}. If they only use other codes, have these mapped in "
+                    "node.toml and published, or the result treats them as different values."
+                )
+            if column.kind == Kind.NUMBER and pooled.is_untyped_somewhere:
+                self.warnings.append(f"{column.name} may be empty or unreadable at a site ({pooled.describe_types()}).")
+
+    def draft(self, text: str) -> Draft:
+        note = comment(f"Drafted from the sites' descriptions, so not checked for {_UNCHECKED}.")
+        return Draft(text=note + text, report=self.report, warnings=[*dict.fromkeys(self.warnings)])
+
+
+def _default_term(column: PooledColumn) -> Column:
+    """Return a column that the user has not named. It is usable only if every described site can read it."""
+    kind = column.common_kind()
+    if column.lacking:
+        kind = Kind.PARTIAL
+    elif kind == Kind.UNTYPED or (column.kinds and column.is_untyped_somewhere):
+        kind = Kind.CONFLICTING
+    elif column.has_one_value:
+        kind = Kind.UNIFORM
+    elif kind == Kind.CATEGORY and column.incomplete_sites:
+        return Column(name=column.name, kind=kind)
+    return column.as_kind(kind)

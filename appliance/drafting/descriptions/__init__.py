@@ -1,0 +1,1 @@
+"""Derives the description of a table that a site may publish."""

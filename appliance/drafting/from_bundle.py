@@ -1,0 +1,156 @@
+"""Makes a drafted study carry its code."""
+
+import contextlib
+import dataclasses
+import glob
+import os
+import re
+import shutil
+import tomllib
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.config.bundle_files import (
+    SOURCE_LINK,
+    SUFFIX,
+    collect_files,
+    find_bundle_folder,
+    read_bundle,
+    write_bundle,
+)
+from appliance.config.study_file import load_study
+from appliance.config.task_types.registry import task_type
+from appliance.drafting.draft import Draft, short_path
+from appliance.drafting.study_text import Target, pair, render, render_script_arguments
+from appliance.protocol.bundle import LISTING_FILE, Bundle
+from appliance.protocol.settings import SCRIPT_TASK, Training
+from appliance.system.files import state_errors
+
+_CODE_KEY_COMMENT = re.compile(r"(?m)^# Remove the key code .*\n")
+_PIN_LINE = re.compile(r"(?m)^(?P<prefix>(?:task\.)?)(code|bundle) *=.*\n?")
+_TASK_HEADER = re.compile(r"(?m)^\[task\].*\n")
+
+
+def draft_from_entry(name: str, entry: str, target: Target) -> Draft:
+    """Draft a study of a bundle's script or ``MODULE:FACTORY``."""
+    task = pair("name", entry)
+    if entry.endswith(".py"):
+        script = pair("script", os.path.normpath(entry), "each site's trainer starts it")
+        task = f"{pair('name', SCRIPT_TASK)}\n[task.options]\n{script}"
+        task += render_script_arguments(target)
+
+    training = Training(epochs=2, batch_size=32)
+    text = render(name, task, training, watch="loss", target=target)
+    return Draft(text=text, report=[("task", entry)])
+
+
+def bundle_draft(draft: Draft, out: Path, source: Path, include: Collection[str]) -> Draft:
+    """Bundle the files of ``source``, and the files that the draft is about to write there. Raises OperatorError."""
+    files: dict[str, str] = {}
+    omitted: list[str] = []
+    if source.exists() or not draft.code:  # the directory for a template's code may not exist yet
+        files, omitted = collect_files(source, include, out)
+
+    for path, text in draft.code.items():
+        name = path.relative_to(source).as_posix()
+        files[name] = text
+    return with_bundle(draft, files, source, omitted)
+
+
+def inherit_bundle(draft: Draft, out: Path, study_file: Path) -> Draft:
+    """Give the copy of a study a bundle of the current files in the original's source directory.
+
+    A Flower app keeps its recorded code, and so does a study whose source directory is gone.
+    """
+    study = load_study(study_file)
+    folder = find_bundle_folder(study, study_file.parent)
+    if folder is None:
+        return draft
+
+    files = read_bundle(folder, study.task.bundle or "").files
+    source = (folder / SOURCE_LINK).resolve()
+    if not source.is_dir():
+        return with_bundle(draft, files, source=None, omitted=[])
+    if task_type(study.task).has_server_app:
+        return with_bundle(draft, files, source, omitted=[])
+
+    include = [glob.escape(name) for name in files if (source / name).exists()]
+    return bundle_draft(draft, out, source, include)
+
+
+def with_bundle(draft: Draft, files: Mapping[str, str], source: Path | None, omitted: list[str]) -> Draft:
+    """Return a draft that pins these files, and lists them."""
+    bundle = Bundle(files)
+    size_kb = bundle.size / 1000
+    if len(files) == 1:
+        heading = f"this file ({size_kb:,.1f} kB) goes to all members:"
+    else:
+        heading = f"these {len(files)} files ({size_kb:,.1f} kB) go to all members:"
+    report = [*draft.report, ("bundle", heading)]
+    report += [("", path) for path in bundle.paths]
+
+    text = _pin(draft.text, bundle)
+    return dataclasses.replace(draft, text=text, report=report, bundle=bundle, source=source, omitted=omitted)
+
+
+def _pin(text: str, bundle: Bundle) -> str:
+    """Return a study file with ``task.bundle`` set to the bundle's digest, and without ``task.code``."""
+    expected = tomllib.loads(text)
+    expected_task = expected.setdefault("task", {})
+    expected_task.pop("code", None)
+    expected_task["bundle"] = bundle.digest
+
+    line = pair("bundle", bundle.digest)
+    text = _CODE_KEY_COMMENT.sub("", text)
+    edits = (
+        _PIN_LINE.sub(lambda old: old["prefix"] + line, text, count=1),
+        _TASK_HEADER.sub(lambda header: header[0] + line, text),
+    )
+    for edited in edits:
+        with contextlib.suppress(tomllib.TOMLDecodeError):
+            if tomllib.loads(edited) == expected:
+                return edited
+    raise OperatorError("the study file's layout can't be edited; give it a [task] section")
+
+
+def write_copy(bundle: Bundle, source: Path | None, out: Path, *, replaces: bool) -> Path:
+    """Write a copy of the bundle beside the study file ``out``, and return its directory. Raises OperatorError."""
+    folder = out.with_suffix(SUFFIX)
+    with state_errors("write", folder):
+        if source is not None and source.resolve().is_relative_to(folder.resolve()):
+            raise OperatorError(f"{folder} is for the study's copy of the code; rename the source directory")
+
+        if folder.exists() and any(folder.iterdir()):
+            if not replaces:
+                raise OperatorError(f"{folder} exists; remove it, or replace it with --force")
+            if not _is_unchanged_copy(folder):
+                raise OperatorError(f"{folder} exists; remove it")
+            shutil.rmtree(folder)
+
+        write_bundle(bundle, folder)
+        if source is not None and SOURCE_LINK not in bundle.files:
+            relative_source = os.path.relpath(source.resolve(), folder.resolve())
+            (folder / SOURCE_LINK).symlink_to(relative_source)
+    return short_path(folder)
+
+
+def _is_unchanged_copy(folder: Path) -> bool:
+    with contextlib.suppress(OSError, OperatorError):
+        listing = (folder / LISTING_FILE).read_bytes()
+        copied = read_bundle(folder, compute_digest(listing)).files
+        return all(_belongs_to_copy(path, folder, copied) for path in folder.rglob("*"))
+    return False
+
+
+def _belongs_to_copy(path: Path, folder: Path, copied: Collection[str]) -> bool:
+    name = path.relative_to(folder).as_posix()
+    if path.is_symlink():
+        return name == SOURCE_LINK
+    if path.is_dir():
+        has_copied_file = any(file.startswith(f"{name}/") for file in copied)
+        return has_copied_file or path.name == "__pycache__"
+
+    is_generated = name == LISTING_FILE or path.match("__pycache__/*.pyc")
+    return name in copied or is_generated

@@ -1,0 +1,336 @@
+"""Drafts a study of images from the directories that are available."""
+
+import contextlib
+import hashlib
+import math
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from safetensors import SafetensorError, safe_open
+
+from appliance.aggregation.model_description import DESCRIPTION_KEY
+from appliance.aggregation.model_schema import SCHEMA_KEY
+from appliance.common.errors import OperatorError
+from appliance.config.image_options import DEFAULT_ARCHITECTURE, NOT_SAFETENSORS, BatchNormMode, has_batch_norm
+from appliance.drafting.draft import Draft, short_path
+from appliance.drafting.draft_job import DraftJob
+from appliance.drafting.from_code import render_plugin
+from appliance.drafting.label import class_order_warnings, order_classes
+from appliance.drafting.study_text import Target, pair, render
+from appliance.jobs.job import Caller, Inputs
+from appliance.protocol.settings import IMAGE_TASK, Data, Training
+from appliance.tables.report_lines import WarningLine
+from appliance.trainer.images.copies import describe_copies, read_ids
+from appliance.trainer.images.decoding import SURVEY_TIMEOUT_S, survey_images
+from appliance.trainer.images.directory import class_indices, format_examples
+from appliance.trainer.images.label_query import LabelQuery
+from appliance.trainer.images.layout import describe_few_groups, describe_patients, find_patient_pattern
+from appliance.trainer.images.listing import LAYOUT_REMEDY, Listing, list_dataset
+
+_MIN_IMAGES_PER_ROUND = 800
+"""About 20 steps. With fewer, early stopping ends a study before BatchNorm's running statistics are usable."""
+_MAX_EPOCHS = 10
+_FLAWLESS = re.compile(r"(?i)(good|ok|okay|pass(ed)?|intact|clean|un(infect|damag|crack|affect)ed)([ _-].*)?")
+"""Names of the negative class in inspection and microscopy. In a table, a good outcome may be the event."""
+_UNCERTAIN_WARNING = (
+    '-1 is a class of its own. If it means uncertain, leave its images out with values.class = { "-1" = "" } in '
+    "node.toml or with --value=-1=, or map it to 0 or 1."
+)
+_EXPORT_WARNING = (
+    "--weights names a study's model, so images that trained it may validate this study. Keep that study's held_out, "
+    "group and copies (unset in release 0.4), or name the file as initial, which leaves them out."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ImageChoices:
+    """The user's choices. With ``has_code``, the study gets a PyTorch task to edit instead of the built-in one."""
+
+    classes: Sequence[str] = ()
+    architecture: str | None = None
+    weights: Path | None = None
+    size: int | None = None
+    group: str | None = None
+    freeze: bool = False
+    has_code: bool = False
+    label: str | None = None
+
+
+class ImageDraftJob(DraftJob, frozen=True):
+    choices: ImageChoices
+    code_dir: Path | None
+
+    @property
+    def inputs(self) -> Inputs:
+        images = Inputs.of_data(self.datasets)
+        if self.choices.weights is None:
+            return images
+        return Inputs(paths=(*images.paths, self.choices.weights))
+
+    def template_files(self) -> dict[Path, str]:
+        if not self.choices.has_code:
+            return {}
+        file, source, _ = render_plugin(self.name, "pytorch_images", self.code_dir or Path())
+        return {file: source}
+
+    def run(self, _: Caller) -> Draft:
+        return draft_from_images(self.name, self.datasets, self.choices, self.code_dir, self.target)
+
+
+@dataclass(frozen=True, slots=True)
+class _Images:
+    """The images in the directories of all sites.
+
+    Attributes:
+        classes: the class names, in the study's order.
+        max_site_images: the largest number of images that a site has in one directory; at least 1.
+        report: the report's lines about each directory.
+        group: the user's choice, or else what names the patients in all tables of labels, or None.
+    """
+
+    paths: list[Path]
+    classes: list[str]
+    max_site_images: int
+    report: list[tuple[str, str]]
+    warnings: list[str]
+    group: str | None
+
+
+def draft_from_images(
+    name: str, sites: Sequence[Data], choices: ImageChoices, code_dir: Path | None, target: Target
+) -> Draft:
+    """Draft a study that suits the directories of all ``sites``. Raises OperatorError."""
+    if not target.has_protocol_3 and not choices.has_code:
+        raise OperatorError("images need protocol 3; once all members are upgraded: p2pfl-node member finalize")
+    if choices.label and not target.has_protocol_4:
+        raise OperatorError("--label needs protocol 4 for images; until then, set columns.class in node.toml")
+
+    images = _find_images(sites, choices)
+    shown_classes = format_examples(images.classes, limit=20)
+    if len(images.classes) == 2:
+        shown_classes += " (positive)"
+    report = [*images.report, ("classes", shown_classes)]
+
+    survey = survey_images(images.paths, bit_depth=16)
+    lines = [*images.warnings, *survey.depth_warnings(survey.bit_depth)]
+    warnings = [line.removeprefix("WARNING: ") for line in lines]
+    if survey.errors:
+        warnings.append(survey.error_text)
+    if survey.peak > 1:
+        report.append(("bit depth", f"{survey.bit_depth}: the largest value in 16-bit images is {survey.peak:g}"))
+
+    batch_norm = _choose_batch_norm(choices, target)
+    options = _render_options(choices, images, survey.bit_depth, target)
+    if choices.has_code:
+        file, _, task = render_plugin(name, "pytorch_images", code_dir or Path())
+        report.append(("code", f"{short_path(file)}: a small CNN; replace network with your own"))
+    else:
+        task = pair("name", IMAGE_TASK)
+        options += _render_model(choices, batch_norm, code_dir)
+        if choices.weights and _is_export(choices.weights):
+            warnings.append(_EXPORT_WARNING)
+        report.append(("model", _describe_model(choices)))
+
+    training = _choose_training(choices, batch_norm, images.max_site_images)
+    text = render(name, task + options, training, watch="loss", target=target, is_binary=len(images.classes) == 2)
+    copied = {} if choices.classes else {"classes": images.classes}
+    return Draft(text=text, report=report, warnings=warnings, copied=copied)
+
+
+def _listings(sites: Sequence[Data], choices: ImageChoices) -> Iterator[tuple[Data, Listing]]:
+    """Yield each listing of training or validation images, after its dataset. Raises OperatorError."""
+    query = LabelQuery(classes=choices.classes, label=choices.label, group=choices.group)
+    for data in sites:
+        for listing in list_dataset(data, query):
+            listing.require_valid()
+            yield data, listing
+
+
+def _listing_warnings(listing: Listing, group: str | None) -> list[str]:
+    files = [image.file for image in listing.images]
+    warnings: list[str] = [note for note in listing.notes if isinstance(note, WarningLine)]
+    warnings += [f"{text}; {LAYOUT_REMEDY}" for text in listing.objections]
+
+    has_groups = group or listing.group_column
+    if not has_groups and (patients := describe_patients(files)):
+        warnings.append(patients)
+    if few_groups := describe_few_groups([image.group for image in listing.images]):
+        warnings.append(few_groups)
+    if ids := read_ids([str(listing.root / file) for file in files], SURVEY_TIMEOUT_S):
+        warnings += describe_copies(files, ids, [image.class_name for image in listing.images])
+    return warnings
+
+
+def _order_classes(counts: Counter[str]) -> tuple[list[str], list[str]]:
+    """Return the classes in the study's order, and warnings about them."""
+    classes = order_classes(counts)
+    if set(classes) == {"-1", "0", "1"}:
+        return classes, [_UNCERTAIN_WARNING]
+
+    flawless = [name for name in classes if _FLAWLESS.fullmatch(name)]
+    others = [name for name in classes if name not in flawless]
+    if len(flawless) == len(others) == 1:
+        return flawless + others, []
+    return classes, class_order_warnings("the images", classes)
+
+
+def _infer_group(data: Data, listing: Listing) -> str | None:
+    """Return the patients' column of a table of labels, or else an expression that finds them in its paths."""
+    if listing.group_column:
+        is_valid_expression = re.fullmatch(r"[\w -]+", listing.group_column)
+        return listing.group_column if is_valid_expression else None
+
+    ignores_patients = (data.columns or {}).get("group") is False
+    if not data.labels or ignores_patients:
+        return None
+    return find_patient_pattern([image.file for image in listing.images]) or None
+
+
+def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
+    """List the images of all sites, and infer their classes unless the user has given them. Raises OperatorError."""
+    listings = list(_listings(sites, choices))
+    groups = {choices.group or _infer_group(data, listing) for data, listing in listings}
+    group = groups.pop() if len(groups) == 1 else None
+
+    report = list[tuple[str, str]]()
+    warnings = list[str]()
+    paths = list[Path]()
+    classes = [*choices.classes]
+    total_counts = Counter[str]()
+    max_site_images = 1
+    for data, listing in listings:
+        root = listing.root
+        counts = Counter(image.class_name for image in listing.images)
+        names = list(counts)
+
+        indices = class_indices(names, classes)
+        unknown = [name for name, index in zip(names, indices, strict=True) if index < 0]
+        if unknown and choices.classes:
+            raise OperatorError(f"{root} also has the class {format_examples(unknown)}; add it with --class")
+        classes += unknown
+        for name, index in zip(names, class_indices(names, classes), strict=True):
+            total_counts[classes[index]] += counts[name]
+
+        report.append(("images", f"{short_path(root)}, {len(listing.images)} images in {len(names)} classes"))
+        report += [("", note) for note in listing.notes if not isinstance(note, WarningLine)]
+        warnings += _listing_warnings(listing, group)
+        max_site_images = max(max_site_images, len(listing.images) // data.shards)
+        paths += [root / image.file for image in listing.images]
+
+    if not classes:
+        raise OperatorError("no image has a label; choose another column with --label")
+    if len(classes) < 2:
+        raise OperatorError(f"the only class here is {format_examples(classes)}; name those of all sites with --class")
+    if not choices.classes:
+        classes, class_warnings = _order_classes(total_counts)
+        warnings += class_warnings
+
+    if group:
+        report.append(("patients", format_examples([group])))
+    return _Images(
+        paths=paths, classes=classes, max_site_images=max_site_images, report=report, warnings=warnings, group=group
+    )
+
+
+def _choose_batch_norm(choices: ImageChoices, target: Target) -> BatchNormMode | None:
+    """Return the study's ``batch_norm``, or None if the key does not apply."""
+    if choices.has_code or not target.has_protocol_4:
+        return None
+    if not has_batch_norm(choices.architecture or DEFAULT_ARCHITECTURE):
+        return None
+    return "frozen" if choices.weights else "adaptive"
+
+
+def _choose_learning_rate(choices: ImageChoices, batch_norm: BatchNormMode | None, max_site_images: int) -> float:
+    if batch_norm != "frozen":
+        is_fine_tuning = choices.weights is not None and not choices.freeze
+        return 0.0003 if is_fine_tuning else 0.001
+    if not choices.freeze:
+        return 0.0001  # no batch statistics correct the scale of the activations
+
+    # The last layer needs a high rate to converge in short rounds. In longer ones, that rate only adds noise.
+    relative_steps = max(1.0, max_site_images / _MIN_IMAGES_PER_ROUND)
+    learning_rate = round(0.01 / relative_steps, 3)
+    return max(0.001, learning_rate)
+
+
+def _choose_training(choices: ImageChoices, batch_norm: BatchNormMode | None, max_site_images: int) -> Training:
+    learning_rate = _choose_learning_rate(choices, batch_norm, max_site_images)
+    needed_epochs = math.ceil(_MIN_IMAGES_PER_ROUND / max_site_images)
+    return Training(learning_rate=learning_rate, epochs=min(_MAX_EPOCHS, needed_epochs), batch_size=32)
+
+
+def _describe_model(choices: ImageChoices) -> str:
+    architecture = choices.architecture or DEFAULT_ARCHITECTURE
+    if choices.weights:
+        return f"{architecture}, pretrained ({choices.weights.name})"
+    return f"{architecture}, untrained; see --weights"
+
+
+def _is_export(weights: Path) -> bool:
+    """Return whether a file of weights is a study's model. False for a damaged file, which the trainer reports."""
+    with contextlib.suppress(SafetensorError), safe_open(weights, "numpy") as file:
+        metadata = file.metadata() or {}
+        return SCHEMA_KEY in metadata or DESCRIPTION_KEY in metadata
+    return False
+
+
+def _render_options(choices: ImageChoices, images: _Images, bit_depth: int, target: Target) -> str:
+    default_size = 64 if choices.has_code else 224
+    group_note = "keeps a patient's images together: a column, or a regular expression for the relative path"
+
+    text = "\n[task.options]\n"
+    if choices.label:
+        text += pair("label", choices.label, "a column in each site's table of labels")
+    text += pair("classes", [*images.classes], "subdirectories or labels are matched by name")
+    text += pair("size", choices.size or default_size, "each image is resized to a square")
+    text += pair("bit_depth", bit_depth, 'in use in 16-bit images, or "min-max"')
+    text += pair("held_out", 0.2, "the fraction of images for validation")
+    text += pair("group", images.group or "patient[0-9]+", group_note, is_active=images.group is not None)
+    if target.has_protocol_4:
+        text += pair("copies", "together", "equal files are on one side of the split")
+    return text
+
+
+def _render_model(choices: ImageChoices, batch_norm: BatchNormMode | None, code_dir: Path | None) -> str:
+    text = pair("architecture", choices.architecture or DEFAULT_ARCHITECTURE, "one of torchvision's classifiers")
+    if choices.freeze and batch_norm == "frozen":
+        text += pair("augment", [], "any of: crop, flip, vertical-flip, rotate, color")
+    else:
+        text += pair("augment", ["crop"], "also: flip, vertical-flip, rotate, color")
+    text += pair("freeze", choices.freeze, "train only the last layer")
+    if batch_norm:
+        text += pair("batch_norm", batch_norm, 'the running statistics: "frozen" or "adaptive"')
+    if choices.weights is None:
+        return text
+
+    path = choices.weights.parent.resolve() / choices.weights.name  # a model cache's file is a link
+    if code_dir is None or not path.is_relative_to(code_dir.resolve()):
+        where = code_dir or "the directory studies.code of node.toml, which is not set (init --task-folder sets it)"
+        raise OperatorError(f"--weights: each site needs the file in {where}; put it there, and give that path")
+
+    digest = _weights_digest(path)
+    name = path.relative_to(code_dir.resolve()).as_posix()
+    text += pair("weights", name, "each site has it in studies.code")
+    text += "\n[task.files]\n"
+    text += pair(name, digest)
+    return text
+
+
+def _weights_digest(path: Path) -> str:
+    """Return the digest of a safetensors file. Raises OperatorError for any other file."""
+    try:
+        with path.open("rb") as file:
+            start = file.read(9)
+            file.seek(0)
+            file_hash = hashlib.file_digest(file, "sha256").hexdigest()
+    except OSError as error:
+        raise OperatorError(f"--weights: {path} can't be read ({error.strerror})") from None
+
+    is_safetensors = start[8:] == b"{"  # a JSON header follows the 8 bytes of its length
+    if not is_safetensors:
+        raise OperatorError(f"--weights: {path} {NOT_SAFETENSORS}")
+    return f"sha256:{file_hash}"

@@ -1,0 +1,166 @@
+"""Drafts the evaluation of a finished study's best model. It reads only the study's settings, and no rows."""
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.errors import OperatorError
+from appliance.common.ids import DataName, NodeName, StudyName
+from appliance.config.study_file import render_study
+from appliance.config.task_types.registry import task_type
+from appliance.drafting.draft import Draft
+from appliance.drafting.from_bundle import with_bundle
+from appliance.drafting.study_text import comment
+from appliance.protocol.settings import Privacy, Rounds, Training
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.protocol.versioning import FEATURE_VERSIONS, STUDY_SITES_VERSION
+from appliance.readiness.start import StartCheck
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views.studies import StudyDetails
+
+_ROWS_VERSION = FEATURE_VERSIONS["rounds.rows"]
+_CALIBRATION_VERSION = FEATURE_VERSIONS["privacy.site_calibration"]
+_UNSEEN_ROWS = "every row that is known not to have trained the model, except those of trained groups"
+
+
+def draft_evaluation(
+    name: StudyName, source: str, cluster: StartCheck | None, *, dataset: str | None, sites: Sequence[NodeName]
+) -> Draft:
+    """Draft a study that evaluates the best model of the study ``source``. Raises OperatorError.
+
+    Args:
+        dataset: the dataset to evaluate on; None for that of ``source``.
+        sites: the sites that evaluate; empty for all members.
+    """
+    if cluster is None or not cluster.is_node_running:
+        raise OperatorError(f"--evaluate asks the node for the study {source}; give the --config of a running node")
+
+    api = NodeApi(cluster.config.state)
+    details = api.study(source)
+    _require_final_model(details)
+    trained = details.study
+
+    obstacle = _find_obstacle(trained, cluster.protocol)
+    study = Study(
+        name=name,
+        initial=STUDY_REF_PREFIX + trained.name,
+        task=replace(trained.task, data=_validate_dataset(dataset or trained.task.data)),
+        training=Training(batch_size=trained.training.batch_size, seed=trained.training.seed),
+        rounds=_rounds(trained.rounds, uses_unseen_rows=not obstacle),
+        privacy=_privacy(details, sites, cluster),
+    )
+
+    rows = "each site's validation split" if obstacle else _UNSEEN_ROWS
+    head = comment(f"A p2pfl-node study. It evaluates the best model of {trained.name} on {rows}.")
+    report = [
+        ("model", f"the best model of {trained.name}"),
+        ("data", study.task.data),
+        ("rows", rows),
+        ("sites", format_names(study.privacy.sites) if study.privacy.sites else "all members"),
+    ]
+    text = head + render_study(study)
+    if study.privacy.shares_site_calibration and not trained.privacy.shares_site_calibration:
+        report.append(("privacy", f"as in {trained.name}, but each site also shares its calibration"))
+        text = _explain_calibration(text, trained.name)
+
+    warnings = list(_warnings(study, trained, obstacle))
+    draft = Draft(text=text, report=report, warnings=warnings)
+    if not study.task.bundle:
+        return draft
+
+    files = api.bundle(study.task.bundle).files
+    return with_bundle(draft, files, source=None, omitted=[])
+
+
+def _require_final_model(details: StudyDetails) -> None:
+    name = details.study.name
+    if not details.study.kind.has_model:
+        raise OperatorError(f"--evaluate: {name} is an analysis, which has no model")
+    if details.view.state != "finished":
+        raise OperatorError(
+            f"--evaluate: {name} has not finished, so its best model may still change; wait for it, or run "
+            f"p2pfl-node study stop {name}"
+        )
+    if details.view.model is None or (details.view.best is None and not details.view.trained_rounds):
+        raise OperatorError(f"--evaluate: {name} has no trained model; name another study")
+
+
+def _validate_dataset(name: str) -> DataName:
+    try:
+        return msgspec.convert(name, DataName)
+    except msgspec.ValidationError:
+        raise OperatorError("--data: with --evaluate, give the name that the dataset has in node.toml") from None
+
+
+def _find_obstacle(trained: Study, protocol: int) -> str:
+    """Return why the evaluation can't use all unseen rows; otherwise an empty string."""
+    if task_type(trained.task).runs_program:
+        return "a program chooses its own rows"
+    if trained.privacy.epsilon is not None:
+        return "the evaluation keeps privacy.epsilon"
+    if protocol < _ROWS_VERSION:
+        return f"other rows need protocol {_ROWS_VERSION} (p2pfl-node member finalize)"
+    return ""
+
+
+def _rounds(trained: Rounds, *, uses_unseen_rows: bool) -> Rounds:
+    return Rounds(
+        last=0,
+        deadline_s=trained.deadline_s,
+        interval_s=0.0,
+        watch=trained.watch,
+        better=trained.better,
+        rows="unseen" if uses_unseen_rows else UNSET,
+    )
+
+
+def _privacy(details: StudyDetails, sites: Sequence[NodeName], cluster: StartCheck) -> Privacy:
+    """Return the finished study's privacy settings, for the sites of the evaluation and with their calibration."""
+    trained = details.study.privacy
+
+    # An evaluation has a single round, so it must wait for approvals before it begins.
+    waits_for_approvals = cluster.config.studies.accept == "ask" and cluster.protocol >= STUDY_SITES_VERSION
+    if not sites and waits_for_approvals:
+        sites = sorted(cluster.members)
+
+    privacy = replace(trained, sites=tuple(sites) or UNSET, lying=0, trusted_sites=False, site_calibration=UNSET)
+    has_exact_site_metrics = trained.shares_site_metrics and trained.epsilon is None
+    if has_exact_site_metrics and cluster.protocol >= _CALIBRATION_VERSION and _is_binary(details):
+        privacy = replace(privacy, site_calibration="shared")
+
+    site_count = len(sites or cluster.members)
+    return replace(privacy, trusted_sites=site_count < privacy.min_updates)
+
+
+def _is_binary(details: StudyDetails) -> bool:
+    """Return whether a study's metrics or settings show that it is binary classification."""
+    if details.classes:
+        return len(details.classes) == 2
+
+    best = details.view.best  # only the task's code knows the classes
+    return best is not None and best.metrics.sensitivity is not UNSET
+
+
+def _explain_calibration(text: str, source: StudyName) -> str:
+    """Return a rendered study with a comment on ``privacy.site_calibration``."""
+    key = "site_calibration = "
+    note = comment(
+        f"Unlike in {source}, each site also shares its calibration. To share only what {source} did, remove this key."
+    )
+    before, _, after = text.rpartition(f"\n{key}")  # [privacy] is the last table
+    return f"{before}\n{note}{key}{after}"
+
+
+def _warnings(study: Study, trained: Study, obstacle: str) -> Iterator[str]:
+    if obstacle:
+        yield f"only the validation split is used, because {obstacle}."
+    if study.privacy.trusted_sites:
+        yield "with so few sites, the study needs privacy.trusted_sites: the totals can reveal a site's statistics."
+    if study.privacy.hides_row_counts and study.privacy.epsilon is None:
+        yield (
+            f"like {trained.name}, the study hides row counts, so each site rounds its number of rows down. For all "
+            'rows and results by site, set privacy.site_metrics = "shared".'
+        )

@@ -1,0 +1,106 @@
+"""Applies ``study new --site`` to a draft. Other sites get another seed.
+
+Two studies with the same seed start from the same model and draw the same batches. If one lacks a site, the difference
+of their first sums is that site's update.
+"""
+
+import dataclasses
+import hashlib
+import re
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+
+from appliance.common.absence_reasons import format_names
+from appliance.config.study_file import parse_study
+from appliance.config.task_types.registry import task_type
+from appliance.drafting.draft import Draft
+from appliance.drafting.study_text import choose_edit, pair, with_names
+from appliance.protocol.study import Study
+
+_MAX_SEED = 2**31 - 1
+_SEED_KEY = re.compile(r"""\bseed["']?[ \t]*=[ \t]*(?P<value>[+\w]+)""")
+_TRAINING_HEADER = re.compile(r"(?m)^[ \t]*\[ *training *\].*\n")
+_INLINE_TRAINING_START = re.compile(r"(?m)^[ \t]*training *= *\{")
+_COMPARED_SUMS = (
+    "a member can learn about one site if it compares this study's sums with those of a study with other sites. Only "
+    "differential privacy (epsilon) protects against that."
+)
+_FROZEN_WEIGHTS = "if the initial model depends on frozen random weights, it needs its own study's training.seed."
+
+
+def choose_sites(
+    draft: Draft, sites: Sequence[str], out: Path, *, validation_only: Sequence[str] = (), are_all: bool = False
+) -> Draft:
+    """Return the draft of ``out`` with these sites; unchanged if none are given. Raises OperatorError.
+
+    ``are_all`` says that the sites are all members.
+    """
+    if not sites:
+        return draft
+
+    text = with_names(draft.text, "privacy", "sites", sites, "only they take part, and control the study")
+    if validation_only:
+        text = with_names(text, "rounds", "validation_only", validation_only, "they evaluate, but never train")
+
+    former = tomllib.loads(draft.text)
+    former_sites = former.get("privacy", {}).get("sites", ())
+    former_validation = former.get("rounds", {}).get("validation_only", ())
+    has_other_roles = bool(validation_only) and set(validation_only) != set(former_validation)
+    if set(former_sites) == set(sites) and not has_other_roles:
+        return dataclasses.replace(draft, text=text)
+
+    study = parse_study(text, out)
+    report = [*draft.report, ("sites", format_names(sites))]
+    if validation_only:
+        report.append(("", f"validation only: {format_names(validation_only)}"))
+
+    warnings = [*draft.warnings]
+    promoted = [site for site in former_validation if site in sites and site not in validation_only]
+    if validation_only and promoted:
+        warnings.append(
+            f"unlike in the original, {format_names(promoted)} will train; to prevent it, repeat --validation-only."
+        )
+    if former_sites or validation_only or not are_all:
+        warnings.append(_COMPARED_SUMS)
+    trains_model = study.kind.has_model and not study.is_evaluation_only
+    if trains_model and _may_use_seed(study):
+        training_sites = [site for site in sites if site not in validation_only]
+        seed = _derive_seed(study.training.seed, training_sites)
+        text = _with_seed(text, seed)
+        report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
+        if study.initial is not None:
+            warnings.append(_FROZEN_WEIGHTS)
+
+    return dataclasses.replace(draft, text=text, report=report, warnings=warnings)
+
+
+def _may_use_seed(study: Study) -> bool:
+    rules = task_type(study.task).key_rules()["training.seed"]
+    return not any(rule.is_warning and rule.holds(study) for rule in rules)
+
+
+def _derive_seed(former: int, sites: Sequence[str]) -> int:
+    # Every member reads the seed, so it need not be random. This way, the same command writes the same study.
+    seed_and_sites = " ".join([str(former), *sorted(sites)])
+    digest = hashlib.sha256(seed_and_sites.encode()).digest()
+    return 1 + int.from_bytes(digest) % _MAX_SEED
+
+
+def _with_seed(text: str, seed: int) -> str:
+    expected = tomllib.loads(text)
+    expected.setdefault("training", {})["seed"] = seed
+
+    edits = []
+    for match in _SEED_KEY.finditer(text):  # a task's options may have a seed too
+        start, end = match.span("value")
+        edits.append(text[:start] + str(seed) + text[end:])
+
+    line = pair("seed", seed, "change it whenever the sites change")
+    edits += [
+        _TRAINING_HEADER.sub(lambda header: header[0] + line, text),
+        _INLINE_TRAINING_START.sub(lambda table: f"{table[0]} seed = {seed},", text),
+        f"{text}\n[training]\n{line}",
+        f"training.{line}{text}",
+    ]
+    return choose_edit(edits, expected, f"training.seed = {seed}")

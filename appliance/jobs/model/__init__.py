@@ -1,0 +1,1 @@
+"""The jobs that export and apply a committed model."""

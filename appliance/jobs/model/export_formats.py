@@ -1,0 +1,324 @@
+"""Converts a committed model to each format of ``model export``. Only some formats need PyTorch and the task."""
+# ruff: noqa: PLC0415 - the trainer's modules import PyTorch
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from appliance.aggregation.model_description import read_description, read_layout_with_roles, role_of
+from appliance.aggregation.model_schema import Schema, find_schema_difference
+from appliance.aggregation.serialization import Arrays, network_arrays, read_layout, read_metadata, serialize_arrays
+from appliance.aggregation.trees.forest import parse_forest
+from appliance.aggregation.trees.lightgbm_text import to_lightgbm
+from appliance.aggregation.trees.monotone_check import verify_constraints
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.config.config import Config
+from appliance.config.exported_model import converted_metadata
+from appliance.config.initial_schema import model_schema
+from appliance.config.monotone_constraints import describe_constraints
+from appliance.config.tabular_options import parse_options
+from appliance.config.task_types.registry import task_type
+from appliance.jobs.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
+from appliance.jobs.model.cohort_disclosure import export_notes
+from appliance.jobs.trainer_directory import trainer_dir
+from appliance.protocol.expectations import describe_expectations
+from appliance.protocol.study import Study
+from appliance.protocol.tree_settings import Direction
+from appliance.sdk.views.models import LineageEntry
+
+if TYPE_CHECKING:
+    from appliance.trainer.task import Task
+    from appliance.trainer.training.local_layer_store import LocalLayerStore
+
+PROGRAM_FORMATS = ("torch", "onnx")
+METADATA_FILE = "p2pfl-node.json"
+"""Name of the metadata inside a .pt2 archive or an ONNX model. Every export also writes the metadata to FILE.json."""
+_LOCAL_MODEL_WARNING = (
+    "this program includes a local model trained on one site's data alone; it should not leave that site"
+)
+_OWN_NEEDS_PROGRAM = "--own combines the global model and this site's part into one program: add --format torch"
+
+
+@dataclass
+class Export:
+    """One export of a committed model. Its methods raise OperatorError.
+
+    Attributes:
+        form: the value of ``--format``.
+        own: whether to include this site's local model or local layers.
+        load_task: creates the study's task; None outside an ``ExportJob``.
+        notes: what the operator must know to use the result.
+    """
+
+    config: Config
+    study: Study
+    entry: LineageEntry
+    model: bytes
+    form: str
+    own: bool
+    load_task: "Callable[[], Task] | None" = None
+    notes: list[str] = field(default_factory=list)
+
+    def needs_task(self, *, complete: bool, adapter_config: Path | None) -> bool:
+        """Return whether ``convert`` creates the task, which may read the data and run the study's code."""
+        if task_type(self.study.task).runs_program or self.form in ("committed", "lightgbm"):
+            return False
+        if self.form in PROGRAM_FORMATS:
+            return True
+        if self._has_all_tensors:
+            return False
+        if self.form == "peft":
+            return self.own or not self._is_program_adapter(adapter_config)
+        return self.own or complete
+
+    def convert(self, *, complete: bool, adapter_config: Path | None) -> bytes | dict[str, bytes]:
+        """Return the file, or a directory's files by name."""
+        task_type(self.study.task).validate_export(self.study, self.form)
+        self.notes += export_notes(self.study.task)
+        if self._expected_inputs:
+            self.notes.append(self._expected_inputs)
+        if self._monotone and self.form != "committed":  # the signed bytes are evidence, also of a fault
+            self._verify_constraints()
+
+        if self.own and self._is_regression:
+            raise OperatorError("a regression has no personalized model; remove --own")
+        if self.form in PROGRAM_FORMATS:
+            return self._export_program()
+        if self.own and not self._can_add_local_layers():
+            raise OperatorError(_OWN_NEEDS_PROGRAM)
+
+        if self.form == "lightgbm":
+            return self._export_lightgbm()
+        if self.form == "peft":
+            return self._export_adapter(adapter_config)
+        if self.form == "committed":
+            return self.model
+
+        content = self._export_weights(complete=complete or self.own)
+        if content is not self.model:
+            self.notes.append("For the evidence check, export the signed bytes with --format committed.")
+        return content
+
+    def metadata(self, content: bytes | dict[str, bytes], torch_version: str) -> bytes:
+        """Return the metadata of what ``convert`` has returned."""
+        if self.form in PROGRAM_FORMATS:
+            # Exported programs are not guaranteed to load in another version of PyTorch.
+            return self._metadata(task=self.study.task, torch=torch_version)
+        if self.form == "lightgbm" or isinstance(content, dict):
+            return self._metadata(task=self.study.task)
+        return self._metadata(file_digest=compute_digest(content))
+
+    def _verify_constraints(self) -> None:
+        """Check the study's monotone constraints against every tree, and note them."""
+        columns = parse_options(self.study.task.options).columns
+        forest = parse_forest(self.model)
+        if forest.numeric_features != len(columns.numbers):
+            raise OperatorError("this version's trees are for other columns than the study's; use an earlier version")
+
+        verify_constraints(forest, self._monotone, columns.numbers)
+        sentences = "; ".join(describe_constraints(self._monotone, columns))
+        self.notes.append(f"Verified in every tree of the global model: {sentences}.")
+
+    def _can_add_local_layers(self) -> bool:
+        """Return whether the task has local layers, and the format can hold them."""
+        if self.form in ("committed", "lightgbm") or self._has_all_tensors:
+            return False
+        return bool(self._task.local_layers)
+
+    def _export_weights(self, *, complete: bool) -> bytes:
+        """Return a file for ``load_state_dict``: the committed bytes, if they need no change."""
+        arrays = network_arrays(self.model)
+        clamped = self._clamped_variances(arrays)
+        arrays |= clamped
+
+        schema = self._schema or Schema()
+        metadata = {**schema.to_metadata(), **read_metadata(self.model)}
+        if complete and not self._has_all_tensors:
+            return self._complete_weights(arrays, metadata)
+
+        tied = self._tied_names()
+        is_changed = bool(tied or clamped)
+        if not is_changed and len(arrays) == len(read_layout(self.model)):
+            return self.model
+
+        arrays |= {alias: arrays[name] for alias, name in tied.items()}
+        return serialize_arrays(arrays, converted_metadata(metadata, self.entry.digest, tied))
+
+    def _clamped_variances(self, arrays: Arrays) -> Arrays:
+        """Return the running variances that have negative values, clamped to 0. A program's model is not clamped."""
+        # Quantization may have made a variance negative. The metrics were computed after ``Network.load`` clamped it.
+        statistics = [tensor.name for tensor in read_layout_with_roles(self.model) if role_of(tensor) == "statistic"]
+        variances = [name for name in statistics if name.endswith("running_var")]
+        negative = [name for name in variances if (arrays[name] < 0).any()]
+        if task_type(self.study.task).runs_program:
+            return {}
+        return {name: arrays[name].clip(0) for name in negative}
+
+    def _complete_weights(self, arrays: Arrays, metadata: dict[str, str]) -> bytes:
+        """Return a file with ``arrays``, and with all other tensors of the task's network."""
+        from appliance.trainer.export.program import load_network
+        from appliance.trainer.export.state_dict import complete_state_dict, find_gaps
+
+        network = load_network(self._task, self.model, self.study.training.seed, self._layer_store).module
+        gaps = find_gaps(network, arrays)
+        arrays |= {alias: arrays[name] for alias, name in gaps.tied.items()}
+        metadata = converted_metadata(metadata, self.entry.digest, [*gaps.tied, *gaps.missing])
+        return complete_state_dict(self._task, network, arrays, gaps, metadata)
+
+    def _tied_names(self) -> dict[str, str]:
+        """Return the stored tensor's name for each alias of a tied tensor, and note what else the model lacks."""
+        description = read_description(self.model)
+        remedy = "Load it with load_state_dict(..., strict=False)"
+        if not self._has_all_tensors:
+            remedy += ", or export it with --complete, or with --own if the task has local layers"
+
+        if description is None and not self._has_all_tensors:
+            self.notes.append(f"The file lacks any frozen, tied or local tensors of the network. {remedy}.")
+        elif description and description.omitted:
+            lacking = f"{description.omitted} of the network's tensors"
+            self.notes.append(f"The file lacks {lacking}, which sites don't exchange. {remedy}.")
+
+        return description.tied if description else {}
+
+    def _export_lightgbm(self) -> bytes:
+        assert self._schema is not None, "see validate_export"  # noqa: S101 - otherwise a bug
+        forest = parse_forest(self.model)
+        if not forest.finished_trees:
+            raise OperatorError(f"version {self.entry.version} has no finished tree; export a later one")
+        names = [*self._schema.numbers, *self._schema.categories]
+        return to_lightgbm(forest, names, self.study.monotone_directions)
+
+    def _is_program_adapter(self, config_file: Path | None) -> bool:
+        """Return whether the sites' own programs have trained the adapter, rather than the built-in trainer."""
+        if self._has_all_tensors:
+            return True
+        # Programs may also train a study that names a task, at sites without the built-in trainer.
+        return config_file is not None or CONFIG_KEY in read_metadata(self.model)
+
+    def _export_adapter(self, config_file: Path | None) -> dict[str, bytes]:
+        if self._is_program_adapter(config_file):
+            config, weights = program_adapter(self.model, config_file)
+            return adapter_files(config, weights, self.study.task.options)
+
+        task = self._task
+        from appliance.trainer.export.adapter import export_adapter
+        from appliance.trainer.export.program import load_network
+
+        network = load_network(task, self.model, self.study.training.seed, self._layer_store)
+        config, weights = export_adapter(task, network)
+        return adapter_files(config, weights, self.study.task.options)
+
+    def _export_program(self) -> bytes:
+        """Return a ``torch.export`` program or an ONNX model, with the metadata inside."""
+        from appliance.trainer.export.onnx_model import export_onnx, require_onnx
+        from appliance.trainer.export.program import TORCH_VERSION, export_program, load_predictor
+        from appliance.trainer.personalization.ensemble import load_personalized
+        from appliance.trainer.tabular.calibration import recalibrate
+        from appliance.trainer.trees.model import load_model
+
+        if self.form == "onnx":
+            require_onnx()
+
+        study = self.study
+        task = self._task
+        layers = self._layer_store
+        metadata = self.metadata(content=b"", torch_version=TORCH_VERSION)
+
+        personalized = None
+        if self.own and not layers:
+            personalized = load_personalized(trainer_dir(self.config), self.entry.study, self.entry.digest, task)
+
+        load = None
+        if study.kind.sums_histograms:
+            load = functools.partial(load_model, parse_options(study.task.options))
+
+        model = recalibrate(self.model, self.entry.metrics)
+        files = {METADATA_FILE: metadata.decode()}
+        seed = study.training.seed
+        if self.form == "torch":
+            return export_program(task, model, files, seed, personalized, layer_store=layers, load=load)
+        predictor = load_predictor(task, model, seed, personalized, layer_store=layers, load=load)
+        return export_onnx(task, predictor, files)
+
+    @property
+    def _expected_inputs(self) -> str:
+        """The note on the study's units and ranges; empty if it states none."""
+        if not task_type(self.study.task).has_feature_columns:
+            return ""
+        expectations = parse_options(self.study.task.options).expect
+        if not expectations:
+            return ""
+
+        return (
+            f"The model expects {describe_expectations(expectations)}. The file converts no unit and applies no "
+            "range: pass a value outside its range as missing, as p2pfl_node.read_features does."
+        )
+
+    @property
+    def _monotone(self) -> dict[str, Direction]:
+        if not self.study.kind.sums_histograms:
+            return {}
+        return self.study.tree_settings.monotone or {}
+
+    @property
+    def _is_regression(self) -> bool:
+        schema = self._schema
+        if not schema:
+            return False
+        return bool(schema.label) and not schema.classes
+
+    @property
+    def _has_all_tensors(self) -> bool:
+        return task_type(self.study.task).has_complete_model
+
+    @functools.cached_property
+    def _schema(self) -> Schema | None:
+        return model_schema(self.model, self.study)
+
+    @functools.cached_property
+    def _task(self) -> "Task":
+        assert self.load_task is not None, "see needs_task"  # noqa: S101 - otherwise a bug
+        task = self.load_task()
+        if difference := find_schema_difference(self._schema or Schema(), task.model_schema()):
+            raise OperatorError(f"this site's task no longer matches the model: {difference}")
+        return task
+
+    @property
+    def _layer_store(self) -> "LocalLayerStore | None":
+        from appliance.trainer.training.local_layer_store import LocalLayerStore
+
+        if self.own and self._task.local_layers:
+            return LocalLayerStore(trainer_dir(self.config), self.study)
+        return None
+
+    def _metadata(self, **extra: object) -> bytes:
+        """Return the metadata as JSON. ``extra`` adds keys such as the task, which names the input columns."""
+        entry = self.entry
+        # These fields describe single sites: whether this node stores the model, its own metrics, and each site's
+        # results. An export may be passed on, and the sites share their results only with the members.
+        omitted = ("here", "answer", "sites")
+        lineage = {name: value for name, value in msgspec.structs.asdict(entry).items() if name not in omitted}
+
+        metadata: dict[str, object] = {
+            "cluster": self.config.cluster.name,
+            "version": entry.version,
+            "digest": entry.digest,
+            "format": self.form,
+            "lineage": lineage,
+        }
+        if self._schema:
+            metadata["schema"] = self._schema
+        if self._expected_inputs:
+            metadata["expect"] = self._expected_inputs
+        if self._monotone and self.form != "committed":
+            metadata["monotone"] = self._monotone
+        metadata.update(extra)
+        if self.own:
+            metadata["warning"] = _LOCAL_MODEL_WARNING
+
+        return msgspec.json.format(msgspec.json.encode(metadata), indent=2)

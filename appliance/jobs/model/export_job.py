@@ -1,0 +1,106 @@
+"""The part of ``p2pfl-node model export`` that needs the study's task."""
+
+import contextlib
+import functools
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+
+from msgspec import Meta, Struct
+
+from appliance.common.errors import OperatorError
+from appliance.config.config import Config
+from appliance.jobs.job import Caller, Code, Inputs, Job
+from appliance.jobs.model.export_formats import Export
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.settings import Data
+from appliance.protocol.study import Study
+from appliance.sdk.views.models import LineageEntry
+from appliance.tables.read_mode import read_mode
+from appliance.trainer.loading.bundle_folder import code_folder
+from appliance.trainer.programs.environment import find_task_dataset, task_environment
+
+if TYPE_CHECKING:
+    from appliance.trainer.task import Task
+
+
+class Converted(Struct, frozen=True):
+    """The exported file, or a directory's files by name, and what the operator must know to use them."""
+
+    content: bytes | dict[str, bytes]
+    notes: list[str]
+    torch_version: Annotated[str, Meta(max_length=100)] = ""
+
+
+class ExportJob(Job[Converted], frozen=True):
+    """Converts a model with its task. For the fields, see ``Export`` and ``Export.convert``."""
+
+    result_type: ClassVar[Any] = Converted
+
+    config: Config
+    study: Study
+    entry: LineageEntry
+    model: bytes
+    form: str
+    own: bool
+    complete: bool
+    adapter_config: Path | None
+    bundle: Bundle | None
+
+    @property
+    def code(self) -> Code | None:
+        return Code.of_study(self.study, self.bundle, is_from_node=self.bundle is not None)
+
+    @property
+    def needs_site_python(self) -> bool:
+        return self.code is not None
+
+    @property
+    def dataset(self) -> Data | None:
+        return find_task_dataset(self.study, self.config.data)
+
+    @property
+    def activity(self) -> str:
+        return f"converting version {self.entry.version}"
+
+    @property
+    def inputs(self) -> Inputs:
+        if self.adapter_config is None:
+            return Inputs()
+        return Inputs(paths=(self.adapter_config,))
+
+    def run(self, _: Caller) -> Converted:
+        from appliance.trainer.export.program import TORCH_VERSION  # noqa: PLC0415 - imports PyTorch (slow)
+
+        with contextlib.ExitStack() as cleanup:
+            adapter_config = self.adapter_config and self.adapter_config.absolute()  # the working directory may change
+            cleanup.enter_context(task_environment(self.study, self.config.data))
+            export = Export(
+                config=self.config,
+                study=self.study,
+                entry=self.entry,
+                model=self.model,
+                form=self.form,
+                own=self.own,
+                load_task=functools.partial(self._load_task, cleanup),
+            )
+            content = export.convert(complete=self.complete, adapter_config=adapter_config)
+        return Converted(content=content, notes=export.notes, torch_version=TORCH_VERSION)
+
+    def _load_task(self, cleanup: contextlib.ExitStack) -> "Task":
+        settings = self.study.task
+        if settings.is_built_in:
+            from appliance.trainer.export.synthetic_task import create_synthetic_task  # noqa: PLC0415 - imports PyTorch
+
+            return create_synthetic_task(settings, self.model, self.config.studies.code)
+
+        from appliance.trainer.loading import task_loader  # noqa: PLC0415 - imports PyTorch (slow)
+
+        if settings.data not in self.config.data:
+            raise OperatorError(f"this site has no dataset {settings.data}, which is needed to create the task")
+
+        data = self.config.data[settings.data]
+        code_dir = cleanup.enter_context(code_folder(self.bundle, settings, self.config.studies.code))
+        cache = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="p2pfl-node.export."))
+        mode = read_mode(self.study)
+        return task_loader.load(settings, data, Path(cache), code_dir, mode)

@@ -1,0 +1,141 @@
+"""The one way in which a command runs a study's code, or reads the trainer's files."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import IO, Any
+
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.jobs import transient_unit
+from appliance.jobs.child_process import child_worker
+from appliance.jobs.connection import Connection
+from appliance.jobs.consent import ConsentError, require_consent
+from appliance.jobs.job import Code, Job, Result
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.service_user import TRAINER_USER, find_service_user
+from appliance.jobs.site_python import trainer_python
+from appliance.jobs.terminal import Terminal
+from appliance.jobs.trainer_links import require_trusted_output
+from appliance.system.hidden_paths import explain_hidden_paths
+from appliance.system.output_files import replacing
+
+_ACCESS_ERRORS = ("No such file", "Permission denied", "Read-only file system")
+
+
+def execute_job(
+    job: Job[Result], site: LocalSite, terminal: Terminal, *, digest: str = "", other_sites: Sequence[LocalSite] = ()
+) -> Result:
+    """Run a job, and return its result, which is untrusted. Raises OperatorError.
+
+    Another member's code needs this site's consent. For root on an installed node, the job has the user, the
+    environment and the sandbox of the trainer service. For anyone else, it has the caller's own permissions.
+
+    Args:
+        digest: the value of ``--digest``, by which the user consents to this one run.
+        other_sites: further nodes whose data the job reads. Each must consent too.
+    """
+    sites = [site, *other_sites]
+    site = _prefer_installed(sites)
+
+    is_own_code = False
+    if job.code is not None:
+        is_own_code = True
+        for asked_site in sites:
+            is_foreign = _require_consent_of(asked_site, job.code, digest, terminal, names_site=bool(other_sites))
+            if is_foreign:
+                is_own_code = False
+
+        # The installed node must consent too. Otherwise, with another configuration such as a tutorial's, the code of
+        # that node's peers would run as if it were the user's own.
+        installed = site.find_other_installed()
+        if installed is not None:
+            local_code = replace(job.code, is_from_node=False)
+            is_foreign = require_consent(local_code, installed, digest, terminal)
+            if is_foreign:
+                site = installed
+                is_own_code = False
+
+    try:
+        with _start_worker(job, site, is_own_code=is_own_code) as worker, terminal.attending(job.activity) as caller:
+            if worker is None:
+                return job.run(caller)
+            with _open_output(job.output) as output:
+                return worker.execute(job, caller, output, caller.print_line)
+    except OperatorError as error:
+        message = _add_remedy(str(error), job, site)
+        error.args = (message,)
+        raise
+
+
+def _prefer_installed(sites: Sequence[LocalSite]) -> LocalSite:
+    """Return the first site that is installed, or else the first site."""
+    for site in sites:
+        if site.is_installed:
+            return site
+    return sites[0]
+
+
+def _require_consent_of(site: LocalSite, code: Code, digest: str, terminal: Terminal, *, names_site: bool) -> bool:
+    """Call ``require_consent``. With ``names_site``, its error begins with the site's configuration file."""
+    try:
+        return require_consent(code, site, digest, terminal)
+    except ConsentError as error:
+        if names_site:
+            raise ConsentError(f"{site.file}: {error}") from None
+        raise
+
+
+def _start_worker(job: Job[Any], site: LocalSite, *, is_own_code: bool) -> AbstractContextManager[Connection | None]:
+    """Return a context manager that yields the connection to a worker, or None if the job runs in this process."""
+    if site.drops_root and transient_unit.is_available():
+        user = find_service_user(TRAINER_USER)
+        return transient_unit.unit_worker(job, user, is_own_code=is_own_code)
+
+    python = trainer_python(site.config) if job.needs_site_python else ""
+    data = job.dataset
+    # Without systemd, there is no sandbox into which root's files could be mounted.
+    if site.drops_root:
+        if job.code is not None or job.needs_site_python:
+            return child_worker(python, find_service_user(TRAINER_USER), data)
+    if python or (data is not None and data.needs_own_process):
+        return child_worker(python, data=data)
+    return contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def _open_output(target: Path | None) -> Iterator[IO[bytes] | None]:
+    if target is None:
+        yield None
+        return
+
+    require_trusted_output(target)
+    try:
+        with replacing(target) as path, path.open("wb") as file:
+            yield file
+    except OSError as error:
+        reason = error.strerror or error
+        raise OperatorError(f"{target} can't be written ({reason})") from None
+
+
+def _add_remedy(message: str, job: Job[Any], site: LocalSite) -> str:
+    lacks_root = site.is_installed and not site.drops_root
+    if lacks_root and "Permission denied" in message:
+        return f"{message}; to read the trainer's files, run this command with sudo"
+
+    is_sandboxed = site.drops_root and transient_unit.is_available()
+    if not is_sandboxed:
+        return message
+
+    configured = [] if site.config is None else site.config.trainer_paths
+    unmounted = [path for path in configured if path not in job.inputs.paths]
+    explained = explain_hidden_paths(message, unmounted)
+    if explained != message:
+        return explained
+
+    is_access_error = any(text in message for text in _ACCESS_ERRORS)
+    if job.code is not None and is_access_error:
+        return f"{message}; the code runs as {TRAINER_USER}, in its sandbox (docs/reference/running-code.md)"
+    return message

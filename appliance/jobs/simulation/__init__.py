@@ -1,0 +1,1 @@
+"""The jobs that simulate a study."""

@@ -1,0 +1,163 @@
+"""The part of ``p2pfl-node simulate`` that trains."""
+
+import contextlib
+import dataclasses
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, ClassVar
+
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError, PrivacyError
+from appliance.config.base_model import BaseModel
+from appliance.config.start_rules import ClusterFacts
+from appliance.config.task_types.registry import task_type
+from appliance.jobs.job import Caller, Code, Inputs, Job
+from appliance.jobs.simulation.sites import SimulatedSites
+from appliance.jobs.site_python import trainer_python
+from appliance.jobs.trainer_directory import trainer_dir
+from appliance.local.simulation.events import Events
+from appliance.local.simulation.simulation import Simulation
+from appliance.local.simulation.site import SiteSetup
+from appliance.local.simulation.site_code import verify_site_code
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.metric_noise import Margins, with_margins
+from appliance.protocol.model_metadata import Gain, Metrics
+from appliance.protocol.settings import Aggregation, Machine, StrategyName
+from appliance.protocol.study import Study
+from appliance.tables.errors import InvalidValueError
+from appliance.trainer.loading.bundle_folder import code_folder
+
+Curve = dict[int, tuple[Metrics, Margins]]
+"""The model's metrics and their noise margins after each training round. Round 0 stands for the initial model."""
+
+
+class SimulationResult(Struct, frozen=True):
+    """The result of training a study with each strategy.
+
+    Attributes:
+        names: the names of the simulated sites.
+        personalizing: the sites that train a local model.
+        gains: for each personalizing site, its gain with the last strategy and its number of samples; None if gains
+            do not apply.
+    """
+
+    names: list[str]
+    curves: dict[StrategyName, Curve]
+    events: dict[StrategyName, Events]
+    personalizing: list[str]
+    gains: list[tuple[Gain, int]] | None
+
+
+class SimulationJob(Job[SimulationResult], frozen=True):
+    """Trains a study once with each aggregation. ``rounds`` and ``patience`` override the study's settings."""
+
+    result_type: ClassVar[Any] = SimulationResult
+
+    study: Study
+    bundle: Bundle | None
+    base: BaseModel | None
+    sites: SimulatedSites
+    cluster: ClusterFacts
+    rounds: int
+    patience: int | None
+    aggregations: dict[StrategyName, Aggregation]
+
+    @property
+    def code(self) -> Code | None:
+        return Code.of_study(self.study, self.bundle)
+
+    @property
+    def activity(self) -> str:
+        return "loading data"
+
+    @property
+    def inputs(self) -> Inputs:
+        return self.sites.inputs(self.study)
+
+    def run(self, caller: Caller) -> SimulationResult:
+        rounds = replace(self.study.rounds, last=self.rounds, patience=self.patience)
+        study = replace(self.study, rounds=rounds)
+        program = self.bundle if task_type(study.task).runs_program else None
+        if self.sites.code_dir is None:
+            verify_site_code(study.task, self.sites.configs)
+
+        with tempfile.TemporaryDirectory(prefix="p2pfl-node.simulate.") as cache, contextlib.ExitStack() as stack:
+            setups = list(self._site_setups())
+            if program is None and self.bundle is not None:
+                # A process imports the bundle once, so all sites need the same directory.
+                code_dir = stack.enter_context(code_folder(self.bundle, study.task, setups[0].code_dir))
+                setups = [dataclasses.replace(setup, code_dir=code_dir) for setup in setups]
+
+            simulation = Simulation(study, setups, Path(cache), bundle=program, base=self.base, cluster=self.cluster)
+            try:
+                return self._compare_strategies(simulation, study, caller)
+            except PrivacyError as error:
+                if program is not None or study.privacy.epsilon is None:
+                    raise
+                raise OperatorError(
+                    "the study does not fit even an unspent privacy budget. No real ledger was read or charged; in "
+                    f"the simulated ledger of {error}"
+                ) from None
+            except InvalidValueError as error:
+                if not error.needs_format or self.sites.configs:
+                    raise
+                raise OperatorError(f"{error}. Without --config, pass --decimal or --date-format") from None
+
+    def _compare_strategies(self, simulation: Simulation, study: Study, caller: Caller) -> SimulationResult:
+        curves: dict[StrategyName, Curve] = {name: {} for name in self.aggregations}
+        events: dict[StrategyName, Events] = {}
+        for name, aggregation in self.aggregations.items():
+            results: dict[int, Metrics] = {}
+            with contextlib.closing(simulation.run(self.rounds, aggregation)) as run:
+                for metrics in run:
+                    trained = simulation.trained_rounds[-1]
+                    caller.progress(f"{name}: {trained} of {self.rounds} rounds", trained, self.rounds)
+                    results.setdefault(trained, metrics)  # a repeat after a rollback evaluates an earlier model
+
+            events[name] = simulation.events
+            if not results:
+                raise OperatorError(f"the study was paused {simulation.events.pause}")
+            for trained, metrics in results.items():
+                if simulation.events.unaccounted:  # the programs' noise is unknown, so there are no margins
+                    curves[name][trained] = metrics, {}
+                else:
+                    curves[name][trained] = with_margins(study, metrics, len(simulation.names))
+
+        # Shards of one source are validated on samples from all of it, so per-site gains would not reflect real sites.
+        has_own_data = len(simulation.names) > 1 and not self.sites.is_partition
+        has_local_model = task_type(study.task).local_model is not None and not study.is_evaluation_only
+        gains = None
+        if has_own_data and has_local_model:
+            gains = simulation.gains()
+        return SimulationResult(
+            names=simulation.names, curves=curves, events=events, personalizing=simulation.personalizing, gains=gains
+        )
+
+    def _site_setups(self) -> Iterator[SiteSetup]:
+        sites = self.sites
+        for number, data in enumerate(sites.shards):
+            yield SiteSetup(
+                name=f"site{number}",
+                alias=sites.names[number],
+                datasets={self.study.task.data: data},
+                machine=Machine(python=sites.python),
+                code_dir=sites.code_dir,
+            )
+
+        code_dir = sites.code_dir and sites.code_dir.absolute()  # a dataset's links change the working directory
+        for config in sites.configs:
+            python = sites.python or config.trainer.python or trainer_python(config)
+            python_path = Path(python) if python else None
+            datasets = config.data
+            if sites.python:
+                datasets = {name: replace(data, python=UNSET) for name, data in datasets.items()}
+            yield SiteSetup(
+                name=config.node,
+                datasets=datasets,
+                machine=replace(config.trainer, python=python_path),
+                code_dir=code_dir or config.studies.code,
+                trainer_dir=trainer_dir(config),
+            )

@@ -1,0 +1,73 @@
+"""The part of ``p2pfl-node check`` that runs a bundle's script or Flower app for one round."""
+
+import tempfile
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import compute_digest
+from appliance.common.sizes import format_size
+from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import format_warning
+from appliance.config.base_model import BaseModel
+from appliance.config.config import Config
+from appliance.federation.rounds.participation import is_unaccounted
+from appliance.federation.runtime.work_results import local_counts
+from appliance.federation.secagg.encoding import incompressible_bytes
+from appliance.jobs.site_python import trainer_python
+from appliance.local.simulation.log import SimulatedLog
+from appliance.local.simulation.program_site import ProgramSite
+from appliance.local.simulation.site import SiteSetup, create_initial_model
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND
+from appliance.protocol.study import Study
+from appliance.readiness.participation import find_exclusion
+from appliance.readiness.report import DryRun, report_rows
+from appliance.readiness.run_warnings import unaccounted_warning
+
+
+def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseModel | None) -> DryRun:
+    """Train a bundle's program for one round if this site trains, and then evaluate. Raises OperatorError."""
+    machine = config.trainer
+    if python := machine.python or trainer_python(config):
+        machine = replace(machine, python=Path(python))
+    setup = SiteSetup(name=config.node, datasets=config.data, machine=machine, code_dir=config.studies.code)
+
+    with (
+        tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as folder,
+        ProgramSite(study, bundle, setup, Path(folder)).serving() as site,
+    ):
+        initial, model = create_initial_model(site, study, base)
+        log = SimulatedLog(study, initial, model, [config.node])
+        update = None
+        if study.trains_at(config.node) and not study.is_evaluation_only:
+            train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
+            update = site.execute(train_order, model)
+
+        weights = model if update is None else update.weights
+        order = log.work_order(config.node, FINAL_EVALUATION, compute_digest(weights))
+        evaluation = site.execute(order, weights)
+        if site.evaluation_failure:
+            raise OperatorError(site.evaluation_failure)
+        metrics = local_counts(order, evaluation.result).metrics()
+
+    samples = evaluation.result.samples if update is None else update.result.samples
+    exclusion = find_exclusion(study, config.node, samples)
+
+    summary = "no metrics"
+    if metrics:
+        summary = f"loss {metrics.loss:.4g} on {metrics.samples} validation rows"
+    if update is not None:
+        summary = f"an update with the weight {update.result.samples}; then {summary}"
+    size = format_size(len(model))
+    lines = report_rows("python", [escape_unprintable(site.settings.python)])
+    lines += report_rows("model", [f"{size} per update"])
+    lines += report_rows("one round", [summary])
+
+    budget = study.privacy.epsilon
+    if update is not None and budget is not None:
+        if is_unaccounted(update.result.epsilon, budget, has_trained=True):
+            warning = unaccounted_warning(update.result.epsilon, budget)
+            lines.append(format_warning(warning))
+    return DryRun(report="\n".join(lines), model=initial, exact_bytes=incompressible_bytes(model), exclusion=exclusion)

@@ -1,0 +1,162 @@
+"""``study new --evaluate`` drafts, from a finished study's settings alone, an evaluation that the cluster can start."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from appliance.cli.main import main
+from appliance.config.bundle_files import read_study_bundle
+from appliance.config.key_notices import find_key_notices
+from appliance.config.start_rules import validate_start
+from appliance.config.study_file import load_study, study_from_mapping
+from appliance.node.status.study_details import class_names
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.model_metadata import Metrics
+from appliance.readiness.start import StartCheck
+from appliance.sdk.client import NodeApi
+
+MEMBERS = ["node0", "node1", "node2", "node3"]
+TASK = {"name": "tabular", "data": "rows", "options": {"label": "y", "classes": ["0", "1"], "numbers": ["x"]}}
+TREES = TASK | {"options": TASK["options"] | {"model": "trees"}}
+SHARED = {"exchange": "sum", "site_metrics": "shared"}
+BUNDLE = Bundle({"own.py": "def make(data, options, cache): ...\n"})
+TRAINED = {
+    "name": "base",
+    "task": TASK,
+    "rounds": {"last": 9, "patience": 2, "watch": "loss", "validation_only": ["node3"]},
+    "privacy": SHARED | {"sites": MEMBERS},
+}
+
+
+class Cluster:
+    """A running node with one finished study."""
+
+    def __init__(self):
+        self.protocol = 4
+        self.accept = "all"
+        self.view = SimpleNamespace(state="finished", model=object(), best=None, trained_rounds=9)
+        self.report(sensitivity=0.5)
+        self.study = study_from_mapping(TRAINED)
+
+    @property
+    def classes(self):
+        return class_names(self.study)
+
+    def report(self, **metrics):
+        self.view.best = SimpleNamespace(metrics=Metrics(accuracy=0.5, loss=1.0, samples=100, **metrics))
+
+    def observe(self, config):
+        config = replace(config, studies=replace(config.studies, accept=self.accept))
+        self.check = StartCheck(config=config, members=MEMBERS, protocol=self.protocol, studies=[])
+        return self.check
+
+    def new(self, *arguments):
+        command = ["study", "new", "exam", "--evaluate", "base", "--config", "c/node0/node.toml", *arguments]
+        return CliRunner().invoke(main, command)
+
+    def draft(self, *arguments, **changes):
+        self.study = study_from_mapping(TRAINED | changes)
+        result = self.new(*arguments)
+        assert result.exit_code == 0, result.output
+        self.output = result.output
+
+        study = load_study(Path("exam.toml"))
+        validate_start(study, self.check.facts)
+        assert not find_key_notices(study)
+        assert (study.initial, study.rounds.last) == ("study:base", 0)
+        return study
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert CliRunner().invoke(main, ["init", "c", "--nodes", "1"]).exit_code == 0
+
+    cluster = Cluster()
+    monkeypatch.setattr(StartCheck, "observe", cluster.observe)
+    monkeypatch.setattr(NodeApi, "study", lambda *_: cluster)
+    monkeypatch.setattr(NodeApi, "bundle", lambda *_: BUNDLE)
+    return cluster
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"aggregation": {"strategy": "fedadam"}, "training": {"epochs": 3, "seed": 5}},
+        {"task": TREES},
+        {"task": {"name": "own:make", "bundle": BUNDLE.digest}},
+    ],
+    ids=["network", "trees", "bundle"],
+)
+def test_draft_keeps_the_task_and_evaluates_unseen_rows_at_all_members(cluster, changes):
+    study = cluster.draft(**changes)
+    assert (study.task, study.training.seed) == (cluster.study.task, cluster.study.training.seed)
+    assert study.shares_total_rows
+    assert study.privacy.shares_site_calibration
+    assert study.privacy.sites is UNSET
+    assert (read_study_bundle(study, Path()) is not None) == bool(study.task.bundle)
+
+
+def test_draft_for_one_site_and_another_dataset_can_start(cluster):
+    study = cluster.draft("--site", "node3", "--data", "next-year")
+    assert (study.privacy.sites, study.task.data) == (("node3",), "next-year")
+
+
+def test_draft_waits_for_all_members_if_approvals_are_required(cluster):
+    cluster.accept = "ask"
+    assert cluster.draft().privacy.sites == tuple(MEMBERS)
+
+
+def test_draft_shares_no_site_metrics_unless_the_finished_study_did(cluster):
+    privacy = cluster.draft(privacy={"exchange": "sum"}).privacy
+    assert (privacy.site_metrics, privacy.site_calibration) == (UNSET, UNSET)
+
+
+@pytest.mark.parametrize("privacy", [SHARED, SHARED | {"site_calibration": "shared"}])
+@pytest.mark.parametrize(
+    ("options", "is_binary"),
+    [
+        ({"label": "y", "classes": ["0", "1"]}, True),
+        ({"label": "y", "classes": ["0", "1", "2"]}, False),
+        ({"label": "y"}, False),
+    ],
+    ids=["binary", "three classes", "regression"],
+)
+def test_draft_shares_calibration_only_for_two_classes_and_says_if_that_is_new(cluster, options, is_binary, privacy):
+    cluster.report()
+    study = cluster.draft(task=TASK | {"options": options | {"numbers": ["x"]}}, privacy=privacy)
+    assert study.privacy.shares_site_calibration == is_binary
+
+    is_new = is_binary and "site_calibration" not in privacy
+    comments = [line for line in Path("exam.toml").read_text().splitlines() if line.startswith("#")]
+    assert ("calibration" in str(comments)) == is_new
+    assert ("calibration" in cluster.output) == is_new
+
+
+@pytest.mark.parametrize(
+    ("protocol", "changes"), [(3, {}), (4, {"privacy": SHARED | {"epsilon": 2.0}}), (4, {"task": {"name": "script"}})]
+)
+def test_draft_uses_the_validation_split_where_the_key_is_not_available(cluster, protocol, changes):
+    cluster.protocol = protocol
+    study = cluster.draft(**changes)
+    assert not study.rounds.uses_unseen_rows
+    assert study.privacy.epsilon == cluster.study.privacy.epsilon
+
+
+@pytest.mark.parametrize(
+    ("state", "arguments", "status"),
+    [
+        ("training", (), 1),
+        ("finished", ("--data", "/srv/rows.csv"), 1),
+        ("finished", ("--label", "y"), 2),
+        ("finished", ("--data", "a", "--data", "b"), 2),
+    ],
+)
+def test_unfinished_study_or_conflicting_option_writes_nothing(cluster, state, arguments, status):
+    cluster.view.state = state
+    assert cluster.new(*arguments).exit_code == status
+    assert not Path("exam.toml").exists()

@@ -1,0 +1,100 @@
+"""A job in another process: its result, its output, and what a study's code can forge."""
+
+import functools
+import os
+import pwd
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+
+from appliance.cli.shared.job_terminal import run_job
+from appliance.common.errors import OperatorError
+from appliance.jobs import child_process, messages
+from appliance.jobs.connection import Connection
+from appliance.jobs.job import Code, Job
+from appliance.jobs.local_site import LocalSite
+from appliance.jobs.trainer_links import resolve_trusted
+
+pytestmark = pytest.mark.slow
+
+
+class ExampleJob(Job[int], frozen=True):
+    result_type: ClassVar[Any] = int
+    needs_site_python: ClassVar[bool] = True
+    code: ClassVar[Code] = Code("sha256:" + "0" * 64)
+
+    action: str
+    target: Path | None = None
+
+    @property
+    def output(self):
+        return self.target
+
+    def run(self, caller):
+        return getattr(self, self.action)(caller)
+
+    def write(self, caller):
+        print("\x1b[2J")
+        with caller.writing(Path("/chosen/by/the/code")) as path:
+            return path.write_bytes(b"x" * (messages.CHUNK_BYTES + 1))
+
+    def write_and_crash(self, caller):
+        self.write(caller)
+        os._exit(3)
+
+    def return_text(self, caller):
+        return "text"
+
+    def ask(self, caller):
+        return len(caller.ask("Password?", ["a"], None))
+
+    def leave_process(self, caller):
+        return subprocess.Popen(["sleep", "60"], start_new_session=True).pid
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH="{Path(__file__).parents[3]}" exec "{sys.executable}" "$@"\n')
+    python.chmod(0o755)
+    monkeypatch.setenv("P2PFL_PYTHON", str(python))
+    return lambda *fields: run_job(ExampleJob(*fields), LocalSite(tmp_path / "node.toml", None))
+
+
+def test_output_goes_to_the_commands_file_and_prints_are_escaped(run, tmp_path, capfd):
+    assert run("write", tmp_path / "out") == (tmp_path / "out").stat().st_size
+    assert capfd.readouterr() == ("", "\\x1b[2J\n")
+
+
+def test_worker_without_its_sandbox_runs_nothing(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(child_process, "Connection", functools.partial(Connection, needs_sandbox=True))
+    with pytest.raises(OperatorError, match="sandbox"):
+        run("write", tmp_path / "out")
+    assert not (tmp_path / "out").exists()
+
+
+def test_crash_keeps_the_earlier_file(run, tmp_path):
+    (tmp_path / "out").write_text("earlier")
+    with pytest.raises(OperatorError, match="status 3"):
+        run("write_and_crash", tmp_path / "out")
+    assert (tmp_path / "out").read_text() == "earlier"
+
+
+@pytest.mark.parametrize("action", ["return_text", "ask", "write"])
+def test_message_that_the_job_may_not_send_is_rejected(run, action):
+    with pytest.raises(OperatorError, match="invalid result"):
+        run(action)
+
+
+def test_processes_end_with_the_job(run):
+    assert not Path(f"/proc/{run('leave_process')}").exists()
+
+
+def test_link_is_followed_unless_the_trainer_owns_it(tmp_path):
+    (tmp_path / "link").symlink_to("data")
+    assert resolve_trusted(tmp_path / "link/rows.csv", pwd.getpwnam("nobody")) == tmp_path / "data/rows.csv"
+    with pytest.raises(OperatorError):
+        resolve_trusted(tmp_path / "link/rows.csv", pwd.getpwuid(os.getuid()))
