@@ -48,6 +48,7 @@ PYTHONS := .pythons
 WITHOUT_TORCH := --ignore-glob '*_page.py' tests/end_to_end/process/test_numpy_sites.py \
 	tests/unit/cli/test_commands.py::test_every_command_and_option_has_help \
 	$(addprefix tests/unit/,aggregation/trees analysis/display cluster/crypto cluster/mesh cluster/pki common config) \
+	$(addprefix tests/unit/,consent study_setup task_types) \
 	$(addprefix tests/unit/,federation/secagg federation/storage node/api protocol sdk/test_node.py site system) \
 	tests/unit/tables/test_table.py
 # The trainer's tests that use the device. Those of whole architectures, clipping and tables take minutes on the simulated one.

@@ -22,12 +22,12 @@ import torch
 from huggingface_hub import hf_hub_download
 from msgspec.structs import replace
 
-from appliance.config.study_file import load_study
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
 from appliance.local.simulation import workers
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
+from appliance.study_setup.study_file import load_study
 from appliance.trainer.images import task
 from appliance.trainer.images.network import build_network
 from appliance.trainer.images.predict import predict_images

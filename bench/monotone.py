@@ -15,10 +15,10 @@ import pandas as pd
 import torch
 from msgspec.structs import replace
 
-from appliance.config.tabular_options import parse_options
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.dataset import read_dataset
 from appliance.trainer.tabular.task import tabular
 from appliance.trainer.trees.model import load_model

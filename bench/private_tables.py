@@ -17,11 +17,11 @@ import numpy as np
 import pandas as pd
 from sklearn.metrics import roc_auc_score
 
-from appliance.config.tabular_options import parse_options
 from appliance.local.demo.fraud.scenario import write_datasets
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.dataset import read_dataset
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.task import tabular

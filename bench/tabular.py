@@ -19,11 +19,11 @@ import pandas as pd
 from click.testing import CliRunner
 
 from appliance.cli.main import main as cli
-from appliance.config.study_file import load_study
-from appliance.config.tabular_options import parse_options
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data
+from appliance.study_setup.study_file import load_study
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.calibration import recalibrate
 from appliance.trainer.tabular.dataset import read_dataset
 from appliance.trainer.tabular.predict import predict

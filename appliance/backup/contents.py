@@ -8,9 +8,9 @@ from pathlib import Path
 from msgspec.structs import astuple
 
 from appliance.backup.archive import Manifest
-from appliance.config.approvals import APPROVALS_DIR
 from appliance.config.cluster_file import member_file_path
 from appliance.config.config import Config, consensus_key_path
+from appliance.consent.approvals import APPROVALS_DIR
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.protocol.settings import Section
 from appliance.system.secret_files import read_file

@@ -24,9 +24,9 @@ from appliance.backup.ledgers import merge_ledgers
 from appliance.backup.review_records import merge_review_records
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import DataName
-from appliance.config.approvals import belongs_to_refused_study
 from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
+from appliance.consent.approvals import belongs_to_refused_study
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
 from appliance.node.proposals.store import mark_as_restored

@@ -4,7 +4,7 @@ import contextlib
 from pathlib import Path
 
 from appliance.common.errors import OperatorError, StateError
-from appliance.config.code_origins import ORIGINS_FILE, read_origins, write_origins
+from appliance.consent.code_origins import ORIGINS_FILE, read_origins, write_origins
 from appliance.node.api.reviews import REVIEWS_FILE, read_reviews, write_reviews
 
 

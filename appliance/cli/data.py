@@ -15,13 +15,13 @@ from appliance.cli.shared.rendering import console, table
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import Config, load
-from appliance.config.task_types.registry import task_type
 from appliance.drafting.descriptions.data_job import DescribeJob
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.sdk.client import NodeApi
 from appliance.tables.report_lines import warning_line
+from appliance.task_types.registry import task_type
 
 
 @click.group(

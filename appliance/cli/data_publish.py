@@ -17,8 +17,8 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.config.config import Config, load
-from appliance.config.privacy_limit import find_budget
-from appliance.config.publications import ColumnChoices, DescriptionDraft, Publication, Publications
+from appliance.consent.privacy_limit import find_budget
+from appliance.consent.publications import ColumnChoices, DescriptionDraft, Publication, Publications
 from appliance.drafting.descriptions.data_job import PublishJob
 from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import Data

@@ -13,11 +13,11 @@ from appliance.cli.shared.result_tables import print_tables
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.bundle_files import read_bundle
-from appliance.config.task_types.registry import task_type
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.recompute_job import RecomputeJob
 from appliance.protocol.settings import TaskSettings
+from appliance.study_setup.bundle_files import read_bundle
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import resolve_factory
 
 

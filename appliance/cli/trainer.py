@@ -13,9 +13,9 @@ from appliance.cli.shared import log_setup
 from appliance.cli.shared.help_layout import Command
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.config.approvals import Approvals
 from appliance.config.config import DEFAULT_PATH, Config, load
-from appliance.config.privacy_limit import describe_exemption
+from appliance.consent.approvals import Approvals
+from appliance.consent.privacy_limit import describe_exemption
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.dry_runs import DryRunOrder, DryRunResult

@@ -1,1 +1,1 @@
-"""Node configuration and study files: loading, validation, rendering and reloading."""
+"""A node's configuration: ``node.toml`` and the cluster file."""

@@ -3,11 +3,11 @@
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.config.study_file import load_study
-from appliance.config.tabular_options import Options, Split, parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
+from appliance.study_setup.study_file import load_study
 from appliance.tables.value_matching import normalize_value
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import Options, Split, parse_options
 
 
 def split_warnings(study: Study, out: Path) -> list[str]:

@@ -12,7 +12,11 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.config.bundle_files import (
+from appliance.drafting.draft import Draft, short_path
+from appliance.drafting.study_text import Target, pair, render, render_script_arguments
+from appliance.protocol.bundle import LISTING_FILE, Bundle
+from appliance.protocol.settings import SCRIPT_TASK, Training
+from appliance.study_setup.bundle_files import (
     SOURCE_LINK,
     SUFFIX,
     collect_files,
@@ -20,13 +24,9 @@ from appliance.config.bundle_files import (
     read_bundle,
     write_bundle,
 )
-from appliance.config.study_file import load_study
-from appliance.config.task_types.registry import task_type
-from appliance.drafting.draft import Draft, short_path
-from appliance.drafting.study_text import Target, pair, render, render_script_arguments
-from appliance.protocol.bundle import LISTING_FILE, Bundle
-from appliance.protocol.settings import SCRIPT_TASK, Training
+from appliance.study_setup.study_file import load_study
 from appliance.system.files import state_errors
+from appliance.task_types.registry import task_type
 
 _CODE_KEY_COMMENT = re.compile(r"(?m)^# Remove the key code .*\n")
 _PIN_LINE = re.compile(r"(?m)^(?P<prefix>(?:task\.)?)(code|bundle) *=.*\n?")

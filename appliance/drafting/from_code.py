@@ -12,14 +12,14 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
-from appliance.config.study_file import load_study, parse_study
-from appliance.config.task_types.registry import task_type
 from appliance.config.template import format_value
 from appliance.config.toml import read_config_text
 from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.study_text import Target, comment, pair, render, render_script_arguments
 from appliance.protocol.settings import SCRIPT_TASK, TaskSettings, Training
 from appliance.protocol.study import TRIAL_GRACE_S
+from appliance.study_setup.study_file import load_study, parse_study
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import code_digest
 
 TEMPLATES = ("pytorch", "script", "lora")

@@ -10,7 +10,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.config.bundle_files import collect_files
 from appliance.drafting.draft import Draft, PinnedFile
 from appliance.drafting.flower_job import RecordingJob
 from appliance.drafting.from_bundle import with_bundle
@@ -24,6 +23,7 @@ from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, TaskSettings
 from appliance.protocol.study import Study
+from appliance.study_setup.bundle_files import collect_files
 from appliance.trainer.flower.capture import common_messages, identify_aggregation, recording_notes, zeroes_integers
 from appliance.trainer.flower.plan import (
     ALL_SITES,

@@ -14,7 +14,6 @@ from safetensors import SafetensorError, safe_open
 from appliance.aggregation.model_description import DESCRIPTION_KEY
 from appliance.aggregation.model_schema import SCHEMA_KEY
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import DEFAULT_ARCHITECTURE, NOT_SAFETENSORS, BatchNormMode, has_batch_norm
 from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import render_plugin
@@ -23,6 +22,7 @@ from appliance.drafting.study_text import Target, pair, render
 from appliance.jobs.job import Caller, Inputs
 from appliance.protocol.settings import IMAGE_TASK, Data, Training
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.image_options import DEFAULT_ARCHITECTURE, NOT_SAFETENSORS, BatchNormMode, has_batch_norm
 from appliance.trainer.images.copies import describe_copies, read_ids
 from appliance.trainer.images.decoding import SURVEY_TIMEOUT_S, survey_images
 from appliance.trainer.images.directory import class_indices, format_examples

@@ -9,8 +9,6 @@ from msgspec.structs import replace
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName, StudyName
-from appliance.config.study_file import render_study
-from appliance.config.task_types.registry import task_type
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import with_bundle
 from appliance.drafting.study_text import comment
@@ -20,6 +18,8 @@ from appliance.protocol.versioning import FEATURE_VERSIONS, STUDY_SITES_VERSION
 from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
+from appliance.study_setup.study_file import render_study
+from appliance.task_types.registry import task_type
 
 _ROWS_VERSION = FEATURE_VERSIONS["rounds.rows"]
 _CALIBRATION_VERSION = FEATURE_VERSIONS["privacy.site_calibration"]

@@ -7,7 +7,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import MAX_TARGET
 from appliance.drafting.all_sites import infer_columns
 from appliance.drafting.cohort import Cohort
 from appliance.drafting.columns import FEATURE_KINDS, Column, Kind, value_counts
@@ -33,6 +32,7 @@ from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.task_types.tabular_options import MAX_TARGET
 
 _NO_CODE = -1
 

@@ -10,7 +10,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import MAX_TABLE_CLASSES
 from appliance.drafting.columns import MIN_VALUE_ROWS, sort_values, value_counts
 from appliance.drafting.draft import short_path
 from appliance.tables.column_summary import ColumnSummary
@@ -24,6 +23,7 @@ from appliance.tables.value_matching import (
     normalize_value,
     normalizer,
 )
+from appliance.task_types.tabular_options import MAX_TABLE_CLASSES
 
 MAX_NUMERIC_CLASSES = 10
 _BINARY = 2

@@ -8,11 +8,11 @@ from pathlib import Path
 from appliance.aggregation.trees.forest import COUNTING_ROUNDS, TREES_PER_ROUND
 from appliance.aggregation.trees.private.binning import NEW_CODE_Z
 from appliance.common.errors import OperatorError
-from appliance.config.study_file import parse_valid_study
-from appliance.config.tabular_options import parse_options
 from appliance.drafting.draft import short_path
 from appliance.protocol.metric_noise import min_column_rows, min_validation_rows, tree_round_sigma
+from appliance.study_setup.study_file import parse_valid_study
 from appliance.tables.table import Table
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.private_table import PrivateTable
 
 _MIN_TREES_PER_COLUMN = 3

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.common.absence_reasons import format_names
-from appliance.config.study_file import parse_study
-from appliance.config.task_types.registry import task_type
 from appliance.drafting.draft import Draft
 from appliance.drafting.study_text import choose_edit, pair, with_names
 from appliance.protocol.study import Study
+from appliance.study_setup.study_file import parse_study
+from appliance.task_types.registry import task_type
 
 _MAX_SEED = 2**31 - 1
 _SEED_KEY = re.compile(r"""\bseed["']?[ \t]*=[ \t]*(?P<value>[+\w]+)""")

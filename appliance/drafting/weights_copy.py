@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.config.pinned_files import format_listing
 from appliance.drafting.draft import PinnedFile
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.protocol.bundle import LISTING_FILE
+from appliance.study_setup.pinned_files import format_listing
 from appliance.system.files import state_errors
 from appliance.system.output_files import replacing
 

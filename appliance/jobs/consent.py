@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import SHORT_DIGEST_DIGITS, short_digest
-from appliance.config.approvals import Approvals
-from appliance.config.code_origins import ORIGINS_FILE, CodeOrigin, read_origins
+from appliance.consent.approvals import Approvals
+from appliance.consent.code_origins import ORIGINS_FILE, CodeOrigin, read_origins
 from appliance.jobs.job import Code
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.terminal import Terminal

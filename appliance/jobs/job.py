@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Generic, Protocol, TypeVar
 from msgspec import Struct
 
 from appliance.common.ids import Digest
-from appliance.config.code_origins import sources_digest
+from appliance.consent.code_origins import sources_digest
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.study import Study

@@ -7,11 +7,11 @@ from appliance.analysis.run import begins_with, recompute
 from appliance.analysis.versions import VERSIONS
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest
-from appliance.config.task_types.registry import task_type
 from appliance.jobs.job import Caller, Code, Inputs, Job
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.transcript import Transcript
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.bundle_folder import code_folder
 from appliance.trainer.process.analysis_loader import load_analysis
 

@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 from appliance.config.config import Config
-from appliance.config.task_types.registry import task_type
 from appliance.config.toml import read_config_text
 from appliance.protocol.study import Study
 from appliance.site.client import INSTALLED_STATE_DIR
+from appliance.task_types.registry import task_type
 
 TRAINER_ENVIRONMENT = Path("/etc/sysconfig/p2pfl-trainer")
 _PYTHON_ASSIGNMENT = re.compile(r"(?m)^\s*P2PFL_PYTHON\s*=(.*)")

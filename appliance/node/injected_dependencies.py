@@ -21,8 +21,8 @@ from appliance.cluster.mesh.tcp import TcpDialer
 from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.clock import Clock, WallClock, system_clock, wall_clock
 from appliance.common.ids import Digest, NodeName
-from appliance.config.approvals import VariantApproval
-from appliance.config.publications import Published
+from appliance.consent.approvals import VariantApproval
+from appliance.consent.publications import Published
 from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
 from appliance.federation.runtime.service_interfaces import Mesh, Worker

@@ -12,9 +12,9 @@ from pathlib import Path
 from appliance import __version__
 from appliance.common.clock import Clock
 from appliance.common.log_throttle import Throttle
-from appliance.config.approvals import Approvals
 from appliance.config.config import Config
-from appliance.config.publications import Published
+from appliance.consent.approvals import Approvals
+from appliance.consent.publications import Published
 from appliance.node.api.operator_server import operator_api
 from appliance.node.full_disk import run_with_full_disk_retry
 from appliance.node.injected_dependencies import Environment

@@ -4,8 +4,7 @@ from collections.abc import Collection
 
 from appliance.common.data_problems import ReadinessProblem
 from appliance.common.ids import StudyName, start_id
-from appliance.config.approvals import is_automatic
-from appliance.config.task_types.registry import task_type
+from appliance.consent.approvals import is_automatic
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.runtime.readiness import SiteStudy
 from appliance.federation.studies.state import StudyState
@@ -17,6 +16,7 @@ from appliance.protocol.versioning import READINESS_VERSION
 from appliance.sdk.views.status import ReadinessView
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import is_served_by_own_program
+from appliance.task_types.registry import task_type
 
 UNATTENDED_DELAY_S = 5.0
 """The delay of a dry run that no operator waits for. Most such studies begin sooner, and then need none."""

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, Digest, NodeName
-from appliance.config.approvals import VariantApproval
-from appliance.config.variant_rules import compare_settings, find_budget_error
+from appliance.consent.approvals import VariantApproval
+from appliance.consent.variant_rules import compare_settings, find_budget_error
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.variants import find_coverage_error

@@ -10,7 +10,7 @@ from appliance.protocol.study import Study
 ChangeCount = Annotated[int, Meta(ge=0, lt=2**31)]
 EvaluatedRows = Literal["", "unseen", "split"]
 ValueCounts = dict[str, list[float]]
-"""The rows with each value, by column; see ``config.value_counts``."""
+"""The rows with each value, by column; see ``task_types.value_counts``."""
 
 
 class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

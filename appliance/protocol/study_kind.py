@@ -1,6 +1,6 @@
 """What the rounds of a study compute. The replicated state depends on these values, so they must never change.
 
-The rules that a release may change are in ``appliance.config.task_types``.
+The rules that a release may change are in ``appliance.task_types``.
 """
 
 from dataclasses import dataclass

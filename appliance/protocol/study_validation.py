@@ -1,7 +1,7 @@
 """The errors for which the replicated state machine rejects a study.
 
 They must not change: nodes of different releases must reach the same verdict in the same words. A new rule for an
-existing key therefore belongs in ``appliance.config.task_types``.
+existing key therefore belongs in ``appliance.task_types``.
 """
 
 import math

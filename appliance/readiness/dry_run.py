@@ -13,9 +13,7 @@ from msgspec.structs import replace
 from appliance.aggregation.column_counts import empty_column_report
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.wrapping import format_warning
-from appliance.config.base_model import BaseModel, Producer
 from appliance.config.config import Config
-from appliance.config.task_types.registry import task_type
 from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
 from appliance.jobs.job import Caller, Code, Inputs, Job
 from appliance.jobs.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
@@ -28,7 +26,9 @@ from appliance.readiness.environment import report_environment
 from appliance.readiness.participation import budget_warning, find_exclusion
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import describe_removed
+from appliance.study_setup.base_model import BaseModel, Producer
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.bundle_folder import code_folder
 from appliance.trainer.loading.task_code import CodeMismatchError
 from appliance.trainer.loading.task_errors import task_errors

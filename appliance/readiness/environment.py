@@ -2,11 +2,11 @@
 
 from appliance.common.wrapping import format_warning
 from appliance.config.config import Config
-from appliance.config.task_types.registry import task_type
 from appliance.jobs.site_python import study_python, trainer_python
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.readiness.report import report_rows
+from appliance.task_types.registry import task_type
 
 
 def report_environment(config: Config, study: Study) -> list[str]:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from appliance.aggregation.update_validation import check_samples
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName
-from appliance.config.privacy_limit import LIMIT_DELTA, Budget
+from appliance.consent.privacy_limit import LIMIT_DELTA, Budget
 from appliance.protocol.study import Study
 
 if TYPE_CHECKING:

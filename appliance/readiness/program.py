@@ -10,7 +10,6 @@ from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
-from appliance.config.base_model import BaseModel
 from appliance.config.config import Config
 from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.runtime.work_results import local_counts
@@ -25,6 +24,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.participation import find_exclusion
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import unaccounted_warning
+from appliance.study_setup.base_model import BaseModel
 
 
 def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseModel | None) -> DryRun:

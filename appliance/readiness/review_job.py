@@ -7,8 +7,7 @@ from msgspec import Struct
 
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
-from appliance.config.privacy_limit import find_budget
-from appliance.config.task_types.registry import task_type
+from appliance.consent.privacy_limit import find_budget
 from appliance.jobs.job import Caller, Job
 from appliance.jobs.site_python import study_python
 from appliance.protocol.bundle import Bundle
@@ -17,6 +16,7 @@ from appliance.protocol.study import Study
 from appliance.site.work_orders import is_charged_to_ledger
 from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.loading.task_code import find_mismatches
 from appliance.trainer.programs.environment import find_task_dataset
@@ -131,8 +131,8 @@ class ReviewJob(Job[Readiness], frozen=True):
             columns.read_columns(rows, option_parsing.parse_options(task.options))
             return [str(text) for text in rows.cohort_warnings]
 
-        from appliance.config.tabular_options import parse_options
         from appliance.tables.column_mapping import ColumnMapping
+        from appliance.task_types.tabular_options import parse_options
         from appliance.trainer.tabular.dataset import read_dataset
 
         if data.path is None:

@@ -5,20 +5,20 @@ from dataclasses import dataclass
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName, compute_digest
-from appliance.config.base_model import BaseModel, KnownStudy, Producer, find_producer, resolve_reference
 from appliance.config.config import Config
-from appliance.config.initial_constraints import validate_origin_constraints
-from appliance.config.initial_schema import validate_initial_schema
-from appliance.config.start_rules import (
+from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
+from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.sdk.client import NodeApi
+from appliance.sdk.views.studies import StudyDetails
+from appliance.study_setup.base_model import BaseModel, KnownStudy, Producer, find_producer, resolve_reference
+from appliance.study_setup.initial_constraints import validate_origin_constraints
+from appliance.study_setup.initial_schema import validate_initial_schema
+from appliance.study_setup.start_rules import (
     ClusterFacts,
     find_membership_error,
     validate_initial_model,
     validate_start,
 )
-from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
-from appliance.protocol.versioning import PROTOCOL_VERSION
-from appliance.sdk.client import NodeApi
-from appliance.sdk.views.studies import StudyDetails
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,8 @@ from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.common.data_problems import DataError, ReadinessProblem
 from appliance.common.errors import ApplianceError, OperatorError, PrivacyError
-from appliance.config.base_model import Producer
 from appliance.config.config import Config, load
-from appliance.config.privacy_limit import find_budget_conflict
-from appliance.config.task_types.registry import task_type
+from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.jobs.child_process import child_worker
 from appliance.jobs.job import Caller, Code, Job, SilentCaller
 from appliance.protocol.bundle import Bundle
@@ -28,7 +26,9 @@ from appliance.readiness.report import DryRun
 from appliance.site.client import SOCKET, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import WorkOrder
+from appliance.study_setup.base_model import Producer
 from appliance.tables.errors import SmallCohortError, UnlistedValueError
+from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.builtin import find_data
 from appliance.trainer.loading.bundle_folder import code_folder, fetch_bundle
 from appliance.trainer.loading.task_code import find_mismatches

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.variant_rules import compare_settings, find_original_error
+from appliance.consent.variant_rules import compare_settings, find_original_error
 from appliance.protocol.approval_terms import Original
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyDetails

@@ -21,10 +21,7 @@ from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.bundle_files import changed_source_warning, read_study_bundle
 from appliance.config.config import DEFAULT_PATH, load
-from appliance.config.key_notices import find_key_notices
-from appliance.config.study_file import load_study, read_initial_model, study_from_mapping
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.metric_noise import margin_columns
@@ -43,6 +40,9 @@ from appliance.sdk.views.datasets import description_rows
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
 from appliance.site.payloads import decode_weights
+from appliance.study_setup.bundle_files import changed_source_warning, read_study_bundle
+from appliance.study_setup.key_notices import find_key_notices
+from appliance.study_setup.study_file import load_study, read_initial_model, study_from_mapping
 
 Row = dict[str, Any]
 """A flat record whose values are numbers, strings, timezone-aware datetimes or None."""

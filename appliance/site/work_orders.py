@@ -9,7 +9,6 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from appliance.common.data_problems import DataProblem, Overlap
 from appliance.common.errors import OperatorError, PrivacyError, TrainerDiskFullError
 from appliance.common.ids import DataName, Digest, NodeName, Round, StudyName
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, MetricNames, RoundKind, SampleCount
@@ -17,6 +16,7 @@ from appliance.protocol.settings import NonNegative
 from appliance.protocol.stored_texts import is_disk_full
 from appliance.protocol.study import Study
 from appliance.site.connection import Ending, FailureKind
+from appliance.task_types.registry import task_type
 
 WorkKind = Literal["first"] | RoundKind
 ScriptState = Literal["running", "finishing", "ended", "failed"]

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.config.study_file import load_study
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
+from appliance.study_setup.study_file import load_study
 from bench import invented_table
 from bench.real_cluster import RealCluster
 from bench.releases import Release

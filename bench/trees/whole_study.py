@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.dataset import read_dataset, validation_mask
 from appliance.trainer.tabular.predict import predict
 from bench import public_tables

@@ -9,14 +9,14 @@ from safetensors.torch import save_file
 
 from appliance.analysis.statistics.option_parsing import _Content as StatisticsOptions
 from appliance.common.ids import compute_digest
-from appliance.config.image_options import ImageOptions, parse_image_options
-from appliance.config.key_notices import find_key_notices
-from appliance.config.tabular_options import Options, Split
-from appliance.config.task_types.flower_app import FlowerApp
-from appliance.config.task_types.registry import TASK_TYPES, task_type
 from appliance.protocol.settings import Training
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import TreeSettings
+from appliance.study_setup.key_notices import find_key_notices
+from appliance.task_types.flower_app import FlowerApp
+from appliance.task_types.image_options import ImageOptions, parse_image_options
+from appliance.task_types.registry import TASK_TYPES, task_type
+from appliance.task_types.tabular_options import Options, Split
 from appliance.trainer.images.network import build_network
 from appliance.trainer.tensors.seeding import seeded
 from tests.results.small_studies import (

@@ -24,7 +24,6 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.config.config import load
-from appliance.config.task_types.registry import task_type
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.model.predict_job import PredictJob
 from appliance.jobs.row_counts import wrap_warning
@@ -34,6 +33,7 @@ from appliance.sdk.model_versions import describe_version
 from appliance.sdk.views.models import LineageEntry
 from appliance.site.work_orders import origins_at
 from appliance.tables.report_lines import warning_line
+from appliance.task_types.registry import task_type
 
 _MIN_COVERAGE = 0.75
 _MAX_COVERAGE = 0.85

@@ -12,11 +12,11 @@ import click
 from appliance.cli.shared.options import config_argument
 from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning
-from appliance.config.bundle_files import SUFFIX, changed_source_warning, read_study_bundle
 from appliance.config.config import Config
-from appliance.config.pinned_files import find_files_directory
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
+from appliance.study_setup.bundle_files import SUFFIX, changed_source_warning, read_study_bundle
+from appliance.study_setup.pinned_files import find_files_directory
 
 _CONFIG_TOKEN = re.compile(r"""[^\s=]+=(?:"[^"]*"|'[^']*'|\S*)|\S+""")
 """Matches KEY=VALUE, where a quoted value may have spaces, or else any other word."""

@@ -4,8 +4,8 @@ import textwrap
 
 import click
 
-from appliance.config.key_notices import find_key_notices
 from appliance.protocol.study import Study
+from appliance.study_setup.key_notices import find_key_notices
 
 
 def print_key_notices(study: Study, *variants: Study, has_dry_run: bool = False, err: bool = True) -> None:

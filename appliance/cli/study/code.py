@@ -14,17 +14,17 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import short_digest
 from appliance.common.invisible_characters import escape_invisible
 from appliance.common.wrapping import format_warning
-from appliance.config.bundle_files import write_bundle
 from appliance.config.config import Config, load
-from appliance.config.privacy_limit import find_budget
-from appliance.config.study_file import render_study
-from appliance.config.task_types.registry import task_type
+from appliance.consent.privacy_limit import find_budget
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.sdk.approval import has_changed, record_review
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
+from appliance.study_setup.bundle_files import write_bundle
+from appliance.study_setup.study_file import render_study
+from appliance.task_types.registry import task_type
 
 _MAX_LISTED_FILES = 40
 _DIFF_HEADER_LINES = 2

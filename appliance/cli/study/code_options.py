@@ -11,14 +11,14 @@ from appliance.cli.shared.bundles import parse_flower_config, python_option
 from appliance.cli.shared.job_terminal import CommandTerminal
 from appliance.cli.shared.options import FILE, digest_option
 from appliance.common.errors import OperatorError
-from appliance.config.study_file import parse_study
-from appliance.config.task_types.registry import task_type
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import bundle_draft, draft_from_entry, inherit_bundle
 from appliance.drafting.from_code import draft_from_task, draft_from_template
 from appliance.drafting.study_text import Target
 from appliance.drafting.weights import find_weights, with_base_model, with_weights
 from appliance.jobs.local_site import LocalSite
+from appliance.study_setup.study_file import parse_study
+from appliance.task_types.registry import task_type
 
 _OPTIONS = (
     click.option(

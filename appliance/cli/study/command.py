@@ -32,10 +32,8 @@ from appliance.cli.study.wait import (
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning, wrap
-from appliance.config.approvals import Approvals
 from appliance.config.config import Config, load
-from appliance.config.initial_schema import missing_schema_warning
-from appliance.config.study_file import load_study, load_study_with_warning, read_initial_model
+from appliance.consent.approvals import Approvals
 from appliance.node.status.formatting import (
     describe_absent_sites,
     describe_command,
@@ -51,6 +49,8 @@ from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyView
+from appliance.study_setup.initial_schema import missing_schema_warning
+from appliance.study_setup.study_file import load_study, load_study_with_warning, read_initial_model
 
 name_argument = click.argument("name")
 

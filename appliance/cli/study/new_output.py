@@ -13,12 +13,8 @@ from appliance.cli.study.site_options import site_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning, wrap
-from appliance.config.approvals import APPROVALS_DIR, is_automatic
 from appliance.config.config import Config
-from appliance.config.pinned_files import SUFFIX as FILES_SUFFIX
-from appliance.config.pinned_files import find_files_directory
-from appliance.config.study_file import parse_valid_study
-from appliance.config.task_types.registry import task_type
+from appliance.consent.approvals import APPROVALS_DIR, is_automatic
 from appliance.drafting.draft import Draft
 from appliance.drafting.earlier_splits import split_warnings
 from appliance.drafting.from_bundle import write_copy
@@ -30,6 +26,10 @@ from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.readiness.start import StartCheck
 from appliance.site.client import SOCKET
+from appliance.study_setup.pinned_files import SUFFIX as FILES_SUFFIX
+from appliance.study_setup.pinned_files import find_files_directory
+from appliance.study_setup.study_file import parse_valid_study
+from appliance.task_types.registry import task_type
 
 _MAX_SHOWN_VALUES = 20
 _MAX_SHOWN_OMITTED = 12

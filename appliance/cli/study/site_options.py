@@ -7,11 +7,11 @@ import click
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning
-from appliance.config.approvals import is_automatic
-from appliance.config.start_rules import find_membership_error
+from appliance.consent.approvals import is_automatic
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import STUDY_SITES_VERSION
 from appliance.readiness.start import StartCheck
+from appliance.study_setup.start_rules import find_membership_error
 
 
 def resolve_sites(

@@ -5,11 +5,10 @@ from typing import NamedTuple
 
 from appliance.cli.shared.job_terminal import run_job
 from appliance.common.errors import OperatorError
-from appliance.config.approvals import Approvals
 from appliance.config.config import Config
-from appliance.config.privacy_limit import describe_exemption, find_budget, find_budget_conflict
 from appliance.config.reload import data_digest
-from appliance.config.task_types.registry import task_type
+from appliance.consent.approvals import Approvals
+from appliance.consent.privacy_limit import describe_exemption, find_budget, find_budget_conflict
 from appliance.jobs.local_site import LocalSite
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
@@ -17,6 +16,7 @@ from appliance.readiness.review_job import Readiness, ReviewJob
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyDetails
+from appliance.task_types.registry import task_type
 
 
 class SiteReview(NamedTuple):

@@ -4,7 +4,7 @@ from typing import Any, ClassVar
 
 from msgspec import Struct
 
-from appliance.config.publications import ColumnChoices, DescriptionDraft
+from appliance.consent.publications import ColumnChoices, DescriptionDraft
 from appliance.jobs.job import Caller, Inputs, Job
 from appliance.protocol.settings import Data
 

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.publications import ColumnChoices, DescriptionDraft
+from appliance.consent.publications import ColumnChoices, DescriptionDraft
 from appliance.drafting.columns import (
     MIN_VALUE_ROWS,
     Column,

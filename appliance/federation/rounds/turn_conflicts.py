@@ -16,7 +16,7 @@ nothing."""
 
 
 class TaskTraits(Protocol):
-    """The properties of ``appliance.config.task_types.base.TaskType`` that matter for turns."""
+    """The properties of ``appliance.task_types.base.TaskType`` that matter for turns."""
 
     @property
     def imports_code(self) -> bool: ...

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from appliance.common.data_problems import INDEPENDENT_OF_ROWS, TABLE_FAILURES, ReadinessProblem
 from appliance.common.ids import StudyName, start_id
-from appliance.config.task_types.registry import task_type
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import WorkOrder
+from appliance.task_types.registry import task_type
 
 POLL_TIMEOUT_S = 10.0
 """The time without a request for orders after which no dry run is expected."""

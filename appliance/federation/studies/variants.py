@@ -1,4 +1,4 @@
-"""The replicated rules for approvals that cover variants. ``config.variant_rules`` has the rules for the settings."""
+"""The replicated rules for approvals that cover variants. ``consent.variant_rules`` has the rules for the settings."""
 
 from collections.abc import Mapping
 

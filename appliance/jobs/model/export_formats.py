@@ -18,11 +18,6 @@ from appliance.aggregation.trees.monotone_check import verify_constraints
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.config import Config
-from appliance.config.exported_model import converted_metadata
-from appliance.config.initial_schema import model_schema
-from appliance.config.monotone_constraints import describe_constraints
-from appliance.config.tabular_options import parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.jobs.model.adapter_files import CONFIG_KEY, adapter_files, program_adapter
 from appliance.jobs.model.cohort_disclosure import export_notes
 from appliance.jobs.trainer_directory import trainer_dir
@@ -30,6 +25,11 @@ from appliance.protocol.expectations import describe_expectations
 from appliance.protocol.study import Study
 from appliance.protocol.tree_settings import Direction
 from appliance.sdk.views.models import LineageEntry
+from appliance.study_setup.exported_model import converted_metadata
+from appliance.study_setup.initial_schema import model_schema
+from appliance.task_types.monotone_constraints import describe_constraints
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import parse_options
 
 if TYPE_CHECKING:
     from appliance.trainer.task import Task

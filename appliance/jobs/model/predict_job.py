@@ -12,7 +12,6 @@ from msgspec import Struct, field
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
-from appliance.config.task_types.registry import task_type
 from appliance.jobs.job import Caller, Inputs, Job
 from appliance.jobs.row_counts import wrap_warning
 from appliance.jobs.trainer_directory import can_read_trainer_dir, trainer_dir
@@ -21,6 +20,7 @@ from appliance.protocol.study import Study
 from appliance.sdk.views.models import LineageEntry
 from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine, warning_line
+from appliance.task_types.registry import task_type
 
 if TYPE_CHECKING:
     from appliance.trainer.evaluation.sample_history import FindTrained

@@ -5,15 +5,15 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from appliance.common.absence_reasons import format_names
-from appliance.config.privacy_limit import find_budget
-from appliance.config.start_rules import ClusterFacts
-from appliance.config.task_types.registry import task_type
+from appliance.consent.privacy_limit import find_budget
 from appliance.jobs.simulation.sites import SimulatedSites
 from appliance.jobs.site_python import trainer_python
 from appliance.protocol.settings import Delivery, Rounds
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
 from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.study_setup.start_rules import ClusterFacts
+from appliance.task_types.registry import task_type
 
 
 def find_limits(study: Study, variants: Sequence[Study], sites: SimulatedSites, cluster: ClusterFacts) -> list[str]:

@@ -11,9 +11,6 @@ from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError, PrivacyError
-from appliance.config.base_model import BaseModel
-from appliance.config.start_rules import ClusterFacts
-from appliance.config.task_types.registry import task_type
 from appliance.jobs.job import Caller, Code, Inputs, Job
 from appliance.jobs.simulation.sites import SimulatedSites
 from appliance.jobs.site_python import trainer_python
@@ -27,7 +24,10 @@ from appliance.protocol.metric_noise import Margins, with_margins
 from appliance.protocol.model_metadata import Gain, Metrics
 from appliance.protocol.settings import Aggregation, Machine, StrategyName
 from appliance.protocol.study import Study
+from appliance.study_setup.base_model import BaseModel
+from appliance.study_setup.start_rules import ClusterFacts
 from appliance.tables.errors import InvalidValueError
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.bundle_folder import code_folder
 
 Curve = dict[int, tuple[Metrics, Margins]]

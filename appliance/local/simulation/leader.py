@@ -9,8 +9,6 @@ from appliance.aggregation.serialization import Arrays
 from appliance.aggregation.trees.queries import CountTotals
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
-from appliance.config.tabular_options import parse_options
-from appliance.config.value_counts import count_total_values, share_findings, subtract_own
 from appliance.federation.rounds.participation import is_unaccounted
 from appliance.federation.runtime.work_results import local_counts, shared_result
 from appliance.federation.secagg.decoding import InvalidSumError
@@ -26,6 +24,8 @@ from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import STATISTICS_ROUND, TRAINING_ROUND
 from appliance.site.work_orders import WorkOrder
 from appliance.system.temp_files import SpoolFile
+from appliance.task_types.tabular_options import parse_options
+from appliance.task_types.value_counts import count_total_values, share_findings, subtract_own
 
 _Results = Iterable[tuple[NodeName, LocalResult]]
 

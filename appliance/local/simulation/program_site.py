@@ -13,7 +13,7 @@ from pathlib import Path
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_lines
-from appliance.config.privacy_limit import find_budget_conflict
+from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
 from appliance.federation.storage.models import ModelStore, UpdateStore

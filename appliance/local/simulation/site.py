@@ -9,12 +9,12 @@ from typing import Protocol
 from appliance.aggregation.initial_model import describe_initial_model, initial_model_chunks
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import DataName, NodeName, compute_digest
-from appliance.config.base_model import BaseModel
 from appliance.protocol.data_reports import ValueCounts
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import InitialModel, Study
 from appliance.site.work_orders import WorkOrder, WorkResult
+from appliance.study_setup.base_model import BaseModel
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

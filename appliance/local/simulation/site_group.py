@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import TypeVar
 
 from appliance.common.ids import NodeName
-from appliance.config.base_model import Producer
 from appliance.local.simulation import workers
 from appliance.local.simulation.program_site import ProgramSite
 from appliance.local.simulation.site import SiteSetup, SiteTrainer, naming_site
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
+from appliance.study_setup.base_model import Producer
 from appliance.trainer.datasets import builtin
 
 T = TypeVar("T")

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import compute_digest
-from appliance.config.base_model import Producer
 from appliance.federation.runtime.work_results import empty_statistics, local_counts, validate_result
 from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder, WorkResult, origins_at
+from appliance.study_setup.base_model import Producer
 from appliance.trainer.evaluation import sample_history
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.process.study_session import Session, create_trainer

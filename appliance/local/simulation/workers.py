@@ -16,11 +16,11 @@ from joblib import parallel
 from joblib.externals import loky  # type: ignore[import-untyped]  # joblib has no annotations
 
 from appliance.common.errors import OperatorError
-from appliance.config.base_model import Producer
 from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
+from appliance.study_setup.base_model import Producer
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.programs.environment import task_environment
 

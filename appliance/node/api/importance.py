@@ -11,9 +11,9 @@ from appliance.aggregation.trees.private.effects import feature_effects
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import Digest, StudyName, Version
 from appliance.common.zero_copy import Buffer
-from appliance.config.task_types.registry import task_type
 from appliance.node.api.node_interface import NodeBackend
 from appliance.sdk.views.importance import ColumnCurve, Importance
+from appliance.task_types.registry import task_type
 
 _EFFECT_DECIMALS = 4
 

@@ -1,4 +1,4 @@
-"""Records which member proposed each study's code, in the file that ``appliance.config.code_origins`` defines."""
+"""Records which member proposed each study's code, in the file that ``appliance.consent.code_origins`` defines."""
 
 import contextlib
 import logging
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Digest, NodeName
-from appliance.config.code_origins import (
+from appliance.consent.code_origins import (
     ORIGINS_FILE,
     CodeOrigin,
     CorruptOriginsError,

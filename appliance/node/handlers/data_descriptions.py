@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.common.ids import NodeName, RequestId
 from appliance.common.log_throttle import Throttle
-from appliance.config.publications import Published
+from appliance.consent.publications import Published
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.protocol.data_descriptions import (
     DescriptionsReply,

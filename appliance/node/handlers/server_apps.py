@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from appliance.common.ids import NodeName, start_id
 from appliance.common.problems import studies as table
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.task_types.registry import task_type
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.state import StudyState
 from appliance.node.handlers.operator_requests import RequestHandler
@@ -27,6 +26,7 @@ from appliance.sdk.views.studies import StudyView
 from appliance.site.work_orders import FollowedRound, FollowedStudy, ServerAppOutcome, SiteEvaluation
 from appliance.system.checksummed import read_or_default, write_checksummed
 from appliance.system.files import TRAINER_SERVICE_DIR
+from appliance.task_types.registry import task_type
 
 _MAGIC = b"p2pfl-node server apps 1\n"
 _decoder = msgspec.msgpack.Decoder(dict[str, tuple[ServerAppOutcome, bool]])

@@ -17,7 +17,6 @@ from appliance.common.clock import wall_clock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Monotonic, Term
 from appliance.config.config import Config
-from appliance.config.task_types.registry import task_type
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds.actions import ArchiveStudy
 from appliance.federation.rounds.core import NodeCore
@@ -35,6 +34,7 @@ from appliance.system.files import (
     unused_path,
     write_atomically,
 )
+from appliance.task_types.registry import task_type
 
 FORMER_LOG = "consensus.former"
 """The prefix of the name of a directory with the log from before a recovery."""

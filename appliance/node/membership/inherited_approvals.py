@@ -10,8 +10,8 @@ from collections.abc import Callable
 import msgspec
 
 from appliance.common.ids import Digest
-from appliance.config.approvals import is_automatic
 from appliance.config.config import Config
+from appliance.consent.approvals import is_automatic
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.studies.state import StudyState
 from appliance.protocol.operator_requests import Request, SetApproval, StartStudy

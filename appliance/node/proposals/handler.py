@@ -12,8 +12,8 @@ from appliance.common.clock import WallClock
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import Digest, StudyName
 from appliance.common.zero_copy import read_chunks
-from appliance.config.approvals import is_automatic
 from appliance.config.config import Config
+from appliance.consent.approvals import is_automatic
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.storage.models import ModelStore
 from appliance.node.proposals.store import PROPOSALS_DIR, Proposal, ProposalStore

@@ -2,13 +2,13 @@
 
 from appliance.common.ids import NodeName
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.study_file import render_study
-from appliance.config.task_types.registry import task_type
 from appliance.node.proposals.store import Proposal
 from appliance.node.status.study_details import class_names
 from appliance.protocol.approval_terms import ApprovalTerms
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import ProposalPhase, SiteView, StudyDetails, StudyView
+from appliance.study_setup.study_file import render_study
+from appliance.task_types.registry import task_type
 
 _PHRASES: dict[ProposalPhase, str] = {
     "pending": "proposed, and waits for this site's approval",

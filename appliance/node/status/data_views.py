@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, StudyName, Version
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.task_types.registry import task_type
 from appliance.federation.studies.ancestry import find_ancestry
 from appliance.federation.studies.best_model import MAX_VALIDATION_SET_DIFFERENCE, EvaluatedModel
 from appliance.federation.studies.data_history import RETAINED_VALIDATION_CHANGES, SiteData
@@ -21,6 +20,7 @@ from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.versioning import DATASET_RULES_VERSION
 from appliance.sdk.views.data import DATA_FILES, DataView, SiteDataView, ValidationSet
 from appliance.sdk.views.studies import StudyView
+from appliance.task_types.registry import task_type
 
 
 def with_data(

@@ -10,9 +10,9 @@ from appliance.aggregation.share_comparison import ADVICE
 from appliance.common.fault_registry import Fault
 from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.task_types.registry import task_type
 from appliance.node.status.data_checks import HIGH_RECALL, LOW_RECALL
 from appliance.protocol.study import Study
+from appliance.task_types.registry import task_type
 
 MAX_NAMES = 3
 

@@ -15,12 +15,12 @@ from appliance.aggregation.count_rounding import update_weight
 from appliance.aggregation.trees.queries import CountTotals
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, Round, StudyName
-from appliance.config.tabular_options import parse_options
-from appliance.config.value_counts import count_total_values, share_findings, subtract_own
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.data_warnings import DataWarning, share_warning
 from appliance.protocol.data_reports import ValueCounts
 from appliance.system.checksummed import read_or_default, write_checksummed
+from appliance.task_types.tabular_options import parse_options
+from appliance.task_types.value_counts import count_total_values, share_findings, subtract_own
 
 _MAGIC = b"p2pfl-node value counts 1\n"
 

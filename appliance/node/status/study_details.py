@@ -1,14 +1,14 @@
 """Builds the response of ``GET /v1/studies``."""
 
 from appliance.common.errors import OperatorError
-from appliance.config.study_file import render_study
-from appliance.config.task_types.registry import task_type
 from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
 from appliance.federation.studies.state import Ancestry, StudyState
 from appliance.node.status.data_rows import training_sites_by_start
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import ResidualsView, StudyDetails, StudyView
+from appliance.study_setup.study_file import render_study
+from appliance.task_types.registry import task_type
 
 
 def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, ancestry: Ancestry) -> StudyDetails:

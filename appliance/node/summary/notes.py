@@ -4,7 +4,6 @@ from collections.abc import Iterator
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.absence_reasons import format_names
-from appliance.config.task_types.registry import task_type
 from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.state import StudyState
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome
@@ -12,6 +11,7 @@ from appliance.node.summary.suppression import Suppression
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.study import Study
 from appliance.sdk.views.summary import Estimate, Performance, ResultSummary
+from appliance.task_types.registry import task_type
 
 FEW_EVENTS = 50
 """With fewer rows of a class, the normal interval of an AUROC can cover much less than 95 %."""

@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import parse_image_options
-from appliance.config.tabular_options import parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
 from appliance.sdk.methods import data, model
 from appliance.sdk.methods.privacy import privacy_facts
 from appliance.sdk.views.methods import Fact, Methods
 from appliance.sdk.views.studies import StudyDetails
+from appliance.task_types.image_options import parse_image_options
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import parse_options
 
 
 def describe_methods(details: StudyDetails) -> Methods:

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.common.absence_reasons import format_names
-from appliance.config.cohort_options import CohortOptions, describe_derived
-from appliance.config.image_options import ImageOptions
-from appliance.config.tabular_options import Options, Split
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.study import Study
 from appliance.sdk.views.methods import Fact, Predictor
+from appliance.task_types.cohort_options import CohortOptions, describe_derived
+from appliance.task_types.image_options import ImageOptions
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import Options, Split
 
 _SEPARATE_FILE = ("Exception", "a site that has configured a separate validation set uses that set instead")
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from appliance.config.image_options import ImageOptions, has_batch_norm
-from appliance.config.tabular_options import Options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.views.methods import Fact
+from appliance.task_types.image_options import ImageOptions, has_batch_norm
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import Options
 
 
 def table_model_facts(study: Study, options: Options) -> Iterator[Fact]:

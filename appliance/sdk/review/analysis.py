@@ -8,11 +8,11 @@ from appliance.analysis.statistics.options import MIN_ROWS, Options
 from appliance.analysis.versions import VERSION, find_version
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.sdk.review.cohort import find_cohort
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
+from appliance.task_types.registry import task_type
 
 _SEEN_BY_SITE_NAME = (
     "Members see whether this site takes part, and the kind of any problem with its data, such as a value that the "

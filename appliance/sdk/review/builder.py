@@ -7,8 +7,6 @@ from datetime import UTC, datetime
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName, short_digest
 from appliance.common.invisible_characters import escape_invisible
-from appliance.config.key_notices import find_key_notices
-from appliance.config.study_file import render_study
 from appliance.protocol.study import Study
 from appliance.sdk.review.analysis import analysis_risks, shared_totals
 from appliance.sdk.review.code import code_risks, describe_failure, describe_task
@@ -19,6 +17,8 @@ from appliance.sdk.review.sites import NOT_APPROVED, site_topics
 from appliance.sdk.views.review import ReviewCommand, ReviewSection, SectionKey, StudyReview, Topic
 from appliance.sdk.views.status import ReadinessView
 from appliance.sdk.views.studies import StudyDetails
+from appliance.study_setup.key_notices import find_key_notices
+from appliance.study_setup.study_file import render_study
 
 _DRY_RUN_TEXTS = {
     "unapproved": "This site's trainer tries the study only after the approval.",

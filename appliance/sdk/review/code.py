@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 
 from appliance.common.ids import short_digest
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
+from appliance.task_types.registry import task_type
 
 
 def describe_task(task: TaskSettings) -> str:

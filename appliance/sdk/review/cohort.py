@@ -6,13 +6,13 @@ from appliance.analysis.statistics import option_parsing
 from appliance.analysis.statistics.disclosure import describe_where
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.common.errors import OperatorError
-from appliance.config import tabular_options
-from appliance.config.cohort_options import CohortOptions, describe_derived
-from appliance.config.monotone_constraints import describe_constraints
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.views.review import Topic
+from appliance.task_types import tabular_options
+from appliance.task_types.cohort_options import CohortOptions, describe_derived
+from appliance.task_types.monotone_constraints import describe_constraints
+from appliance.task_types.registry import task_type
 
 _DIFFERENCE_WARNING = (
     "Two close cohorts reveal their difference: if the rows or groups of two studies differ in a few patients, "

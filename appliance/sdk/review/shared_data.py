@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.ids import NodeName
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
 from appliance.protocol.study import Study
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
+from appliance.task_types.registry import task_type
 
 _STATISTICS = "Evaluation statistics: counts and sums that show how well the model predicts"
 _VALIDATION_STATISTICS = f"{_STATISTICS} this site's validation rows, which are set aside for testing."

@@ -6,9 +6,9 @@ import numpy as np
 import torch
 
 from appliance.aggregation.column_statistics import read_statistics
-from appliance.config.tabular_options import Options, parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import Options, parse_options
 from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import AnnTask, CnnTask, ImageTask
 from appliance.trainer.loading.task_code import verify_requirements

@@ -2,7 +2,7 @@
 
 from torch import nn
 
-from appliance.config.image_options import BatchNormMode
+from appliance.task_types.image_options import BatchNormMode
 
 _MIN_MOMENTUM = 0.1
 

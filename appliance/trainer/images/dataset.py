@@ -17,10 +17,10 @@ from torch import Tensor
 
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import ImageOptions, parse_image_options
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
+from appliance.task_types.image_options import ImageOptions, parse_image_options
 from appliance.trainer.datasets.rearrangement import Indices, Rearrangeable
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Stored
 from appliance.trainer.datasets.shards import partition

@@ -11,8 +11,8 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 
 from appliance.common.clock import Clock, system_clock
 from appliance.common.data_problems import DataError
-from appliance.config.image_options import BitDepth
 from appliance.tables.report_lines import warning_line
+from appliance.task_types.image_options import BitDepth
 from appliance.trainer.images import headers
 from appliance.trainer.images.directory import format_examples
 

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import NOT_SAFETENSORS, ImageOptions
+from appliance.task_types.image_options import NOT_SAFETENSORS, ImageOptions
 from appliance.trainer.images.batch_norm import set_batch_norm_mode
 from appliance.trainer.images.directory import format_examples
 from appliance.trainer.vision import declare_operators

@@ -15,12 +15,12 @@ from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.image_options import ImageOptions
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
+from appliance.task_types.image_options import ImageOptions
 from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
 from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.images.copies import image_id

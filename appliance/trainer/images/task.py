@@ -7,9 +7,9 @@ import torch
 from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import ImageOptions, parse_image_options
 from appliance.protocol.settings import IMAGE_TASK, Data, TaskSettings
 from appliance.tables.read_mode import ReadMode
+from appliance.task_types.image_options import ImageOptions, parse_image_options
 from appliance.trainer.images.dataset import StoredImages, Transform, load_datasets
 from appliance.trainer.images.network import build_network
 from appliance.trainer.task import Rows, Task

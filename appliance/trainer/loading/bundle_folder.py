@@ -9,13 +9,13 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.config.bundle_files import write_bundle
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.messages import CodeFailure
 from appliance.protocol.settings import TaskSettings
 from appliance.site.client import Site
+from appliance.study_setup.bundle_files import write_bundle
 from appliance.system.files import state_errors
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_code import find_file_mismatches
 from appliance.trainer.programs.failures import Failure
 

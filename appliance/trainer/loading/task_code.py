@@ -14,9 +14,9 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, compute_digest
-from appliance.config.bundle_files import read_bundle
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import IMAGE_TASK, SCRIPT_TASK, STATISTICS_TASK, TaskSettings
+from appliance.study_setup.bundle_files import read_bundle
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.pinned_source import pin_sources
 from appliance.trainer.programs.module_names import (
     describe_shadowed_modules,

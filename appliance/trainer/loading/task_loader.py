@@ -7,11 +7,11 @@ from pathlib import Path
 
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.stored_texts import is_warning_note
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading import task_code
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.programs.failures import advise

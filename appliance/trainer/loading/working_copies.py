@@ -14,9 +14,9 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from appliance.common.errors import OperatorError
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import TaskSettings
+from appliance.task_types.registry import task_type
 
 
 def select_working_copies(task: TaskSettings, bundle: Bundle) -> list[str]:

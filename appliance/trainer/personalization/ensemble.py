@@ -11,9 +11,9 @@ from torch import Tensor, nn
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, StudyName
-from appliance.config.tabular_options import parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.study import Study
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights
 from appliance.trainer.personalization.store import LocalModelStore, ModelKind
 from appliance.trainer.tabular.tree_model import load_trees

@@ -17,9 +17,9 @@ from appliance.aggregation.serialization import Array
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, OperatorError, StateError
 from appliance.common.ids import Digest, compute_digest
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
+from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.sample_datasets import Samples
 from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, sample_indices

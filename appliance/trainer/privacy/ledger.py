@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import PrivacyError, StateError
 from appliance.common.ids import DataName, Digest, Round
-from appliance.config.privacy_limit import LIMIT_DELTA, Budget, find_budget
+from appliance.consent.privacy_limit import LIMIT_DELTA, Budget, find_budget
 from appliance.protocol.metric_noise import SIZES_FRACTION
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study

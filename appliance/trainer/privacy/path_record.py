@@ -10,7 +10,7 @@ import msgspec
 
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest
-from appliance.config.privacy_limit import data_paths
+from appliance.consent.privacy_limit import data_paths
 from appliance.protocol.settings import Data
 from appliance.system.file_identity import FileSet, resolve
 from appliance.system.files import read_if_exists, write_atomically

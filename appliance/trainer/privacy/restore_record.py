@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from appliance.common.errors import StateError
 from appliance.common.ids import DataName, Digest
-from appliance.config.privacy_limit import LIMIT_DELTA
+from appliance.consent.privacy_limit import LIMIT_DELTA
 from appliance.system.files import read_if_exists, write_atomically
 
 RECORD_NAME = "restore.record"

@@ -12,8 +12,8 @@ from appliance.analysis.interface import Analysis
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.versions import VERSION
 from appliance.common.errors import OperatorError
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading import task_code
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.process.analysis_isolation import IsolatedPlugin

@@ -16,8 +16,7 @@ from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.versions import VERSION, analysis_fingerprint, find_version
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, NodeName
-from appliance.config.privacy_limit import find_budget_conflict
-from appliance.config.task_types.registry import task_type
+from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.model_metadata import ANALYSIS_ROUND, INITIAL_MODEL
 from appliance.protocol.settings import Data
@@ -25,6 +24,7 @@ from appliance.protocol.study import Study
 from appliance.protocol.transcript import Transcript
 from appliance.site.work_orders import WorkOrder
 from appliance.system.files import prepare_directory, read_if_exists, write_atomically
+from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.builtin import describe, find_data
 from appliance.trainer.process.analysis_loader import load_analysis, load_rows
 from appliance.trainer.process.dataset_watch import DatasetWatch

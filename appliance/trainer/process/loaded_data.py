@@ -7,9 +7,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from appliance.aggregation.column_statistics import column_count
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.data_reports import DataReport, DataState
 from appliance.protocol.study import Study
+from appliance.task_types.registry import task_type
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_identity import SampleIdentity
 from appliance.trainer.process.dataset_record import count_revisions

@@ -10,8 +10,8 @@ from msgspec import UNSET
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, Digest, start_id
-from appliance.config.approvals import Approvals, VariantApproval
-from appliance.config.variant_rules import compare_settings, find_budget_error
+from appliance.consent.approvals import Approvals, VariantApproval
+from appliance.consent.variant_rules import compare_settings, find_budget_error
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study

@@ -11,11 +11,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.order_source import STUDY_VARIABLE
 from appliance.system.files import state_errors
+from appliance.task_types.registry import task_type
 from appliance.trainer.programs import bootstrap
 from appliance.trainer.programs.links import create_links
 

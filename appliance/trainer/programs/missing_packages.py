@@ -7,9 +7,9 @@ import sys
 import msgspec
 from msgspec import Struct
 
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, TaskSettings
+from appliance.task_types.registry import task_type
 from appliance.trainer.programs import probe
 from appliance.trainer.programs.environment import dataset_variables, inherited_environment
 

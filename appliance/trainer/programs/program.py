@@ -11,10 +11,10 @@ from typing import IO
 
 import appliance
 from appliance.common.errors import OperatorError
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.system.files import state_errors
+from appliance.task_types.registry import task_type
 from appliance.trainer.loading.scratch_directory import ScratchDirectory
 from appliance.trainer.loading.workspace import copy_missing
 from appliance.trainer.programs import bootstrap

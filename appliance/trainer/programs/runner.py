@@ -15,14 +15,14 @@ import msgspec
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, NodeGoneError, OperatorError
 from appliance.common.ids import DataName
-from appliance.config.approvals import Approvals
-from appliance.config.task_types.registry import task_type
+from appliance.consent.approvals import Approvals
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.client import RoundOverError, Site, Work
 from appliance.site.work_orders import FollowedStudy, ServerAppOutcome, WorkOrder
+from appliance.task_types.registry import task_type
 from appliance.trainer.flower.exchange_files import server_folder
 from appliance.trainer.flower.outcome import describe_outcome
 from appliance.trainer.loading.bundle_folder import fetch_bundle, report_code_failure

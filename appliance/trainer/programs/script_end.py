@@ -10,7 +10,7 @@ import msgspec
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
-from appliance.config.approvals import Approvals
+from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import ScriptReport, ScriptState

@@ -10,7 +10,7 @@ from msgspec import UNSET
 
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
-from appliance.config.privacy_limit import find_budget_conflict
+from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.study import Study
 from appliance.trainer.datasets.builtin import find_data

@@ -5,7 +5,7 @@ from enum import Enum, auto
 import msgspec
 
 from appliance.common.errors import OperatorError
-from appliance.config.approvals import Approvals
+from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 from appliance.site.client import Site
 from appliance.site.work_orders import IdlePolicy, SiteInfo

@@ -17,12 +17,12 @@ from appliance.analysis.statistics.conditions import Range, format_value, to_num
 from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.cohort_options import CohortOptions, source_columns, with_numbers
-from appliance.config.tabular_options import MAX_TARGET, Options
 from appliance.tables.column_mapping import truncate_value, value_mapping_hint
 from appliance.tables.errors import InvalidValueError
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.task_types.cohort_options import CohortOptions, source_columns, with_numbers
+from appliance.task_types.tabular_options import MAX_TARGET, Options
 from appliance.trainer.tabular.analysis_rows import ExactView
 from appliance.trainer.tabular.cohort_values import RareSelection, count_values, find_rare_selection
 from appliance.trainer.tabular.private_table import PrivateTable

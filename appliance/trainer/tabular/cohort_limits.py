@@ -12,11 +12,11 @@ from appliance.analysis.statistics.disclosure import describe_where
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.suppression import is_few
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import Options
 from appliance.tables.errors import SmallCohortError
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import listed_keys
+from appliance.task_types.tabular_options import Options
 from appliance.trainer.tabular.cohort_values import RareSelection
 
 Mask = NDArray[np.bool_]

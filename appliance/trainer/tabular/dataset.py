@@ -11,13 +11,13 @@ from numpy.typing import NDArray
 from appliance.analysis.statistics.suppression import is_few
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import MAX_TARGET, Options, Split
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.task_types.tabular_options import MAX_TARGET, Options, Split
 from appliance.trainer.evaluation.sample_identity import SampleKeys
 from appliance.trainer.evaluation.sample_keys import Keys, content_keys, earlier_copies, id_keys
 from appliance.trainer.tabular import holdout_split

@@ -8,10 +8,10 @@ import msgspec
 from appliance.aggregation.serialization import Array
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
-from appliance.config.tabular_options import parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import TaskSettings
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.cohort_limits import outside_warning
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 

@@ -6,8 +6,8 @@ from numpy.typing import NDArray
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.suppression import is_few
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import Options
 from appliance.tables.report_lines import warning_line
+from appliance.task_types.tabular_options import Options
 from appliance.trainer.tabular.cohort_limits import count_people
 
 

@@ -16,7 +16,6 @@ from appliance.aggregation.serialization import parse_model, read_network_layout
 from appliance.aggregation.trees.monotone_check import verify_constraints
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import Options, parse_options
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.file_formats import read_errors
@@ -25,6 +24,7 @@ from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
+from appliance.task_types.tabular_options import Options, parse_options
 from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel

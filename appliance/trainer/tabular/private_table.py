@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import Options
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text, is_blank, is_text
 from appliance.tables.errors import InvalidValueError
@@ -27,6 +26,7 @@ from appliance.tables.table_file import TableFile
 from appliance.tables.text_encoding import encoding_error, is_ambiguous_in_cp1252
 from appliance.tables.total_rows import Mask
 from appliance.tables.value_matching import normalize_value
+from appliance.task_types.tabular_options import Options
 
 MAX_INVALID_ROWS = 10
 """The number of rows with the same problem that training tolerates. Other sites notice a rejected file, so one more row

@@ -12,8 +12,6 @@ from numpy.typing import NDArray
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import Options, Split, parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
 from appliance.tables.errors import SmallCohortError
@@ -21,6 +19,8 @@ from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine, warning_line, with_file
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import Options, Split, parse_options
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.cohort_limits import (
     cohort_report,

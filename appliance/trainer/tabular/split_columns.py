@@ -7,11 +7,11 @@ from numpy.typing import NDArray
 
 from appliance.common.data_problems import DataError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.config.tabular_options import Split
 from appliance.tables.copies import MAX_DISTINCT_SHARE, count_copies
 from appliance.tables.equal_rows import count_distinct
 from appliance.tables.row_identity import row_hashes
 from appliance.tables.table import Table
+from appliance.task_types.tabular_options import Split
 from appliance.trainer.evaluation.sample_keys import Keys, earlier_copies
 
 

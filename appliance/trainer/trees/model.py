@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from appliance.aggregation.trees.binning import bin_codes
 from appliance.aggregation.trees.forest import LEAVES, MAX_BINS, Forest, parse_forest
 from appliance.common.errors import RemoteError
-from appliance.config.tabular_options import Options
 from appliance.protocol.tree_settings import MAX_DEPTH
+from appliance.task_types.tabular_options import Options
 from appliance.trainer.tabular.regression import finite_bounds
 from appliance.trainer.tabular.tree_model import gather
 

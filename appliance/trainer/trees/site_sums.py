@@ -12,8 +12,8 @@ from appliance.aggregation.trees.binning import count_rows
 from appliance.aggregation.trees.forest import LEAVES, MAX_BINS, Floats, Forest
 from appliance.aggregation.trees.growth import MISS_RATE
 from appliance.aggregation.trees.queries import HistogramQuery, RoundQuery, Sums, round_query
-from appliance.config.tabular_options import Options
 from appliance.protocol.tree_settings import MAX_DEPTH
+from appliance.task_types.tabular_options import Options
 from appliance.trainer.tabular.regression import is_in_interval
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.trees.model import TreeModel, interval_widths

@@ -31,7 +31,7 @@ ROOT = Path(__file__).parents[3]
 INPUTS = {
     "node.toml": "appliance.config.config:Config",
     "study file": "appliance.protocol.study:Study",
-    "options of tabular": "appliance.config.tabular_options:Options",
+    "options of tabular": "appliance.task_types.tabular_options:Options",
     "options of statistics": "appliance.analysis.statistics.option_parsing:_Content",
     **{
         f"options of statistics: {name.lower()}": f"appliance.analysis.statistics.methods:{name}"
@@ -44,7 +44,7 @@ INPUTS = {
     "POST /v1/work/*/judged": "appliance.site.work_orders:ValidationMetrics",
     "query of POST /v1/work/*/failure": "appliance.node.api.site_server:_FailureQuery",
     "PUT /v1/studies/*/gain": "appliance.protocol.model_metadata:Gain",
-    "options of images": "appliance.config.image_options:ImageOptions",
+    "options of images": "appliance.task_types.image_options:ImageOptions",
     "PUT /v1/work/*/metrics": "appliance.node.api.site_server:MetricsReport",
     "PUT /v1/work/*/data-problem": "appliance.node.api.site_server:_DataProblemReport",
     "PUT /v1/work/*/code-failure": "appliance.node.api.site_server:CodeFailure",
@@ -138,12 +138,12 @@ FORMATS = {
     "trainer/checkpoint: private result": "appliance.trainer.process.study_session:_PrivateResult",
     "trainer/privacy: paths": "appliance.trainer.privacy.path_record:PathRecord",
     "trainer/programs: manifest": "appliance.trainer.loading.scratch_directory:_Manifest",
-    "approved: variants": "appliance.config.approvals:VariantApproval",
-    "published": "appliance.config.publications:Publication",
+    "approved: variants": "appliance.consent.approvals:VariantApproval",
+    "published": "appliance.consent.publications:Publication",
     "proposals": "appliance.node.proposals.store:Proposal",
     "proposals: weights": "appliance.node.proposals.store:_Weights",
     "reviews": "appliance.sdk.views.studies:Review",
-    "code-origins": "appliance.config.code_origins:CodeOrigin",
+    "code-origins": "appliance.consent.code_origins:CodeOrigin",
 }
 """Wire and on-disk formats."""
 PYTHON = {

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from appliance.common.ids import StudyName, compute_digest
-from appliance.config.study_file import render_study
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.model_metadata import ROC_SCALE, ROC_STEPS, ClassResults, Metrics, ResidualBin
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import EvaluationView, LineageEntry, ModelView, SiteResultView
 from appliance.sdk.views.studies import ParticipationView, ResidualsView, SiteView, StudyDetails, StudyView
+from appliance.study_setup.study_file import render_study
 from tests.end_to_end.browser import scenes
 from tests.unit.node.api import results
 from tests.unit.node.api.entries import LOANS, entry

@@ -5,7 +5,7 @@ import shutil
 import numpy as np
 
 from appliance.common.ids import compute_digest
-from appliance.config.study_file import load_study
+from appliance.study_setup.study_file import load_study
 from tests.end_to_end.flower.environments import CASES, OLDEST, run_config_option
 from tests.end_to_end.flower.test_capture import new, run
 

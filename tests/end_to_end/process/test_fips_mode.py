@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from appliance.config.config import load
-from appliance.config.study_file import render_study
+from appliance.study_setup.study_file import render_study
 from tests import fips_mode
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.results import small_studies

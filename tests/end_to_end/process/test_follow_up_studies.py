@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from safetensors.numpy import load_file, save_file
 
 from appliance.cli.main import main
-from appliance.config.study_file import render_study, study_from_mapping
 from appliance.protocol.settings import Data
+from appliance.study_setup.study_file import render_study, study_from_mapping
 from tests.end_to_end.process.cluster import plan
 from tests.end_to_end.process.test_model_schemas import make_study
 

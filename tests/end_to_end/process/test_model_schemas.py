@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from appliance.aggregation.model_schema import read_schema
 from appliance.cli.main import main
 from appliance.common.ids import compute_digest
-from appliance.config.study_file import load_study, read_initial_model, render_study, study_from_mapping
 from appliance.protocol.settings import Data
+from appliance.study_setup.study_file import load_study, read_initial_model, render_study, study_from_mapping
 from p2pfl_node import Node, OperatorError
 from tests.end_to_end.process.cluster import plan
 from tests.end_to_end.process.waiting import until

@@ -15,10 +15,10 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.analysis.run import run_locally
-from appliance.config.study_file import render_study, study_from_mapping
 from appliance.jobs.simulation import analysis_job
 from appliance.local.simulation import workers
 from appliance.protocol.settings import Data
+from appliance.study_setup.study_file import render_study, study_from_mapping
 from appliance.trainer.loading.task_code import code_digest
 from tests.end_to_end.process.bundle_cluster import BundleCluster
 from tests.end_to_end.process.simulated_models import assert_simulation_equals_cluster, config_options, run

@@ -15,8 +15,8 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest
 from appliance.config import template
-from appliance.config.approvals import Approvals
 from appliance.config.config import load
+from appliance.consent.approvals import Approvals
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import StudiesSettings, TaskSettings, Training
 from appliance.protocol.study import Study

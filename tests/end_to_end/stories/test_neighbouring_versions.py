@@ -16,10 +16,10 @@ import pytest
 from appliance import __version__
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName, StudyName
-from appliance.config.study_file import render_study
 from appliance.protocol.operator_requests import Finalize, SetStudyState
 from appliance.protocol.settings import Rounds
 from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.study_setup.study_file import render_study
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, cli, plan
 from tests.end_to_end.process.waiting import until

@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from appliance.aggregation.serialization import parse_model, serialize
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import Training
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.task import TabularTask
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer

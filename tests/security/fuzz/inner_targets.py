@@ -12,13 +12,13 @@ import msgspec
 from appliance.cluster.raft import messages as consensus_messages
 from appliance.common.errors import StateError
 from appliance.common.ids import Monotonic
-from appliance.config.task_types.registry import task_type
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds.core import NodeCore
 from appliance.federation.storage.models import PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.settings import Consensus
 from appliance.protocol.study import InitialModel, Study
+from appliance.task_types.registry import task_type
 from appliance.trainer.datasets import shards
 from appliance.trainer.training.checkpoint import Checkpoint, CheckpointStore
 

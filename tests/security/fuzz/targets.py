@@ -42,7 +42,6 @@ from appliance.cluster.raft import messages as consensus_messages
 from appliance.cluster.raft.snapshot import Snapshot, decode_snapshot, encode_snapshot
 from appliance.common.errors import OperatorError, RemoteError, StateError
 from appliance.config import config, template
-from appliance.config.study_file import load_study, parse_study, render_study
 from appliance.federation.sealed import blind_rsa
 from appliance.federation.sealed.blind_tokens import Token, TokenClient, TokenIssuer
 from appliance.federation.sealed.compression import encode
@@ -50,6 +49,7 @@ from appliance.protocol import messages
 from appliance.protocol.model_metadata import Encoding, TensorLayout
 from appliance.protocol.settings import Identity
 from appliance.protocol.study import Study
+from appliance.study_setup.study_file import load_study, parse_study, render_study
 from tests.compatibility.vectors import make_envelopes as vectors
 from tests.memberships import make_membership
 from tests.security.fuzz import inner_targets as inner

@@ -18,8 +18,8 @@ import msgspec
 
 from appliance.cluster.consensus.driver import SNAPSHOT_INTERVAL_ENTRIES
 from appliance.common.ids import Monotonic, NodeName
-from appliance.config.approvals import Approvals
 from appliance.config.config import load
+from appliance.consent.approvals import Approvals
 from appliance.node.full_disk import run_with_full_disk_retry
 from appliance.node.injected_dependencies import Environment
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster

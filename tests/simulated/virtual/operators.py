@@ -9,7 +9,7 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Digest, NodeName, StudyName
-from appliance.config.approvals import Approvals
+from appliance.consent.approvals import Approvals
 from appliance.protocol.operator_requests import RemoveMember, Request, SetApproval
 from appliance.protocol.settings import Delivery, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study

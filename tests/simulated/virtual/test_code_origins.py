@@ -1,6 +1,6 @@
 """A node records who proposed a study's code, for commands that run while it is down or after the deletion."""
 
-from appliance.config.code_origins import ORIGINS_FILE, read_origins
+from appliance.consent.code_origins import ORIGINS_FILE, read_origins
 from appliance.protocol.operator_requests import SetApproval
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, running
 from tests.simulated.virtual.loop import on_virtual_time

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from appliance.common.errors import OperatorError
-from appliance.config.publications import Published
+from appliance.consent.publications import Published
 from appliance.protocol.data_descriptions import DataDescription, DescribedColumn
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.config.approvals import Approvals, VariantApproval
+from appliance.consent.approvals import Approvals, VariantApproval
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.approval_terms import Original
 from appliance.protocol.operator_requests import SetApproval, SetStudyState

@@ -19,8 +19,8 @@ from appliance.cluster.raft.hard_state import HardState, VoterHistory
 from appliance.cluster.raft.membership import Membership
 from appliance.cluster.raft.messages import Entry
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.config.approvals import Approvals, VariantApproval
 from appliance.config.config import load
+from appliance.consent.approvals import Approvals, VariantApproval
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study

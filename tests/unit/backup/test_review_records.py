@@ -2,8 +2,8 @@
 
 import pytest
 
-from appliance.config.code_origins import ORIGINS_FILE, CodeOrigin, read_origins, write_origins
 from appliance.config.config import load
+from appliance.consent.code_origins import ORIGINS_FILE, CodeOrigin, read_origins, write_origins
 from appliance.node.api.reviews import REVIEWS_FILE, read_reviews, write_reviews
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study

@@ -12,10 +12,10 @@ from appliance.cli.main import main
 from appliance.cluster.pki.identity import NodeIdentity
 from appliance.common.ids import compute_digest
 from appliance.config.config import load
-from appliance.config.study_file import load_study
 from appliance.config.template import render
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Aggregation, Data, Machine, Rounds, StudiesSettings, TaskSettings, Training
+from appliance.study_setup.study_file import load_study
 
 pytestmark = pytest.mark.slow
 

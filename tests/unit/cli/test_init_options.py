@@ -8,8 +8,8 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.config.config import load
-from appliance.config.study_file import load_study
 from appliance.protocol.versioning import required_features
+from appliance.study_setup.study_file import load_study
 
 TASK = """
 from appliance.trainer.image_tasks import ann as make

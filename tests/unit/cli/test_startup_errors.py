@@ -18,10 +18,10 @@ from appliance.cli.shared import log_setup
 from appliance.cluster.pki.authority import Authority, certificate_pem, generate_key
 from appliance.config import template
 from appliance.config.config import Config, load
-from appliance.config.study_file import render_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
+from appliance.study_setup.study_file import render_study
 from appliance.system.files import lock_directory
 from tests.ports import free_ports
 

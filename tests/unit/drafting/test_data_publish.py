@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from appliance.cli.main import main
 from appliance.config import template
 from appliance.config.config import load
-from appliance.config.publications import Publications
+from appliance.consent.publications import Publications
 from appliance.drafting.descriptions.disclosure import round_rows
 from appliance.jobs import runner
 from appliance.jobs.child_process import child_worker

@@ -14,10 +14,10 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from appliance.cli.main import main
-from appliance.config.study_file import load_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.sdk.client import NodeApi
+from appliance.study_setup.study_file import load_study
 from tests.unit.node.api.fake import STATUS
 
 ROWS = 200

@@ -13,15 +13,15 @@ from msgspec.structs import replace
 
 from appliance.cli.main import main
 from appliance.cli.study import new_drafter
-from appliance.config.publications import ColumnChoices
-from appliance.config.study_file import load_study
-from appliance.config.variant_rules import compare_settings
+from appliance.consent.publications import ColumnChoices
+from appliance.consent.variant_rules import compare_settings
 from appliance.drafting.descriptions.data_job import PublishJob
 from appliance.protocol.data_descriptions import MAX_DESCRIBED_COLUMNS, DescribedColumn
 from appliance.protocol.settings import Data
 from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.datasets import SiteDatasets
+from appliance.study_setup.study_file import load_study
 from appliance.tables.table import Table
 from p2pfl_node import Node, OperatorError
 

@@ -9,15 +9,15 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.cli.main import main
-from appliance.config.bundle_files import read_study_bundle
-from appliance.config.key_notices import find_key_notices
-from appliance.config.start_rules import validate_start
-from appliance.config.study_file import load_study, study_from_mapping
 from appliance.node.status.study_details import class_names
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.model_metadata import Metrics
 from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
+from appliance.study_setup.bundle_files import read_study_bundle
+from appliance.study_setup.key_notices import find_key_notices
+from appliance.study_setup.start_rules import validate_start
+from appliance.study_setup.study_file import load_study, study_from_mapping
 
 MEMBERS = ["node0", "node1", "node2", "node3"]
 TASK = {"name": "tabular", "data": "rows", "options": {"label": "y", "classes": ["0", "1"], "numbers": ["x"]}}

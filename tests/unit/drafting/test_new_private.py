@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.config.study_file import load_study
+from appliance.study_setup.study_file import load_study
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.common.ids import compute_digest
-from appliance.config.study_file import load_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.study_setup.study_file import load_study
 from appliance.trainer.vision import declare_operators
 
 CONFIG = ("--config", "c/node0/node.toml")

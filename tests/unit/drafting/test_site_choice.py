@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from appliance.config.study_file import parse_study
 from appliance.drafting.draft import Draft
 from appliance.drafting.site_choice import choose_sites
+from appliance.study_setup.study_file import parse_study
 
 OUT = Path("copy.toml")
 NAME = 'name = "copy"\n'

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from appliance.config.approvals import Approvals
-from appliance.config.bundle_files import write_bundle
-from appliance.config.code_origins import ORIGINS_FILE, CodeOrigin, sources_digest, write_origins
 from appliance.config.config import load
-from appliance.config.study_file import render_study
+from appliance.consent.approvals import Approvals
+from appliance.consent.code_origins import ORIGINS_FILE, CodeOrigin, sources_digest, write_origins
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
+from appliance.study_setup.bundle_files import write_bundle
+from appliance.study_setup.study_file import render_study
 from appliance.trainer.loading.task_code import code_digest
 from tests.unit.cli.check.test_command import config, fake, invoke  # noqa: F401 - fixtures
 from tests.unit.node.api.entries import details

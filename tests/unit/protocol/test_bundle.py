@@ -7,12 +7,12 @@ import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.bundle import MAX_BYTES, Bundle
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
 from appliance.protocol.versioning import required_features
+from appliance.task_types.registry import task_type
 
 FILES = {"pkg/task.py": "a = 1\r\nb = 'é'\r\n", "pkg/conf.yaml": "", "B b.toml": "x"}
 

@@ -9,12 +9,12 @@ from click.testing import CliRunner
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
-from appliance.config.study_file import render_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Aggregation, Delivery, Envelopes, Privacy, Rounds
 from appliance.protocol.study import Study
 from appliance.readiness.capacity import capacity_warnings, compression_hints
 from appliance.sdk.views.status import NetworkView
+from appliance.study_setup.study_file import render_study
 
 MODEL_BYTES = 750_000_000
 SHORT = Study("s", privacy=Privacy("sum"), rounds=Rounds(last=3))

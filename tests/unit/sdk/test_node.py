@@ -16,15 +16,15 @@ import safetensors.numpy
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config import template
-from appliance.config.approvals import Approvals
 from appliance.config.config import load
-from appliance.config.study_file import render_study
+from appliance.consent.approvals import Approvals
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
 from appliance.protocol.settings import StudiesSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import EvaluationView, SiteResultView
+from appliance.study_setup.study_file import render_study
 from p2pfl_node import Node
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, entry

@@ -11,7 +11,7 @@ from appliance.cluster.raft.messages import Entry
 from appliance.cluster.raft.snapshot import Compaction, Snapshot
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import compute_digest
-from appliance.config.approvals import APPROVALS_DIR, Approvals
+from appliance.consent.approvals import APPROVALS_DIR, Approvals
 from appliance.federation.secagg.share_store import CohortSecrets, ShareStore
 from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.protocol.study import Study

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.analysis import statistics
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.read_mode import ReadMode
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.analysis_rows import TableRows
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 

@@ -15,10 +15,10 @@ import pytest
 import safetensors.torch
 
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.table import Table
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular import predict
 from appliance.trainer.tabular.dataset import read_dataset
 from appliance.trainer.tabular.task import build_network

@@ -8,9 +8,9 @@ import torch
 
 from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest, start_id
-from appliance.config.study_file import study_from_mapping
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import WorkOrder
+from appliance.study_setup.study_file import study_from_mapping
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.loaded_data import LoadedData

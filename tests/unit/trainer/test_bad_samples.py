@@ -15,10 +15,10 @@ from torch.nn import functional
 from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import serialize
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.protocol.settings import Privacy, Rounds, Training
 from appliance.protocol.study import Study
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.sample_datasets import UnevenSamplesError
 from appliance.trainer.privacy.noisy_statistics import PerSampleEvaluator
 from appliance.trainer.privacy.study_setup import open_account

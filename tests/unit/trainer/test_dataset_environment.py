@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.config.dataset_environment import find_environment_errors
-from appliance.config.privacy_limit import find_budget
+from appliance.consent.privacy_limit import find_budget
 from appliance.jobs.transient_unit import format_environment
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Machine, TaskSettings

@@ -11,7 +11,7 @@ from torch.utils.data import Subset, TensorDataset
 
 import appliance
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.sample_datasets import Samples, Stored
 from appliance.trainer.export.program import export_program
 from appliance.trainer.personalization.ensemble import PersonalizedModel

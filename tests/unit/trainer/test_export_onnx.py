@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.sample_datasets import Samples
 from appliance.trainer.export import onnx_model as module
 from appliance.trainer.export.onnx_model import _open_session, export_onnx, require_onnx

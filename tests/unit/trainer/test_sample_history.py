@@ -13,9 +13,9 @@ from torch.utils.data import Subset, TensorDataset
 from appliance.common.clock import system_clock
 from appliance.common.data_problems import DataError
 from appliance.common.ids import start_id
-from appliance.config.study_file import study_from_mapping
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
+from appliance.study_setup.study_file import study_from_mapping
 from appliance.tables.report_lines import WarningLine
 from appliance.trainer.evaluation import sample_records
 from appliance.trainer.evaluation.sample_history import SampleHistory

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from appliance.common.clock import system_clock
 from appliance.common.errors import ConfigurationError
-from appliance.config.study_file import study_from_mapping
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
+from appliance.study_setup.study_file import study_from_mapping
 from appliance.trainer.evaluation import unseen_samples
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.evaluation.sample_keys import content_keys

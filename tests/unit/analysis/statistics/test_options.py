@@ -9,7 +9,7 @@ from appliance.analysis.result import ResultTable
 from appliance.analysis.statistics.inference import with_inference
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import ConfigurationError
-from appliance.config.study_file import parse_valid_study, render_study
+from appliance.study_setup.study_file import parse_valid_study, render_study
 
 STUDY = """
 name = "breast"

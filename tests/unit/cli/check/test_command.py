@@ -11,13 +11,13 @@ from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.config.config import load
-from appliance.config.study_file import render_study
-from appliance.config.tabular_options import parse_options
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.readiness.start import StartCheck
 from appliance.sdk.views.models import EvaluationView
+from appliance.study_setup.study_file import render_study
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.task import TabularTask, build_network
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details, entry

@@ -17,12 +17,12 @@ from torch import nn
 
 from appliance.cli.main import main
 from appliance.common.ids import Version, compute_digest
-from appliance.config.tabular_options import parse_options
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import LineageEntry
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.personalization.ensemble_weights import EnsembleWeights

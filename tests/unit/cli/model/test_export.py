@@ -20,9 +20,8 @@ from torch import nn
 from appliance.aggregation.serialization import network_arrays, read_metadata, serialize_arrays, state_name
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.config.approvals import Approvals
 from appliance.config.config import load
-from appliance.config.study_file import read_initial_model
+from appliance.consent.approvals import Approvals
 from appliance.drafting.from_code import render_plugin
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.settings import TaskSettings, Training
@@ -30,6 +29,7 @@ from appliance.protocol.study import Study
 from appliance.readiness.start import find_origin
 from appliance.sdk.client import NodeApi
 from appliance.sdk.node import Node
+from appliance.study_setup.study_file import read_initial_model
 from appliance.trainer.export.onnx_model import _open_session
 from appliance.trainer.export.synthetic_task import create_synthetic_task
 from appliance.trainer.loading import task_loader

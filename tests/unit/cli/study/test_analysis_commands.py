@@ -11,13 +11,13 @@ from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.cli.shared.prompts import prompt_choice
 from appliance.cli.study import wait as study_wait
 from appliance.common.errors import OperatorError
-from appliance.config.study_file import load_study, parse_study
 from appliance.drafting.analysis_from_table import AnalysisChoices, draft_statistics
 from appliance.drafting.study_text import Target
 from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import SiteView
+from appliance.study_setup.study_file import load_study, parse_study
 from tests.unit.cli.study.test_wait import ScriptedApi, _with
 from tests.unit.drafting.test_new import CONFIG, ROWS, draw, make_cluster, run, write_table
 from tests.unit.node.api.entries import details, with_state

@@ -11,9 +11,8 @@ from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest, short_digest
 from appliance.config import template
-from appliance.config.approvals import APPROVALS_DIR, Approvals
 from appliance.config.config import load
-from appliance.config.study_file import render_study
+from appliance.consent.approvals import APPROVALS_DIR, Approvals
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.protocol.model_metadata import Metrics
 from appliance.protocol.operator_requests import SetApproval, SetStudyState
@@ -21,6 +20,7 @@ from appliance.protocol.settings import Data, ExchangeName, Privacy, Rounds, Stu
 from appliance.protocol.study import Study
 from appliance.sdk.views.models import EvaluationView, SiteResultView
 from appliance.sdk.views.studies import StudyDetails
+from appliance.study_setup.study_file import render_study
 from appliance.trainer.loading.task_code import code_digest
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, entry
@@ -269,7 +269,7 @@ async def test_refusal_on_a_full_disk_revokes_the_approval_and_warns(folder, fak
     def write(*_, **__):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("appliance.config.approvals.write_atomically", write)
+    monkeypatch.setattr("appliance.consent.approvals.write_atomically", write)
     result = await _invoke(folder, fake, "study", "refuse", "loans")
 
     assert result.exit_code == 0

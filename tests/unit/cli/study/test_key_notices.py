@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 from appliance.cli.main import main
-from appliance.config.key_notices import find_key_notices
-from appliance.config.study_file import load_study, parse_study
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.study_setup.key_notices import find_key_notices
+from appliance.study_setup.study_file import load_study, parse_study
 from p2pfl_node import Node
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details

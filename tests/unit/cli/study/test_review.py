@@ -13,9 +13,8 @@ from appliance.cli.study.code import _diff
 from appliance.cli.study.hidden_text import hidden_text_warnings
 from appliance.common.errors import OperatorError
 from appliance.config import template
-from appliance.config.approvals import APPROVALS_DIR, Approvals, VariantApproval
 from appliance.config.config import load
-from appliance.config.study_file import load_study, render_study
+from appliance.consent.approvals import APPROVALS_DIR, Approvals, VariantApproval
 from appliance.node.api import operator_server
 from appliance.node.api.admin_routes import admin_routes
 from appliance.node.api.reviews import REVIEWS_FILE
@@ -29,6 +28,7 @@ from appliance.sdk import approval
 from appliance.sdk.approval import refuse
 from appliance.sdk.views.review import StudyReview
 from appliance.sdk.views.status import ReadinessView
+from appliance.study_setup.study_file import load_study, render_study
 from p2pfl_node import Node
 from tests.ports import free_ports
 from tests.unit.node.api.entries import details
@@ -196,7 +196,7 @@ def test_refusal_while_the_node_is_down_reports_a_full_disk(site, monkeypatch):
         raise OSError(errno.ENOSPC, "full")
 
     site.approvals.add(BUILT_IN, "root")
-    monkeypatch.setattr("appliance.config.approvals.write_atomically", write)
+    monkeypatch.setattr("appliance.consent.approvals.write_atomically", write)
 
     result = CliRunner().invoke(main, ["study", "refuse", "loans", "--config", str(site.file)])
 

@@ -19,7 +19,6 @@ from appliance.cli.main import main
 from appliance.cli.shared import progress
 from appliance.cli.study import wait as study_wait
 from appliance.common.errors import NodeGoneError, OperatorError
-from appliance.config.study_file import render_study
 from appliance.local.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.summary.performance import build_performance
@@ -28,6 +27,7 @@ from appliance.sdk.views.models import EvaluationView
 from appliance.sdk.views.problems import ProblemView
 from appliance.sdk.views.status import NodeView
 from appliance.sdk.views.summary import ResultSummary
+from appliance.study_setup.study_file import render_study
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, with_state
 from tests.unit.node.api.fake import STATUS, FakeNode, served

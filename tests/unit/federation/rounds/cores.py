@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from appliance.cluster.raft.messages import Entry
 from appliance.cluster.raft.ready import Role
 from appliance.common.ids import Digest, Monotonic, NodeName, Round
-from appliance.config.task_types.registry import task_type
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds import actions as do
 from appliance.federation.rounds.aggregator_state import AggregationResult, AggregatorPhase
@@ -26,6 +25,7 @@ from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.operator_requests import Change, CommittedChange, SetApproval, StartStudy
 from appliance.protocol.settings import Aggregation, Consensus, Models, Rounds
 from appliance.protocol.study import Study
+from appliance.task_types.registry import task_type
 from tests.unit.federation.rounds.entries import INITIAL_MODEL, model
 from tests.unit.federation.rounds.entries import STUDY as ANY_STUDY
 

@@ -2,7 +2,6 @@
 
 from appliance.common.ids import Monotonic, StudyName
 from appliance.common.timing import TransferActivity
-from appliance.config.task_types.registry import task_type
 from appliance.federation.rounds.actions import SubmitRequest
 from appliance.federation.rounds.automatic_requests import AutoApprover
 from appliance.federation.rounds.model_prefetch import PREFETCH_INTERVAL_S, ModelPrefetcher
@@ -11,6 +10,7 @@ from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.operator_requests import CommittedChange, SetApproval
 from appliance.protocol.settings import Aggregation, Rounds
+from appliance.task_types.registry import task_type
 from tests.unit.federation.rounds.entries import Log
 
 NOW = Monotonic(100.0)

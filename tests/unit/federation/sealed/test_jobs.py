@@ -18,7 +18,7 @@ from appliance.cluster.crypto.envelope.keys import load_recipient
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError, RemoteError
 from appliance.common.ids import Digest
-from appliance.config.approvals import Approvals
+from appliance.consent.approvals import Approvals
 from appliance.federation.compat.model_requests import seal_model, seal_model_request
 from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.runtime.job_dependencies import KeyPool

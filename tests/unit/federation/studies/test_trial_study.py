@@ -1,9 +1,9 @@
 """The replicated rule that pauses a trial study, and its place in the scheduler's order."""
 
 from appliance.common.ids import Monotonic
-from appliance.config.task_types.registry import task_type
 from appliance.federation.rounds.study_scheduler import StudyScheduler
 from appliance.federation.studies.state_machine import Studies
+from appliance.task_types.registry import task_type
 from tests.unit.federation.rounds.entries import Log
 
 MEMBERS = ("node0", "node1", "node2")

@@ -5,11 +5,11 @@ import math
 from msgspec.structs import replace
 
 from appliance.analysis.result import ResultTable, encode_tables
-from appliance.config.study_file import render_study
 from appliance.node.api.results import build_result
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.views.studies import SiteView, StudyDetails, StudyView
+from appliance.study_setup.study_file import render_study
 from tests.unit.node.api.entries import with_state
 from tests.unit.node.api.fake import FakeNode
 

@@ -13,15 +13,15 @@ from msgspec.structs import replace
 from torch import nn
 
 from appliance.common.errors import OperatorError
-from appliance.config.image_options import ImageOptions, has_batch_norm
-from appliance.config.key_notices import find_key_notices
-from appliance.config.study_file import load_study
-from appliance.config.task_types.registry import task_type
 from appliance.drafting.from_images import ImageChoices, draft_from_images
 from appliance.drafting.study_text import Target
 from appliance.local.simulation.simulation import Simulation
 from appliance.protocol.settings import Data, Machine, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.study_setup.key_notices import find_key_notices
+from appliance.study_setup.study_file import load_study
+from appliance.task_types.image_options import ImageOptions, has_batch_norm
+from appliance.task_types.registry import task_type
 from appliance.trainer.export.program import export_program
 from appliance.trainer.images.network import build_network
 from appliance.trainer.process.study_session import create_trainer

@@ -10,10 +10,10 @@ import torch
 from PIL import Image
 
 from appliance.common.data_problems import DataError
-from appliance.config.image_options import ImageOptions
 from appliance.protocol.settings import Data
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.image_options import ImageOptions
 from appliance.trainer.images.dataset import load_datasets, read_images
 from appliance.trainer.images.directory import list_images
 from tests.unit.trainer.images.samples import save, write_classes

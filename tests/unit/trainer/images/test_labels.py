@@ -18,16 +18,16 @@ from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.common.ids import start_id
 from appliance.config.config import load
-from appliance.config.image_options import ImageOptions
-from appliance.config.privacy_limit import find_budget
-from appliance.config.study_file import load_study
-from appliance.config.task_types.registry import task_type
+from appliance.consent.privacy_limit import find_budget
 from appliance.jobs.job import Inputs
 from appliance.local.simulation.workers import stop_workers
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import WorkOrder
+from appliance.study_setup.study_file import load_study
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.image_options import ImageOptions
+from appliance.task_types.registry import task_type
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.images.dataset import load_datasets, read_images
 from appliance.trainer.images.predict import predict_images

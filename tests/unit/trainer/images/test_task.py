@@ -19,10 +19,10 @@ from appliance.aggregation.model_schema import Schema
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
-from appliance.config.image_options import ImageOptions
-from appliance.config.study_file import load_study
 from appliance.protocol.settings import Data, Machine
 from appliance.protocol.versioning import required_features
+from appliance.study_setup.study_file import load_study
+from appliance.task_types.image_options import ImageOptions
 from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.export.program import export_program
 from appliance.trainer.images.copies import image_id

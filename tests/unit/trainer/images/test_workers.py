@@ -5,7 +5,7 @@ import threading
 import pytest
 import torch
 
-from appliance.config.image_options import ImageOptions
+from appliance.task_types.image_options import ImageOptions
 from appliance.trainer.datasets.sample_datasets import set_decoding_threads, split_indices
 from appliance.trainer.images.dataset import LabelledImage, StoredImages
 from appliance.trainer.images.decoding import ImageError

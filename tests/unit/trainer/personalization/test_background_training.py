@@ -8,7 +8,7 @@ import pytest
 
 from appliance.common.clock import system_clock
 from appliance.common.ids import compute_digest
-from appliance.config.approvals import Approvals
+from appliance.consent.approvals import Approvals
 from appliance.protocol.settings import Rounds, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder

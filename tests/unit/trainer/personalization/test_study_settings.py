@@ -11,10 +11,10 @@ from appliance.aggregation.column_statistics import with_statistics
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
 from appliance.protocol.settings import Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.personalization.acceptance import rejection_reason
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits
 from appliance.trainer.personalization.ensemble import EnsembleModule, load_local_network, load_personalized

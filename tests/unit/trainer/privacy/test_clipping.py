@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from appliance.config.tabular_options import parse_options
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.shards import Examples, Shard
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.privacy.dp_sgd import MAX_GRAD_NORM, PerSampleClipper

@@ -2,7 +2,7 @@
 
 import pytest
 
-from appliance.config.approvals import Approvals
+from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 from appliance.site.dry_runs import DryRunOrder
 from appliance.trainer.process.dry_run_process import DryRunProcess

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from appliance.common.clock import system_clock
-from appliance.config.approvals import Approvals
+from appliance.consent.approvals import Approvals
 from appliance.protocol.study import Study
 from appliance.trainer.process import supervisor
 from appliance.trainer.process.study_session import Session

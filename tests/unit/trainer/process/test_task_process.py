@@ -14,8 +14,8 @@ from appliance.aggregation.serialization import with_metadata
 from appliance.common.errors import OperatorError, PrivacyError
 from appliance.common.ids import Digest
 from appliance.config import template
-from appliance.config.approvals import Approvals
 from appliance.config.config import load
+from appliance.consent.approvals import Approvals
 from appliance.federation.storage.evaluations import LocalEvaluation
 from appliance.node.api import site_server
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster

@@ -5,7 +5,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
-from appliance.config.approvals import Approvals, VariantApproval
+from appliance.consent.approvals import Approvals, VariantApproval
 from appliance.protocol.settings import Data, Privacy, Rounds, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder

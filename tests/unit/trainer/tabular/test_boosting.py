@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import parse, read_layout, serialize
 from appliance.common.errors import OperatorError, RemoteError
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.model_metadata import TensorLayout
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.datasets.sample_datasets import Samples
 from appliance.trainer.tabular.boosting import fit_trees, is_available
 from appliance.trainer.tabular.task import TabularTask

@@ -13,14 +13,14 @@ from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.versions import version_for_protocol
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.review.cohort import cohort_risks
 from appliance.tables.errors import SmallCohortError
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.exported_features import read_features
 from appliance.trainer.tabular.schema_check import match_report

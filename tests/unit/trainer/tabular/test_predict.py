@@ -19,9 +19,9 @@ from python_calamine import CalamineWorkbook
 
 from appliance.aggregation.column_statistics import ColumnSums
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import Data
 from appliance.tables import table_writer
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.feature_encoder import Encoder
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.task import build_network

@@ -8,14 +8,14 @@ import pytest
 from appliance.aggregation.model_schema import find_schema_difference
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
-from appliance.config.start_rules import ClusterFacts, validate_start
-from appliance.config.tabular_options import parse_options
 from appliance.node.api.work_queue import WorkQueue
 from appliance.protocol.settings import Privacy, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.work_orders import Assignment, WorkOrder
+from appliance.study_setup.start_rules import ClusterFacts, validate_start
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.read_mode import ReadMode
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.dataset import read_dataset
 
 OPTIONS = {"label": "y", "classes": ["no", "yes"], "categories": {"x": ["a"]}}

@@ -11,10 +11,10 @@ import pytest
 import xlsxwriter
 
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import find_privacy_conflict, parse_options
 from appliance.protocol.settings import Data
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine
+from appliance.task_types.tabular_options import find_privacy_conflict, parse_options
 from appliance.trainer.tabular.task import tabular
 
 COLUMNS = ["dose", "ward", "seen", "sick", "cost"]

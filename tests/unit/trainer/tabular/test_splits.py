@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import find_privacy_conflict, parse_options
 from appliance.protocol.settings import Data
+from appliance.task_types.tabular_options import find_privacy_conflict, parse_options
 from appliance.trainer.tabular.task import tabular
 
 OPTIONS = {"label": "sick", "classes": ["no", "yes"], "numbers": ["number", "day"]}

@@ -11,9 +11,9 @@ import torch
 from appliance.aggregation.column_statistics import with_statistics
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.settings import Data, Training
 from appliance.tables.table import Table
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix
 from appliance.trainer.tabular.predict import predict
 from appliance.trainer.tabular.task import tabular

@@ -10,11 +10,11 @@ from appliance.aggregation.model_schema import find_schema_difference
 from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.statistics.option_parsing import parse_options as parse_analysis
 from appliance.common.errors import OperatorError
-from appliance.config.tabular_options import find_privacy_conflict, parse_options
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.read_mode import ReadMode
+from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import find_privacy_conflict, parse_options
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.dataset import read_dataset
 from appliance.trainer.tabular.exported_features import read_features

@@ -9,9 +9,9 @@ from appliance.analysis.statistics.analysis import statistics
 from appliance.analysis.statistics.columns import read_columns
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import OperatorError
-from appliance.config.task_types.registry import task_type
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import value_mapping_hint
+from appliance.task_types.registry import task_type
 from appliance.trainer.tabular.analysis_rows import TableRows
 from appliance.trainer.tabular.cohort_values import find_rare_selection, identifies_persons
 

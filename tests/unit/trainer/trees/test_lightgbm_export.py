@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from appliance.aggregation.trees.lightgbm_text import to_lightgbm
-from appliance.config.tabular_options import parse_options
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.exported_features import read_features
 from appliance.trainer.trees.model import TreeModel
 from tests.unit.aggregation.trees.test_monotone import CODE_COUNTS, DIRECTIONS, NUMBERS, grown

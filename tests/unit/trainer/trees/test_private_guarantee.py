@@ -18,8 +18,8 @@ from appliance.aggregation.serialization import serialize_arrays
 from appliance.aggregation.trees.forest import parse_forest
 from appliance.aggregation.trees.private.queries import private_query
 from appliance.common.errors import PrivacyError, RemoteError
-from appliance.config.tabular_options import parse_options
 from appliance.protocol.metric_noise import LOSS_BOUND
+from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.privacy.ledger import PrivacyAccount
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.trees.model import TreeModel

@@ -1,0 +1,82 @@
+"""The rules for starting a study, which ``study start`` and ``check`` both apply."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import NodeName, StudyName
+from appliance.common.sizes import format_size
+from appliance.protocol.study import InitialModel, Study
+from appliance.protocol.study_validation import (
+    find_initial_error,
+    find_name_error,
+    find_study_error,
+    find_unknown_site_error,
+)
+from appliance.protocol.versioning import (
+    PROTOCOL_VERSION,
+    PULL_VERSION,
+    SCHEMA_VERSION,
+    required_features,
+)
+from appliance.task_types.registry import task_type
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterFacts:
+    """What a start depends on besides the study.
+
+    Attributes:
+        members: the cluster's members; None skips the rules that depend on the members.
+        started_by: for each of the cluster's studies, the member that started it.
+    """
+
+    members: Collection[NodeName] | None
+    protocol: int
+    max_message_bytes: int
+    started_by: Mapping[StudyName, NodeName]
+
+
+ANY_CLUSTER = ClusterFacts(members=None, protocol=PROTOCOL_VERSION, max_message_bytes=0, started_by={})
+"""A new cluster of any size. Only protocol 1 limits the size of a message."""
+
+
+def find_membership_error(study: Study, members: Collection[NodeName]) -> str:
+    """Return why the study is invalid for these members; otherwise an empty string."""
+    return find_unknown_site_error(study, members) or find_study_error(study, len(members))
+
+
+def validate_start(study: Study, cluster: ClusterFacts) -> None:
+    """Raise OperatorError if the cluster can't start the study."""
+    if problem := find_name_error(study.name, cluster.started_by):
+        raise OperatorError(problem)
+
+    if cluster.members is None:
+        problem = find_study_error(study)
+    else:
+        problem = find_membership_error(study, cluster.members)
+    if problem:
+        raise OperatorError(problem)
+
+    features = {**required_features(study), **task_type(study.task).protocol_features()}
+    for feature, needed in features.items():
+        _require_protocol(feature, needed, cluster)
+
+
+def _require_protocol(feature: str, needed: int, cluster: ClusterFacts) -> None:
+    if cluster.protocol < needed:
+        raise OperatorError(f"{feature} needs protocol {needed}; upgrade all nodes, and run p2pfl-node member finalize")
+
+
+def validate_initial_model(study: Study, cluster: ClusterFacts, model: InitialModel) -> None:
+    """Raise OperatorError if the model does not suit the study or the cluster's protocol."""
+    if model.is_multi_label:
+        _require_protocol("a multi-label task", SCHEMA_VERSION, cluster)
+    if problem := find_initial_error(study, model):
+        raise OperatorError(problem)
+
+    if cluster.protocol < PULL_VERSION and model.model_bytes > cluster.max_message_bytes:
+        raise OperatorError(
+            f"the model of {format_size(model.model_bytes)} exceeds the message size of protocol 1: upgrade all nodes "
+            "and run p2pfl-node member finalize, or raise envelopes.max_message_mib on each"
+        )

@@ -1,0 +1,143 @@
+"""Loading, validation and rendering of study files."""
+
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from appliance.common.errors import ConfigurationError, OperatorError
+from appliance.config.template import Value, render_nested_table, render_pairs, render_section
+from appliance.config.toml import convert_typed, parse_toml, read_config_text
+from appliance.protocol.settings import Delivery
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.protocol.study_validation import find_study_error, supports_secure_aggregation
+from appliance.study_setup.exported_model import to_initial_model
+from appliance.study_setup.initial_constraints import validate_exported_constraints
+from appliance.study_setup.initial_schema import with_exported_schema
+from appliance.task_types.registry import task_type
+
+_INLINE_SOURCE = "the study"
+"""Replaces the file name in errors about a study that was given as a mapping."""
+_SEALED_BY_DEFAULT = "privacy.exchange is not set and defaults to sealed: the aggregator can read every site's update. "
+
+
+def load_study(path: Path) -> Study:
+    """Read a study file. Raises ConfigurationError with the file, the key and the allowed values."""
+    return parse_valid_study(read_config_text(path), path)
+
+
+def parse_valid_study(text: str, path: Path) -> Study:
+    """Like ``parse_study``, but also validate the task's options."""
+    study = parse_study(text, path)
+    _validate_task_options(study, path)
+    return study
+
+
+def load_study_with_warning(path: Path, member_count: int) -> tuple[Study, str]:
+    """Read a study file. Return the study, and a warning if it leaves secure aggregation off only by default.
+
+    The warning is empty if the file sets ``privacy.exchange``, or if this study can't use secure aggregation with
+    this many members.
+    """
+    text = read_config_text(path)  # read only once: it may be a pipe
+    study = parse_valid_study(text, path)
+    sets_exchange = "exchange" in tomllib.loads(text).get("privacy", {})
+    if sets_exchange or not supports_secure_aggregation(study, member_count):
+        return study, ""
+
+    remedy = 'For secure aggregation, set exchange = "sum"'
+    has_routing = study.delivery != Delivery(compression=study.delivery.compression)
+    if has_routing:
+        remedy += ", and remove the [delivery] section"
+    return study, f"{_SEALED_BY_DEFAULT}{remedy}."
+
+
+def study_from_mapping(content: Mapping[str, object]) -> Study:
+    """Build a study from a mapping with the structure of a study file. Raises ConfigurationError.
+
+    NumPy scalars and arrays are accepted, because hyperparameter sweeps often produce them.
+    """
+    try:
+        encoded = msgspec.json.encode(content, enc_hook=_encode_numpy)
+        plain = msgspec.json.decode(encoded, type=dict[str, object])
+    except (TypeError, msgspec.MsgspecError) as error:
+        raise ConfigurationError(f"the study can't be represented as a study file: {error}") from None
+
+    study = convert_typed(plain, Study, _INLINE_SOURCE)
+    _validate_study(study, _INLINE_SOURCE)
+    _validate_task_options(study, _INLINE_SOURCE)
+    return study
+
+
+def _encode_numpy(value: object) -> object:
+    if isinstance(value, np.generic | np.ndarray):
+        return value.tolist()
+    raise TypeError(f"{type(value).__name__} is not a string, number, boolean, list or table")
+
+
+def _validate_task_options(study: Study, path: Path | str) -> None:
+    """Validate the task options as far as possible without the task's code."""
+    try:
+        task_type(study.task).validate(study)
+    except OperatorError as error:
+        raise ConfigurationError(f"{path}: {error}") from None
+
+
+def read_initial_model(study: Study, base_dir: Path) -> bytes | None:
+    """Return the initial model file that ``study.initial`` names, or None if it names no file.
+
+    A relative path is resolved against ``base_dir``, the study file's directory. Raises ConfigurationError.
+    """
+    if study.initial is None or study.initial.startswith(STUDY_REF_PREFIX):
+        return None
+
+    path = base_dir / study.initial
+    try:
+        model = path.read_bytes()
+    except OSError as error:
+        raise ConfigurationError(f"initial: {path} can't be read ({error.strerror})") from None
+
+    validate_exported_constraints(study, model, path)
+
+    # A program exchanges its whole state dict, and a task only what it trains.
+    initial = to_initial_model(model, keeps_added_tensors=task_type(study.task).runs_program)
+    return with_exported_schema(initial, path)
+
+
+def parse_study(text: str, path: Path | str) -> Study:
+    """Parse the text of a study file. Raises ConfigurationError; ``path`` is only used in its message."""
+    content = parse_toml(text, path)
+    study = convert_typed(content, Study, path)
+    _validate_study(study, path)
+    return study
+
+
+def _validate_study(study: Study, path: Path | str) -> None:
+    if problem := find_study_error(study):
+        raise ConfigurationError(f"{path}: {problem}")
+
+
+def render_study(study: Study) -> str:
+    """Render a study as TOML that parses to the same study. Most default values are omitted."""
+    texts = {"name": study.name, "description": study.description, "initial": study.initial}
+    top_level: dict[str, Value] = {key: text for key, text in texts.items() if text}
+    if study.trial is not msgspec.UNSET:
+        top_level["trial"] = study.trial
+    parts = [render_pairs(top_level)]
+
+    task_without_options = msgspec.structs.replace(study.task, options={})
+    parts.append(render_section("task", task_without_options, always_show=("name", "data")))
+    if study.task.options:
+        parts.append(render_nested_table("task.options", study.task.options))
+
+    shown = ("interval_s", "deadline_s") if study.kind.has_model else ("deadline_s",)
+    parts += [
+        render_section("rounds", study.rounds, always_show=shown, has_comment=study.kind.has_model),
+        render_section("training", study.training),
+        render_section("aggregation", study.aggregation),
+        render_section("delivery", study.delivery),
+        render_section("privacy", study.privacy),
+    ]
+    return "".join(parts)

@@ -1,0 +1,71 @@
+"""Training scripts that use the site API."""
+
+import shlex
+
+from appliance.common.errors import OperatorError
+from appliance.protocol.bundle import Bundle
+from appliance.protocol.study import Study
+from appliance.protocol.versioning import SCRIPT_ARGUMENTS_VERSION
+from appliance.task_types.program import Program
+from appliance.task_types.study_keys import KeyRule, KeyRules
+
+_NEEDS_READING = KeyRule(text="applies only if the script reads it", is_warning=False)
+_NEEDS_PENALTY = KeyRule(text="applies only if the script adds the penalty itself; otherwise this is not FedProx")
+_NEEDS_NOISE = KeyRule(text="applies only if the script adds the noise itself; the node adds none")
+_NEEDS_VERIFYING = KeyRule(
+    text="applies only if the script verifies it, because each site starts the script itself",
+    holds=lambda study: not study.task.bundle,
+)
+
+
+class Script(Program):
+    """A script that the study carries in its bundle, or that each site starts itself."""
+
+    noun = "a script"
+    program_imports = ("msgspec", "numpy", "safetensors")
+
+    def key_rules(self) -> KeyRules:
+        rules = super().key_rules()
+        for key in ("training.learning_rate", "training.epochs", "training.batch_size", "training.seed"):
+            rules[key] += (_NEEDS_READING,)
+        rules["training.proximal"] += (_NEEDS_PENALTY,)
+        rules["privacy.epsilon"] += (_NEEDS_NOISE,)
+        rules["privacy.delta"] += (_NEEDS_NOISE,)
+        rules["task.packages"] += (_NEEDS_VERIFYING,)
+        rules["task.files"] += (_NEEDS_VERIFYING,)
+        return rules
+
+    @property
+    def script_arguments(self) -> list[str] | None:
+        arguments = self.task.options.get("arguments")
+        if not self.task.bundle or not isinstance(arguments, list | tuple):
+            return None
+        if all(isinstance(argument, str) and "\0" not in argument for argument in arguments):
+            return list(arguments)
+        return None
+
+    def validate(self, study: Study) -> None:
+        super().validate(study)
+        arguments = self.task.options.get("arguments")
+        is_own_option = isinstance(arguments, dict)  # a table is no command line, so the script reads it itself
+        if arguments is None or is_own_option or not self.task.bundle:
+            return
+        if self.script_arguments is None:
+            raise OperatorError('task.options.arguments: must be a list of texts, such as ["--epochs", "3"]')
+
+    def protocol_features(self) -> dict[str, int]:
+        if self.script_arguments is None:
+            return {}
+        return {"task.options.arguments": SCRIPT_ARGUMENTS_VERSION}
+
+    @property
+    def entry_point(self) -> str:
+        text = f"the script {self.task.options.get('script')}"
+        if arguments := self.script_arguments:
+            text += f" with the arguments {shlex.join(arguments)}"
+        return text
+
+    def _validate_entry_point(self, bundle: Bundle) -> None:
+        script = str(self.task.options.get("script"))
+        if not script.endswith(".py") or script not in bundle.files:
+            raise OperatorError("task.options.script: must name a .py file among the files of task.bundle")
