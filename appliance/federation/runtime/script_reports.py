@@ -2,12 +2,8 @@
 
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from appliance.common.clock import Clock
 from appliance.common.ids import Digest
-from appliance.common.text_sanitizing import escape_unprintable
-from appliance.sdk.views.studies import StudyView
 from appliance.site.work_orders import ScriptReport
 
 SILENCE_TIMEOUT_S = 30.0
@@ -41,21 +37,13 @@ class ScriptReports:
         """Return the reports. A script on which the trainer has fallen silent counts as failed."""
         return {study: self._interpret(received) for study, received in self._received.items()}
 
+    def get(self, study: Digest) -> ScriptReport | None:
+        """Return one study's report, as ``latest`` does; None if it has none."""
+        received = self._received.get(study)
+        return None if received is None else self._interpret(received)
+
     def _interpret(self, received: _Received) -> ScriptReport:
         is_running = received.report.state in ("running", "finishing")
         if is_running and self._clock() > received.at + SILENCE_TIMEOUT_S:
             return _LOST
         return received.report
-
-    def annotate(self, view: StudyView, study: Digest) -> StudyView:
-        """Add to a finished study's view that its script still runs, or did not reach its end."""
-        if study not in self._received or view.state != "finished":
-            return view
-
-        report = self._interpret(self._received[study])
-        if report.state == "ended":
-            return view
-        if report.state == "failed":
-            note = f"This site's script {escape_unprintable(report.text)}"
-            return replace(view, notes=[*view.notes, note])
-        return replace(view, is_script_running=True, notes=[*view.notes, "This site's script is still running."])
