@@ -122,7 +122,7 @@ class Unmasker(Handler):
         if committed is not None:
             is_unmasking = self._unmasking_id == committed.sum.roster
             if not is_unmasking and self._is_obsolete(committed):
-                core.unpin_models(committed.pins)
+                core.retention.unpin_models(committed.pins)
                 self._dispatch(core.on_sum_obsolete(committed.sum.digest))
                 committed = None
                 self._committed = None
@@ -132,11 +132,11 @@ class Unmasker(Handler):
             plan = core.plan_for(masked_sum.study)
             if plan is not None:
                 if committed is not None:
-                    core.unpin_models(committed.pins)
+                    core.retention.unpin_models(committed.pins)
                 committed = _CommittedSum(sum=masked_sum, plan=plan, since=now)
                 self._committed = committed
                 for digest in committed.pins:
-                    core.pin_model(digest)
+                    core.retention.pin_model(digest)
 
         if committed is None:
             return

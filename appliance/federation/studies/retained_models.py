@@ -37,3 +37,9 @@ def ranked_models(studies: Studies, policy: Models, *, with_finished: bool = Tru
         retained = lineage.retained_models(policy)
         digests.extend(sorted(retained))
     return list(dict.fromkeys(digests))  # without duplicates
+
+
+def base_models(studies: Studies) -> frozenset[Digest]:
+    """Return the digests of the models from which the studies continue."""
+    bases = [state.lineage.head or state.initial for state in studies.unfinished()]
+    return studies.index.finished_bases.union(base.digest for base in bases)

@@ -37,7 +37,7 @@ class BundleHandler(Handler):
         """Download the missing bundles, and cancel the downloads of deleted studies."""
         missing: frozenset[Digest] = frozenset()
         if self._core.is_member:
-            bundles = self._core.studies.bundles()
+            bundles = self._core.studies.index.bundles
             stored = self._core.stored
             missing = self._missing.get(lambda: bundles - stored, inputs=(bundles, stored))
 

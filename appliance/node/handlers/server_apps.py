@@ -52,7 +52,7 @@ class ServerAppHandler(Handler):
             default={}, path=path, magic=_MAGIC, decode=_decoder.decode
         )
         # A ServerApp that restarts needs all models again.
-        self._core.retains_all_models = self._needs_server_app
+        self._core.retention.retains_all_models = self._needs_server_app
 
     @property
     def outcomes(self) -> Mapping[str, tuple[ServerAppOutcome, bool]]:
@@ -73,7 +73,7 @@ class ServerAppHandler(Handler):
 
     def list_server_apps(self) -> list[FollowedStudy]:
         """Return the studies whose ServerApp has not ended."""
-        return [self._describe(state) for state in self._core.studies_retained_in_full()]
+        return [self._describe(state) for state in self._core.retention.studies_retained_in_full(self._core.studies)]
 
     def _describe(self, state: StudyState) -> FollowedStudy:
         """Return a study with the model and the metrics of each training round. Round 0 is the base of round 1."""

@@ -259,12 +259,12 @@ class ProposalHandler(Handler):
     async def _restore_uploads(self, proposal: Proposal) -> None:
         """Put a proposal's files into the model store, pinned like new uploads."""
         for digest in proposal.uploads:
-            self._core.pin_model(digest)
+            self._core.retention.pin_model(digest)
         try:
             for digest in proposal.uploads:
                 await asyncio.to_thread(_copy, digest, self._store.uploads, self._models)
         except OperatorError:
-            self._core.unpin_models(proposal.uploads)
+            self._core.retention.unpin_models(proposal.uploads)
             raise
 
     def _find_original(self, study: Study, attempt: _Attempt, initial: InitialModel | None) -> Original:

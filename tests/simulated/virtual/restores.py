@@ -19,7 +19,7 @@ def can_restore(cluster: Cluster, site: NodeName) -> bool:
     heads = [lineage[-1] for lineage in cluster.invariants.lineages.values() if lineage]
     states = (state for node in cluster.up.values() for state in node._core.studies.by_name.values())
     heads += [state.initial for state in states if state.lineage.head is None and state.started_by == site]
-    is_starting_study = site in cluster.up and any(cluster[site]._core.pinned.values())
+    is_starting_study = site in cluster.up and any(cluster[site]._core.retention.pinned.values())
     return (
         bool(views)
         and not is_starting_study

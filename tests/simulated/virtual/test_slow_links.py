@@ -305,7 +305,7 @@ async def test_download_of_missed_models_causes_no_deadline_warning(tmp_path):
     async with slow_site_returning(tmp_path, deadline_s=40.0, training_s=8.0) as (cluster, slow):
         await cluster.until(lambda: [model.updates for model in cluster.lineage[-2:]] == [5, 5], within_s=200)
         await cluster.run(2.0)
-        assert cluster[slow]._core.missing_models()
+        assert cluster[slow]._core.retention.missing_models(cluster[slow]._core.studies)
         for _ in range(25):
             assert not any(map(deadline_warning, cluster.up.values()))
             await cluster.run(2.0)

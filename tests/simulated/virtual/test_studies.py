@@ -184,7 +184,7 @@ async def test_initial_model_stays_pinned_while_its_source_study_is_deleted(tmp_
 
         vars(requests)["submit"] = delayed_submit
         later = asyncio.create_task(start(cluster, "node1", toy_study("later", initial="study:toy")))
-        await cluster.until(lambda: cluster["node1"]._core.pinned)
+        await cluster.until(lambda: cluster["node1"]._core.retention.pinned)
         await start(cluster, "node1", toy_study("sooner", initial="study:toy"))
         for study in ("sooner", "toy"):
             await submit_request(cluster, "node1", SetStudyState(study, "delete"))
@@ -192,7 +192,7 @@ async def test_initial_model_stays_pinned_while_its_source_study_is_deleted(tmp_
         may_submit.set()
         await later
         await wait_until_finished(cluster, "later")
-        assert not cluster["node1"]._core.pinned
+        assert not cluster["node1"]._core.retention.pinned
 
 
 @on_virtual_time

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from appliance.federation.studies.index import Memo
-from appliance.federation.studies.retained_models import retained_models
+from appliance.federation.studies.retained_models import base_models, retained_models
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.operator_requests import ProtocolUpgrade, SetApproval
 from appliance.protocol.settings import Models, Rounds
@@ -25,7 +25,7 @@ def _indexed_facts(studies):
         index.names_by_start,
         index.finished_model_bytes,
         None if latest is None else latest.study.name,
-        studies.bases(),
+        base_models(studies),
         retained_models(studies, POLICY),
     )
 
