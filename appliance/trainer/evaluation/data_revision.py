@@ -4,7 +4,7 @@ import numpy as np
 from msgspec import Struct
 
 from appliance.common.ids import Digest, compute_digest
-from appliance.trainer.evaluation.sample_keys import Keys, decode_keys, encode_keys, is_beyond
+from appliance.trainer.evaluation.key_arrays import Keys, decode_keys, encode_keys, is_beyond
 
 
 class DataRevision(Struct, frozen=True, kw_only=True):

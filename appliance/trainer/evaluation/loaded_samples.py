@@ -7,8 +7,9 @@ from numpy.typing import NDArray
 
 from appliance.protocol.settings import Data
 from appliance.trainer.datasets.rearrangement import Rearrangeable, can_join
+from appliance.trainer.evaluation.key_arrays import Keys, is_beyond
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
-from appliance.trainer.evaluation.sample_keys import Keys, content_keys, find_keys, id_keys, is_beyond
+from appliance.trainer.evaluation.sample_keys import content_keys, find_keys, id_keys
 from appliance.trainer.task import Rows, Samples, Task
 
 Mask = NDArray[np.bool_]

@@ -27,8 +27,9 @@ from appliance.trainer.datasets.file_snapshot import FileSnapshot
 from appliance.trainer.datasets.rearrangement import rearrange
 from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
+from appliance.trainer.evaluation.key_arrays import Keys, count_in, decode_keys, earlier_copies, encode_keys
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
-from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, earlier_copies, encode_keys, id_keys
+from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore
 from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record, find_doubt, has_few_distinct
 from appliance.trainer.evaluation.unseen_samples import (

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.trainer.evaluation.sample_keys import Keys
+from appliance.trainer.evaluation.key_arrays import Keys
 
 _NUMBERED_NAME = re.compile(r"\D*(\d{1,18})")
 

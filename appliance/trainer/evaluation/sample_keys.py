@@ -9,12 +9,11 @@ from collections.abc import Iterable
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
+from appliance.trainer.evaluation.key_arrays import Keys
 from appliance.trainer.task import Rows, Samples, Task
 from appliance.trainer.tensors.nested_tensors import tensors_in
 
-Keys = NDArray[np.uint64]
 """One key for each sample. Equal samples have equal keys."""
 _KEY_BYTES = 8
 _MAX_ROW_BYTES = 4096
@@ -63,40 +62,3 @@ def _digests(contents: Iterable[bytes | memoryview]) -> Keys:
     """Return the start of each content's SHA-256 as a key."""
     prefixes = (hashlib.sha256(content).digest()[:_KEY_BYTES] for content in contents)
     return np.frombuffer(b"".join(prefixes), "<u8")
-
-
-def count_in(keys: Keys, others: Keys) -> NDArray[np.int64]:
-    """Return how often each key occurs in ``others``."""
-    others = np.sort(others)
-    return np.searchsorted(others, keys, "right") - np.searchsorted(others, keys, "left")
-
-
-def earlier_copies(keys: Keys) -> NDArray[np.int64]:
-    """Return, for each key, the number of equal keys before it."""
-    order = np.argsort(keys, kind="stable")
-    sorted_keys = keys[order]
-    first_positions = np.searchsorted(sorted_keys, sorted_keys)
-
-    copies = np.empty(len(keys), np.int64)
-    copies[order] = np.arange(len(keys)) - first_positions
-    return copies
-
-
-def merge(keys: Keys, others: Keys) -> Keys:
-    """Return the union of two multisets: each key occurs as often as in the set that has more copies of it."""
-    return np.concatenate([keys, others[is_beyond(others, keys)]])
-
-
-def is_beyond(keys: Keys, others: Keys) -> NDArray[np.bool_]:
-    """Return a mask of the difference of two multisets: the keys for which ``others`` has no copy left."""
-    if not len(others):
-        return np.ones(len(keys), np.bool_)
-    return earlier_copies(keys) >= count_in(keys, others)
-
-
-def encode_keys(keys: Keys) -> bytes:
-    return keys.astype("<u8").tobytes()
-
-
-def decode_keys(content: bytes) -> Keys:
-    return np.frombuffer(content, "<u8")

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import numpy as np
 from msgspec.structs import replace
 
+from appliance.trainer.evaluation.key_arrays import Keys, count_in, decode_keys, encode_keys, is_beyond, merge
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask
-from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys, encode_keys, is_beyond, merge
 from appliance.trainer.evaluation.sample_records import Details, GroupSides, Record, RowSides
 
 _MAX_REPEATED_EXPORTS = 4

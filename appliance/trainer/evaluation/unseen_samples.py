@@ -6,8 +6,8 @@ import numpy as np
 
 from appliance.protocol.study import Study
 from appliance.trainer.datasets.rearrangement import can_join
+from appliance.trainer.evaluation.key_arrays import Keys, count_in, decode_keys
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only
-from appliance.trainer.evaluation.sample_keys import Keys, count_in, decode_keys
 from appliance.trainer.evaluation.sample_records import GroupSides, Record
 from appliance.trainer.evaluation.side_rules import (
     find_doubt,

@@ -18,8 +18,9 @@ from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.task_types.tabular_options import MAX_TARGET, Options, Split
+from appliance.trainer.evaluation.key_arrays import Keys, earlier_copies
 from appliance.trainer.evaluation.sample_identity import SampleKeys
-from appliance.trainer.evaluation.sample_keys import Keys, content_keys, earlier_copies, id_keys
+from appliance.trainer.evaluation.sample_keys import content_keys, id_keys
 from appliance.trainer.tabular import holdout_split
 from appliance.trainer.tabular.cohort_limits import count_people, merge_small_groups, require_minimum_counts
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table

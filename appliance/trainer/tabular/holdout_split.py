@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.tables.cell_hashes import GOLDEN_GAMMA, Hashes, splitmix64, text_hash
-from appliance.trainer.evaluation.sample_keys import earlier_copies
+from appliance.trainer.evaluation.key_arrays import earlier_copies
 from appliance.trainer.tabular.blake2b import blake2b_64
 
 

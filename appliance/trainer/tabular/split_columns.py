@@ -12,7 +12,7 @@ from appliance.tables.equal_rows import count_distinct
 from appliance.tables.row_identity import row_hashes
 from appliance.tables.table import Table
 from appliance.task_types.tabular_options import Split
-from appliance.trainer.evaluation.sample_keys import Keys, earlier_copies
+from appliance.trainer.evaluation.key_arrays import Keys, earlier_copies
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,7 +62,7 @@ def test_missing_module_is_named(site, tmp_path, monkeypatch, loads_data, state)
     [("admitted", 2024, "failed"), ("age", "2024-01-01", "unknown"), ("admitted", "2024-01-01", "ready")],
 )
 def test_bound_must_have_the_type_of_its_column(site, tmp_path, monkeypatch, column, bound, state):
-    monkeypatch.setattr(readiness.DatasetWatch, "wait_for_export", lambda *_, **__: None)
+    monkeypatch.setattr(trainer_dry_run.DatasetWatch, "wait_for_export", lambda *_, **__: None)
     table = tmp_path / "visits.csv"
     table.write_text("admitted,age\n" + "".join(f"2024-03-01,{age}\n" for age in range(30)))
     config = replace(site.config, data={"visits": Data("table", table)})
@@ -89,7 +89,7 @@ async def test_module_of_an_unused_file_is_not_missing_after_a_run(site, state, 
 @pytest.fixture
 def try_cohort(site, tmp_path, monkeypatch):
     """Return the dry run and the review of a study of a table in which the ward icu is called its."""
-    monkeypatch.setattr(readiness.DatasetWatch, "wait_for_export", lambda *_, **__: None)
+    monkeypatch.setattr(trainer_dry_run.DatasetWatch, "wait_for_export", lambda *_, **__: None)
     rows = [f"P{row},Q{row // 4},{('its', 'surgery', 'eye')[row % 3]},{row},{row % 2}\n" for row in range(240)]
     table = tmp_path / "visits.csv"
     table.write_text("a,b,ward,age,died\n" + "".join(rows))

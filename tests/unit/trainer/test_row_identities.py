@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from appliance.tables.report_lines import WarningLine
-from appliance.trainer.evaluation.sample_keys import content_keys, decode_keys, encode_keys, merge
+from appliance.trainer.evaluation.key_arrays import decode_keys, encode_keys, merge
+from appliance.trainer.evaluation.sample_keys import content_keys
 from appliance.trainer.evaluation.sample_records import RecordStore
 from appliance.trainer.tabular.predict import predict
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, aged, make_rows
