@@ -1,4 +1,4 @@
-"""Which files of a site belong in its backup."""
+"""The configuration files and the workspaces in a site's backup."""
 
 import hashlib
 import re
@@ -11,32 +11,12 @@ from appliance.backup.archive import Manifest
 from appliance.config.cluster_file import member_file_path
 from appliance.config.config import Config, consensus_key_path
 from appliance.consent.approvals import APPROVALS_DIR
-from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.protocol.settings import Section
 from appliance.system.secret_files import read_file
 
-ROUND_STATE = ("update", "locks", "tokens.seed", "collected", "arriving")
-"""A round's updates, secret shares and token seed. Restoring them could make a site use a mask or a token twice."""
-TRAINER_ROUND_STATE = ("checkpoint",)
-"""Resuming from a restored checkpoint could release the same differential privacy noise twice."""
-SHARED_CHECKPOINT = "checkpoint/checkpoint"
-"""The checkpoint of the studies without a privacy budget."""
-TRAINER_STATE = ("privacy", "local-layers", "own", "analyses", "trained-samples", "programs")
-"""The ledgers, local layers and models, digests of rows and variants, and bundles' files, which may include data."""
-REPLICATED_STATE = ("consensus", "models", "evidence")
 ASIDE_PREFIX = "before-restore-"
 """Begins the name of a directory with the files that a restore has replaced."""
-_RUNTIME_STATE = ("lock", "site", "trainer", "lost+found", RESTORED_MARKER)
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.DOTALL)
-
-
-def is_backed_up(area: str, name: str) -> bool:
-    """Return whether a backup holds a top-level entry of the ``state`` or ``trainer`` area."""
-    if area == "trainer":
-        return name in TRAINER_STATE
-    if name in ROUND_STATE or name in _RUNTIME_STATE:
-        return False
-    return not name.startswith((ASIDE_PREFIX, "consensus.former"))
 
 
 def find_workspaces(manifest: Manifest) -> dict[str, int]:

@@ -17,7 +17,8 @@ import msgspec
 
 from appliance import __version__
 from appliance.backup.archive import CONFIG_NAME, FORMAT, ArchiveWriter, Manifest, is_allowed_name
-from appliance.backup.contents import authority_digests, configuration_files, is_backed_up
+from appliance.backup.contents import authority_digests, configuration_files
+from appliance.backup.stored_paths import is_backed_up
 from appliance.cluster.consensus.wal import ConsensusLog
 from appliance.cluster.raft.membership import decode_membership
 from appliance.common.errors import OperatorError, StateError

@@ -34,3 +34,9 @@ def require_plain_files(directory: Path) -> None:
             raise OperatorError(
                 f"nothing was restored: {path} is a symbolic link or a special file; move it away, and repeat"
             )
+
+
+def chown_like(path: Path, reference: Path) -> None:
+    if os.geteuid() == 0:
+        owner = reference.stat()
+        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

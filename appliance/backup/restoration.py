@@ -19,14 +19,15 @@ from pathlib import Path
 
 from appliance.backup import contents
 from appliance.backup.archive import CONFIG_NAME, Archive, Item
-from appliance.backup.file_access import require_plain_files
+from appliance.backup.file_access import chown_like, require_plain_files
 from appliance.backup.ledgers import merge_ledgers
-from appliance.backup.review_records import merge_review_records
+from appliance.backup.selection import select_paths
+from appliance.backup.stored_paths import is_backed_up
 from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import DataName
 from appliance.config.config import Config, load
 from appliance.config.toml import parse_toml
-from appliance.consent.approvals import belongs_to_refused_study
+from appliance.consent.approvals import is_superseded
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.membership.identities import load_identities
 from appliance.node.proposals.store import mark_as_restored
@@ -35,6 +36,8 @@ from appliance.system.file_identity import resolve
 from appliance.system.files import fsync_directory, lock_directory, require_space, unused_path, write_atomically
 from appliance.trainer.privacy.restore_record import RECORD_NAME
 
+_SHARED_CHECKPOINT = "checkpoint/checkpoint"
+"""The checkpoint of the studies without a privacy budget."""
 _OUTSIDE_DIR = "restored-files"
 _STAGING_MARKER = ".p2pfl-node-restore"
 """Marks a staging directory, so that the next restore may remove what an interrupted restore has left."""
@@ -105,7 +108,7 @@ class Restoration:
             area, _, relative = name.partition("/")
             if area in ("state", "trainer") and relative:
                 top_level, _, _ = relative.partition("/")
-                if not contents.is_backed_up(area, top_level):
+                if not is_backed_up(area, top_level):
                     raise OperatorError(f"the backup holds {name}, which no backup does; use another copy")
 
     def _load_existing(self) -> Config | None:
@@ -195,19 +198,17 @@ class Restoration:
             for ledgers in (new_trainer / "privacy", trainer / "privacy"):
                 if not ledgers.exists():
                     ledgers.mkdir(0o700)
-                    _chown_like(ledgers, trainer)
+                    chown_like(ledgers, trainer)
             outcome.current_ledgers = merge_ledgers(new_trainer / "privacy", trainer / "privacy", now)
-            for record in merge_review_records(new_state, state):
-                _chown_like(record, state)
 
             mark_as_restored(new_state)
             write_atomically(state / RESTORED_MARKER, b"")
             # A ledger that stays has paid for the stored updates, which would otherwise be charged again.
-            is_linked = (trainer / contents.SHARED_CHECKPOINT).parent.is_symlink()  # root must not follow it
+            is_linked = (trainer / _SHARED_CHECKPOINT).parent.is_symlink()  # root must not follow it
             keeps_updates = bool(outcome.current_ledgers) and not is_linked
-            trainer_names = _trainer_install_order(new_trainer, keeps_updates=keeps_updates)
+            trainer_names = _trainer_install_order(new_trainer, trainer, keeps_updates=keeps_updates)
             self._install(new_trainer, trainer, trainer_names, aside)
-            state_names = [*contents.ROUND_STATE, *os.listdir(new_state), *contents.REPLICATED_STATE]
+            state_names = select_paths("state", new_state, state)
             self._install(new_state, state, state_names, aside)
             if new_config is not None:
                 self._install_configuration(new_config, aside)
@@ -237,7 +238,7 @@ class Restoration:
             if not name.startswith("config/") or name == CONFIG_NAME:
                 continue
             relative = name.removeprefix("config/")
-            if belongs_to_refused_study(directory, relative):
+            if is_superseded(directory, relative):
                 continue
             if items[name].sha256 is None:
                 self._make_directory(directory / relative, name)
@@ -329,19 +330,18 @@ class Restoration:
             fsync_directory(path.parent)
 
         if aside.exists():
-            _chown_like(aside, target)
+            chown_like(aside, target)
             self._outcome.aside_directories.append(aside)
 
 
-def _trainer_install_order(staged: Path, *, keeps_updates: bool) -> list[str]:
+def _trainer_install_order(staged: Path, trainer: Path, *, keeps_updates: bool) -> list[str]:
     """Return the paths to replace in the trainer's directory: the restore record, the ledgers, and then the rest."""
     names = [f"privacy/{RECORD_NAME}"]
     names += [f"privacy/{name}" for name in os.listdir(staged / "privacy") if name != RECORD_NAME]
-    names += set(os.listdir(staged)) - {"privacy"}
+    names += [name for name in select_paths("trainer", staged, trainer) if name != "privacy"]
     if keeps_updates:
-        names.append(contents.SHARED_CHECKPOINT)
-    else:
-        names += contents.TRAINER_ROUND_STATE
+        names.remove("checkpoint")
+        names.append(_SHARED_CHECKPOINT)
     return names
 
 
@@ -353,14 +353,8 @@ def _lock(state: Path) -> int:
         raise OperatorError(
             f"nothing was restored; the node must be stopped, and its state writable: {error}"
         ) from None
-    _chown_like(state / "lock", state)
+    chown_like(state / "lock", state)
     return fd
-
-
-def _chown_like(path: Path, reference: Path) -> None:
-    if os.geteuid() == 0:
-        owner = reference.stat()
-        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _find_owner(item: Item) -> tuple[int, int]:

@@ -210,10 +210,15 @@ class Approvals:
         return self._path(study).with_suffix(_REFUSAL_SUFFIX)
 
 
-def belongs_to_refused_study(directory: Path, relative: str) -> bool:
-    """Return whether a path, relative to the directory of node.toml, is a decision on a study that is refused there."""
+def is_superseded(directory: Path, relative: str) -> bool:
+    """Return whether a backup's file must yield to a decision on its study. ``directory`` holds node.toml."""
     path = directory / relative
-    return path.parent == directory / APPROVALS_DIR and path.with_suffix(_REFUSAL_SUFFIX).is_file()
+    if path.parent != directory / APPROVALS_DIR:
+        return False
+    if path.with_suffix(_REFUSAL_SUFFIX).is_file():
+        return True
+    # The site may have lowered or withdrawn its approval of variants since the backup.
+    return path.suffix != _REFUSAL_SUFFIX and path.with_suffix("").is_file()
 
 
 def is_automatic(study: Study, settings: StudiesSettings) -> bool:

@@ -57,3 +57,10 @@ def overlap_notes(state: StudyState, reports: Mapping[NodeName, Sequence[SiteOve
         sites = sorted(site for site, site_reports in reports.items() if report in site_reports)
         if sites:
             yield text.format(sites=", ".join(sites), model=model)
+
+
+def merge_overlaps(target: Path, other: Path) -> None:
+    """Add the reports in another file to ``target``. Raises StateError."""
+    reports = dict.fromkeys(OverlapStore(target).latest + OverlapStore(other).latest)
+    latest = tuple(reports)[-MAX_SITE_OVERLAPS:]
+    write_checksummed(target, _MAGIC, msgspec.msgpack.encode(latest))

@@ -131,3 +131,17 @@ class ProposalStore:
 
     def _path(self, name: StudyName) -> Path:
         return self._directory / f"{name}{_SUFFIX}"
+
+
+def proposal_version(path: Path) -> tuple[float, ...]:
+    """Return a value that grows if a name is refused or proposed again; empty for a damaged file. Raises StateError."""
+    proposal = read_or_default(default=None, path=path, magic=_MAGIC, decode=_decoder.decode)
+    return () if proposal is None else (proposal.at, proposal.is_refused)
+
+
+def merge_proposed_weights(target: Path, other: Path) -> None:
+    """Add another copy of the record of proposed weights to ``target``. Raises StateError."""
+    weights: _Weights = {}
+    for path in (target, other):
+        weights |= read_or_default({}, path, _WEIGHTS_MAGIC, _weights_decoder.decode)
+    write_checksummed(target, _WEIGHTS_MAGIC, msgspec.msgpack.encode(weights))

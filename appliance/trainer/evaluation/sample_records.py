@@ -157,3 +157,24 @@ class RecordStore:
 
 def _round_file(start: str) -> str:
     return f"{start}.round"
+
+
+def sample_record_version(path: Path) -> tuple[float, ...]:
+    """Return a value that grows as a study advances; empty if the file is damaged. Raises StateError.
+
+    A round's file has the version of its record, because it is true only of that record.
+    """
+    store = RecordStore(path.parent.parent)
+    name = path.name.removesuffix(".round")
+    if not store.has(name):
+        return ()
+
+    if "-" not in name:
+        origins = store.read(name, Origins)
+        return () if origins is None else (origins.started_at,)
+
+    record = store.read_record(name)
+    if record is None:
+        return ()
+    changes = record.details.revision.rows if record.details else 0
+    return store.read_round(name), len(record.training), changes

@@ -236,8 +236,8 @@ class AnalysisSession:
             return None
         raise OperatorError(
             f"this site can't tell which rows the earlier sums of {self._study.name} used, because "
-            f"{self._record_path} is missing, damaged or too old; put it back (after a restore, it is in a folder "
-            "before-restore-*), or stop the study. Repeat it only if the rows are unchanged"
+            f"{self._record_path} is missing, damaged or too old; put it back if you have a newer copy, "
+            "or stop the study. Repeat it only if the rows are unchanged"
         )
 
     def _require_same_rows(self, record: _RowsRecord, rows: "TableRows") -> None:
@@ -277,3 +277,12 @@ class AnalysisSession:
         prepare_directory(self._record_path.parent)
         updated = _RowsRecord(started_at=order.started_at, files=rows.file_digest, columns=columns)
         write_atomically(self._record_path, msgspec.json.encode(updated))
+
+
+def rows_record_version(path: Path) -> tuple[float, ...]:
+    """Return a value that grows with each write of an analysis's record; empty if it is damaged. Raises StateError."""
+    try:
+        record = msgspec.json.decode(read_if_exists(path) or b"", type=_RowsRecord)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return ()
+    return record.started_at, len(record.columns)

@@ -58,3 +58,9 @@ def _digest_settings(data: Data) -> str:
     """Return a digest of the settings that decide how the files are read."""
     relevant = replace(data.without_process_settings(), path=None, held_out=None, epsilon=None)
     return compute_digest(msgspec.json.encode(relevant, enc_hook=str, order="sorted"))
+
+
+def dataset_record_version(path: Path) -> tuple[float, ...]:
+    """Return the revision in a dataset's record; empty if the record is damaged. Raises StateError."""
+    record = read_or_default(None, path, _MAGIC, _decoder.decode)
+    return () if record is None else (record.revision,)

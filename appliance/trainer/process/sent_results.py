@@ -107,3 +107,18 @@ def _order_key(order: WorkOrder) -> bytes:
 
 def _key(text: str) -> bytes:
     return hashlib.sha256(text.encode()).digest()[:_KEY_BYTES]
+
+
+def merge_sent_results(target: Path, other: Path) -> None:
+    """Add another copy of a study's record to ``target``. Of two starts, the later one stays. Raises StateError."""
+    added = read_or_default(None, other, _MAGIC, _decoder.decode)
+    if added is None:
+        return
+
+    record = read_or_default(added, target, _MAGIC, _decoder.decode)
+    if added.started_at > record.started_at:
+        record = added
+    elif added.started_at == record.started_at and added.rows.keys() - record.rows.keys():
+        earlier = {key: rows for key, rows in record.rows.items() if key not in added.rows}
+        record = _Record(started_at=added.started_at, rows=earlier | added.rows, latest=added.latest)
+    write_checksummed(target, _MAGIC, msgspec.msgpack.encode(record))

@@ -125,3 +125,11 @@ class ProgramData:
     def _save(self) -> None:
         prepare_directory(self._path.parent)
         write_checksummed(self._path, _MAGIC, msgspec.msgpack.encode(self._record))
+
+
+def program_record_version(path: Path) -> tuple[float, ...]:
+    """Return a value that grows with each change in a program's record; empty if it is damaged. Raises StateError."""
+    record = read_or_default(None, path, _MAGIC, _decoder.decode)
+    if record is None:
+        return ()
+    return record.revision, record.started_at or 0.0, record.report.state.validation_changes

@@ -4,7 +4,8 @@ import re
 import shutil
 from pathlib import Path
 
-from appliance.backup.contents import ASIDE_PREFIX, is_backed_up
+from appliance.backup.contents import ASIDE_PREFIX
+from appliance.backup.stored_paths import is_backed_up
 from appliance.common.ids import NodeName
 from appliance.node.membership.handler import RESTORED_MARKER
 from appliance.node.proposals.store import mark_as_restored

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from click.testing import CliRunner
 
+from appliance.backup.stored_paths import find_stored_path, has_rows_below
 from appliance.cli.main import main
 from appliance.cluster.consensus.wal import ConsensusLog
 from appliance.cluster.raft.hard_state import HardState
@@ -36,3 +37,14 @@ def run(command: str, config: Path, *arguments: object, status: int = 0) -> str:
 
 def tree(directory: Path) -> dict[str, bytes | None]:
     return {str(p.relative_to(directory)): p.read_bytes() if p.is_file() else None for p in directory.rglob("*")}
+
+
+def find_unlisted(paths):
+    """Return the paths, relative to a state directory, that the table lacks, except temporary and quarantined files."""
+    unlisted = []
+    for path in map(str, paths):
+        name = path if path.split("/")[0] == "trainer" else f"state/{path}"
+        is_listed = find_stored_path(name) or has_rows_below(name)
+        if not is_listed and "/." not in name and ".unreadable" not in name:
+            unlisted.append(path)
+    return unlisted

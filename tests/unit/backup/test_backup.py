@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from appliance.backup.archive import open_archive
-from appliance.backup.contents import TRAINER_STATE
+from appliance.backup.stored_paths import STORED_PATHS
 from appliance.cluster.consensus.wal import ConsensusLog
 from appliance.cluster.raft.hard_state import HardState, VoterHistory
 from appliance.cluster.raft.membership import Membership
@@ -54,12 +54,6 @@ def test_new_machine_gets_keys_and_state_but_no_data_and_no_secret_of_a_round(si
     assert f"state/{RESTORED_MARKER}" in after
 
 
-def test_backup_covers_the_directories_that_the_trainer_uses():
-    layers = pytest.importorskip("appliance.trainer.training.local_layer_store")
-    models = pytest.importorskip("appliance.trainer.personalization.store")
-    assert {layers.LOCAL_LAYERS_DIR, models.LOCAL_MODELS_DIR} < {*TRAINER_STATE}
-
-
 def test_restore_in_place_keeps_newer_configuration_and_moves_state_aside(site, archive):
     state = load(site).state
     site.write_text(site.read_text() + "# changed\n")
@@ -96,6 +90,24 @@ def test_restore_of_the_configuration_keeps_a_later_refusal(site, tmp_path):
     assert not approvals.covers(refused.digest, has_bundle=False)
     approvals.add(refused, "root")
     assert approvals.read_variants(refused.digest) is None
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_restore_of_the_configuration_keeps_a_lower_count_of_variants(site, tmp_path, count):
+    approvals = Approvals(site.parent, "ask")
+    study = Study(name="loans")
+    terms = {"study": study, "proposer": "node1", "started_at": 1.0, "initial_model": None}
+    approvals.add(study, "root")
+    approvals.add_variants(VariantApproval(**terms, count=3))
+    run("backup", site, tmp_path / "backup.zip")
+    approvals.remove_variants("loans")
+    if count:
+        approvals.add_variants(VariantApproval(**terms, count=count))
+    lowered = approvals.read_variants(study.digest)
+    site.unlink()
+
+    run("restore", site, tmp_path / "backup.zip")
+    assert approvals.read_variants(study.digest) == lowered
 
 
 def test_restore_keeps_a_refusal_that_was_made_while_the_node_was_down(site, tmp_path):
@@ -259,5 +271,5 @@ def test_node_and_trainer_each_own_their_restored_files(site, tmp_path):
 
 def test_records_of_datasets_are_in_directories_that_release_0_4_restores() -> None:
     restored = {"privacy", "local-layers", "own", "analyses", "trained-samples", "programs"}
-    assert set(TRAINER_STATE) == restored
+    assert {row.parts[1] for row in STORED_PATHS if row.parts[0] == "trainer" and row.is_backed_up} == restored
     assert {path.split("/")[0] for path in (REVISIONS_DIR, SENT_RESULTS_DIR, VARIANTS_DIR)} <= restored

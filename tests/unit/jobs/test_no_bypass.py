@@ -39,10 +39,17 @@ HARMLESS = (
     "appliance.jobs.runner.execute_job",
 )
 LEDGER_ACCESS = ("appliance.trainer.privacy.", "appliance.jobs.trainer_directory.trainer_dir")
+RECORD_ACCESS = (
+    "appliance.trainer.evaluation.sample_records.sample_record_version",
+    "appliance.trainer.process.analysis_session.rows_record_version",
+    "appliance.trainer.process.dataset_record.dataset_record_version",
+    "appliance.trainer.process.sent_results.merge_sent_results",
+    "appliance.trainer.programs.program_data.program_record_version",
+)
 EXCEPTIONS = {
     "trainer": RESTRICTED,  # it is the trainer, which checks the approvals itself
-    "backup": LEDGER_ACCESS,  # one archive holds the keys and the trainer's state
-    "restore": LEDGER_ACCESS,
+    "backup": LEDGER_ACCESS + RECORD_ACCESS,  # one archive holds the keys and the trainer's state
+    "restore": LEDGER_ACCESS + RECORD_ACCESS,
     # No node exists yet.
     "init": (
         "appliance.tables.table.Table",
