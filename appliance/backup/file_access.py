@@ -36,7 +36,7 @@ def require_plain_files(directory: Path) -> None:
             )
 
 
-def chown_like(path: Path, reference: Path) -> None:
+def copy_owner(path: Path, reference: Path) -> None:
     if os.geteuid() == 0:
         owner = reference.stat()
         os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from appliance.backup import contents
 from appliance.backup.archive import CONFIG_NAME, Archive, Item
-from appliance.backup.file_access import chown_like, require_plain_files
+from appliance.backup.file_access import copy_owner, require_plain_files
 from appliance.backup.ledgers import merge_ledgers
 from appliance.backup.selection import select_paths
 from appliance.backup.stored_paths import is_backed_up
@@ -198,7 +198,7 @@ class Restoration:
             for ledgers in (new_trainer / "privacy", trainer / "privacy"):
                 if not ledgers.exists():
                     ledgers.mkdir(0o700)
-                    chown_like(ledgers, trainer)
+                    copy_owner(ledgers, trainer)
             outcome.current_ledgers = merge_ledgers(new_trainer / "privacy", trainer / "privacy", now)
 
             mark_as_restored(new_state)
@@ -330,7 +330,7 @@ class Restoration:
             fsync_directory(path.parent)
 
         if aside.exists():
-            chown_like(aside, target)
+            copy_owner(aside, target)
             self._outcome.aside_directories.append(aside)
 
 
@@ -353,7 +353,7 @@ def _lock(state: Path) -> int:
         raise OperatorError(
             f"nothing was restored; the node must be stopped, and its state writable: {error}"
         ) from None
-    chown_like(state / "lock", state)
+    copy_owner(state / "lock", state)
     return fd
 
 

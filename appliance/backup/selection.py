@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from appliance.backup.file_access import chown_like
+from appliance.backup.file_access import copy_owner
 from appliance.backup.stored_paths import STORED_PATHS, Keep, Merge, Replace, find_stored_path, has_rows_below
 
 
@@ -42,5 +42,5 @@ def _prepare_replacement(name: str, new: Path, current: Path) -> bool:
             return version is not None and version(new) > version(current)
         case Merge(add) if add is not None:
             add(new, current)
-            chown_like(new, current.parent)
+            copy_owner(new, current.parent)
     return True

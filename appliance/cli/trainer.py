@@ -15,7 +15,7 @@ from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.config.config import DEFAULT_PATH, Config, load
 from appliance.consent.approvals import Approvals
-from appliance.consent.privacy_limit import describe_exemption
+from appliance.consent.privacy_limit import config_for_study
 from appliance.protocol.study import Study
 from appliance.site.client import SOCKET
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
@@ -120,19 +120,11 @@ def create_setup(file: Path, config: Config, settings: DataSettings, directory: 
     )
 
 
-def _config_for(file: Path, config: Config, study: Study) -> Config:
-    """Return the configuration for a study. It omits the other datasets if the study is exempt from their budgets."""
-    approvals = Approvals.of_node(file, config.studies)
-    if approvals.predates_shared_budgets(study) and describe_exemption(study, config.data):
-        return replace(config, data={study.task.data: config.data[study.task.data]})
-    return config
-
-
 def _program_settings(file: Path, config: Config, settings: DataSettings, study: Study) -> "SiteSettings":
     from appliance.trainer.programs.site_settings import SiteSettings  # noqa: PLC0415 - imports NumPy (slow)
 
     config = replace(config, data=dict(settings.read()))
-    return SiteSettings.of_node(_config_for(file, config, study), study)
+    return SiteSettings.of_node(config_for_study(file, config, study), study)
 
 
 def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSettings, folder: Path) -> DryRunResult:
@@ -143,7 +135,7 @@ def _dry_run(order: DryRunOrder, *, file: Path, config: Config, settings: DataSe
     except OperatorError as error:
         return DryRunResult(state="failed", reason=str(error), problem="other")
 
-    result = check_readiness(order, file, _config_for(file, config, order.study), folder)
+    result = check_readiness(order, file, config_for_study(file, config, order.study), folder)
     return replace(result, reason=_explain_sandbox(result.reason, config, folder))
 
 
@@ -167,7 +159,7 @@ def _create_session(
         record_ledger_paths(folder / "privacy", config.data)
 
     try:
-        return _load_session(_config_for(file, config, study), folder, study, code_dir, watch, file=file)
+        return _load_session(config_for_study(file, config, study), folder, study, code_dir, watch, file=file)
     except OperatorError as error:
         error.args = (_explain_sandbox(str(error), config, folder),)
         raise

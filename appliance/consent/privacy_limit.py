@@ -8,8 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from appliance.common.ids import DataName
+from appliance.config.config import Config
+from appliance.consent.approvals import Approvals
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.system.file_identity import FileSet
@@ -131,3 +134,11 @@ def find_budget_conflict(study: Study, datasets: Mapping[DataName, Data], *, lis
             f"this site allows {limit:g} at {LIMIT_DELTA:g} ({key}): lower privacy.epsilon or privacy.delta"
         )
     return ""
+
+
+def config_for_study(file: Path, config: Config, study: Study) -> Config:
+    """Return the configuration for a study. It omits the other datasets if the study is exempt from their budgets."""
+    approvals = Approvals.of_node(file, config.studies)
+    if approvals.predates_shared_budgets(study) and describe_exemption(study, config.data):
+        return replace(config, data={study.task.data: config.data[study.task.data]})
+    return config

@@ -1,4 +1,4 @@
-"""The part of ``p2pfl-node check`` that runs a bundle's script or Flower app for one round."""
+"""Tries a bundle's script or Flower app for one round."""
 
 import tempfile
 from pathlib import Path

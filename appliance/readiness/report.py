@@ -19,9 +19,10 @@ class DryRun(Struct, frozen=True):
         exclusion: why the site could contribute no update, although the task runs; empty if it could contribute.
         budget_warning: set if the dataset's privacy budget does not cover the whole study.
         column_warnings, problem: the columns that match the study poorly, and what other sites may know of them.
+        doubt: why only the other sites' data can tell whether the study runs; otherwise empty.
     """
 
-    report: str
+    report: str = ""
     model: InitialModel = InitialModel(digest=compute_digest(b""))
     exact_bytes: int = 0
     histogram_bytes: int = 0
@@ -29,6 +30,7 @@ class DryRun(Struct, frozen=True):
     budget_warning: str = ""
     column_warnings: list[str] = []
     problem: DataProblem | None = None
+    doubt: str = ""
 
 
 def report_rows(heading: str, lines: Iterable[str]) -> list[str]:

@@ -8,6 +8,7 @@ from appliance.common.ids import NodeName, StudyName, compute_digest
 from appliance.config.config import Config
 from appliance.protocol.study import STUDY_REF_PREFIX, InitialModel, Study
 from appliance.protocol.versioning import PROTOCOL_VERSION
+from appliance.readiness.request import StudyStart
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.base_model import BaseModel, KnownStudy, Producer, find_producer, resolve_reference
@@ -56,6 +57,13 @@ class StartCheck:
     def has_started(self, study: Study) -> bool:
         """Return whether the cluster has this very study, so that a site only checks whether it can take part."""
         return any(details.digest == study.digest for details in self.studies or ())
+
+    def find_start(self, study: Study) -> StudyStart:
+        """Return what the cluster knows about this very study."""
+        for details in self.studies or ():
+            if details.digest == study.digest:
+                return StudyStart.of_details(details, self.config.node)
+        return StudyStart()
 
     def validate_study(self, study: Study) -> None:
         """Check the study's name, its settings for a cluster of this size, and the protocol that it needs."""

@@ -1,46 +1,32 @@
 """The dry run of an approved study, in the running trainer. It writes only temporary files."""
 
+import contextlib
 import importlib.util
 import logging
 import os
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
-from appliance.analysis.statistics.option_parsing import parse_options
-from appliance.analysis.statistics.site_differences import looks_like_date
-from appliance.common.data_problems import DataError, ReadinessProblem
-from appliance.common.errors import ApplianceError, OperatorError, PrivacyError
+from appliance.common.data_problems import ReadinessProblem
+from appliance.common.errors import OperatorError
 from appliance.config.config import Config, load
-from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.jobs.child_process import child_worker
 from appliance.jobs.job import Caller, Code, Job, SilentCaller
-from appliance.protocol.bundle import Bundle
-from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.study import Study
-from appliance.readiness.dry_run import dry_run_training
+from appliance.readiness.assessment import Obstacle, assess_readiness
 from appliance.readiness.report import DryRun
+from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.site.client import SOCKET, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
-from appliance.site.work_orders import WorkOrder
-from appliance.study_setup.base_model import Producer
-from appliance.tables.errors import SmallCohortError, UnlistedValueError
 from appliance.task_types.registry import task_type
-from appliance.trainer.datasets.builtin import find_data
-from appliance.trainer.loading.bundle_folder import code_folder, fetch_bundle
-from appliance.trainer.loading.task_code import find_mismatches
-from appliance.trainer.loading.task_errors import task_errors
-from appliance.trainer.process.analysis_loader import load_rows
-from appliance.trainer.process.analysis_session import AnalysisSession
+from appliance.trainer.loading.bundle_folder import fetch_bundle
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
-from appliance.trainer.programs.environment import find_task_dataset, task_environment
-from appliance.trainer.programs.links import find_missing_targets
-from appliance.trainer.programs.missing_packages import find_missing_packages
-from appliance.trainer.programs.site_settings import SiteSettings
-from appliance.trainer.tabular.cohort_values import IdentifierError, RareSelection
+from appliance.trainer.programs.environment import find_task_dataset
 
 _NOT_LOADED = "the trainer has not loaded [data.{name}] as it is in node.toml; run p2pfl-node reload"
 _BUSY = "the dry run waits until the trainer is idle, within its training hours"
@@ -109,134 +95,57 @@ def _check(order: DryRunOrder, config: Config, trainer_dir: Path) -> DryRunResul
     study = order.study
     watch = DatasetWatch(study.task.data, lambda: config.data)
     bundle = None
-    try:
-        if study.task.bundle:
+    if study.task.bundle:
+        try:
             with Site(config.state / SOCKET) as site:
                 bundle = fetch_bundle(site, study.task)
-        result = _check_requirements(study, bundle, config)
-        if result.state == "failed" or not order.loads_data:
-            return result
-        watch.wait_for_export(report=lambda _: None)
-    except OperatorError as error:  # it passes, so the other sites need not know
-        return _failure(error, problem=None)
+        except OperatorError as error:  # it passes, so the other sites need not know
+            return _failure(error, problem=None)
 
-    try:
-        with watch.reading(allows_new_files=True), task_environment(study, config.data):
-            return _run(order, bundle, config, trainer_dir)
-    except ApplianceError as error:
-        return _describe_error(error, study)
+    start = StudyStart(id=order.id, task=order.task, origins=order.origins)
+    request = ReadinessRequest(study=study, bundle=bundle, config=config, trainer_dir=trainer_dir, start=start)
+    skip_reason = _find_skip_reason(study)
+    depth = Depth.FIRST_STEP if order.loads_data and not skip_reason else Depth.SETTINGS
+    assessment = assess_readiness(request, depth, reading=lambda: _reading_complete_export(watch))
 
+    if assessment.obstacles:
+        return _describe_obstacles(assessment.obstacles, study)
+    if assessment.run is not None:
+        return _describe_run(assessment.run, study)
+    if order.loads_data:
+        return DryRunResult(state="unknown", reason=skip_reason)
 
-def _check_requirements(study: Study, bundle: Bundle | None, config: Config) -> DryRunResult:
-    """Run the checks that read no row and run no code of the study. The result is ``failed`` or ``partial``."""
-    try:
-        data = find_data(study, config.data)
-        if task_type(study.task).source is not None:  # a user's code may have another use for a path
-            for path in data.paths:
-                path.stat()
-    except OperatorError as error:
-        return _failure(error, "missing-dataset")
-    except OSError as error:
-        return _failure(f"the trainer can't read {error.filename}: {error.strerror}", "missing-dataset")
-
-    if study.task.code_digest:
-        if problems := find_missing_targets(data.links or {}):
-            return _failure("; ".join(problems), "missing-dataset")
-
-    if conflict := find_budget_conflict(study, config.data):
-        return _failure(conflict, "privacy-budget")
-
-    missing = find_mismatches(study.task, config.studies.code)
-    warnings: tuple[str, ...] = ()
-    if bundle is not None:
-        python = ""  # a task is checked in its own interpreter
-        if task_type(study.task).runs_program:
-            python = SiteSettings(data=data, machine=config.trainer).python
-        packages = find_missing_packages(python, study.task, bundle, data)
-        missing += [f"it lacks {text}" for text in packages.errors]
-        warnings = tuple(f"missing here: {text}" for text in packages.warnings)
-    if missing:
-        return _failure("; ".join(missing), "missing-software")
+    warnings = tuple(f"missing here: {text}" for text in assessment.doubtful_packages)
     if warnings:  # the study may never import that file, so only a full run can tell
         return DryRunResult(state="partial", reason=_BUSY, problem="missing-software", warnings=warnings)
     return DryRunResult(state="partial", reason=_BUSY)
 
 
-def _run(order: DryRunOrder, bundle: Bundle | None, config: Config, trainer_dir: Path) -> DryRunResult:
-    study = order.study
-    if bundle is not None and task_type(study.task).runs_program:
-        return _run_program(study, bundle, config)
-
-    with code_folder(bundle, study.task, config.studies.code) as folder:
-        config = replace(config, studies=replace(config.studies, code=folder))
-        if not study.kind.has_model:
-            return _run_analysis(order, config)
-
-        origins = {start: [config.node] if has_trained else [] for start, has_trained in order.origins.items()}
-        producer = Producer(study=study, origins=origins)
-        run = dry_run_training(config, study, base=None, producer=producer, state=trainer_dir)
-
-    if order.task not in ("", run.model.task):
-        return _failure(f"the study uses the task {order.task}, but this site has {run.model.task}", "other")
-    return _describe_run(run, study)
-
-
-def _run_program(study: Study, bundle: Bundle, config: Config) -> DryRunResult:
+def _find_skip_reason(study: Study) -> str:
+    """Return why the trainer never tries a study's program; empty if it does."""
+    if not task_type(study.task).runs_program:
+        return ""
     if study.privacy.epsilon is not None:
-        return DryRunResult(
-            state="unknown", reason="its program accounts for its own privacy loss, so it has no dry run"
-        )
+        return "its program accounts for its own privacy loss, so it has no dry run"
     if importlib.util.find_spec("aiohttp") is None:
-        return DryRunResult(state="unknown", reason="the dry run of a program needs aiohttp in the trainer's Python")
-    from appliance.readiness.program import dry_run_program  # noqa: PLC0415 - needs the node's libraries
-
-    return _describe_run(dry_run_program(config, study, bundle, base=None), study)
+        return "the dry run of a program needs aiohttp in the trainer's Python"
+    return ""
 
 
-def _run_analysis(order: DryRunOrder, config: Config) -> DryRunResult:
-    """Compute the first contribution. Later steps depend on the totals, and might fail with one site's rows alone."""
-    study = order.study
-    code_dir = config.studies.code
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        task_errors(f"the analysis {study.task.name} fails with this site's data", code_dir),
-    ):
-        session = AnalysisSession(study, config.data, Path(directory), code_dir, config.node)
-        work = WorkOrder(kind=INITIAL_MODEL, round=0, base=None, study=study, task=order.task)
-        session.execute(work, fetch=bytes)
+@contextlib.contextmanager
+def _reading_complete_export(watch: DatasetWatch) -> Iterator[None]:
+    try:
+        watch.wait_for_export(report=lambda _: None)
+    except OperatorError as error:
+        raise ChangedDuringReadError(str(error)) from None
 
-    if task_type(study.task).declares_totals:
-        return _check_conditions(study, config)
-    return DryRunResult(state="ready")
-
-
-def _check_conditions(study: Study, config: Config) -> DryRunResult:
-    """Check the bounds and the cohort of a built-in analysis, which itself does so only after its first sum."""
-    options = parse_options(study.task.options)
-    bounds = [(column, bound) for column, bound in options.bounds() if column in options.declared_numbers]
-    if not bounds and not options.where:
-        return DryRunResult(state="ready")
-
-    rows = load_rows(study.task, config.data[study.task.data])
-    for column, bound in bounds:
-        holds_dates = rows.holds_dates(column)
-        if isinstance(bound, str):
-            if not holds_dates:
-                reason = f"it compares {column} with the date {bound}, so it fails unless another site has dates in it"
-                return DryRunResult(state="unknown", reason=reason)
-        elif holds_dates and looks_like_date(bound):
-            reason = f'{column} holds dates; instead of {bound}, the study needs a date such as "2021-01-01"'
-            return _failure(reason, "other")
-
-    # The site takes part. The other sites learn of a rare value, but nothing about the size of its cohort.
-    has_rare_value = any(isinstance(text, RareSelection) for text in rows.cohort_warnings)
-    problem: ReadinessProblem | None = "merged-categories" if has_rare_value else None
-    return DryRunResult(state="ready", problem=problem, warnings=tuple(map(str, rows.cohort_warnings)))
+    with watch.reading(allows_new_files=True):
+        yield
 
 
 def _describe_run(run: DryRun, study: Study) -> DryRunResult:
-    if run.exclusion:
-        return _failure(run.exclusion, "privacy-budget" if run.budget_warning else "other")
+    if run.doubt:
+        return DryRunResult(state="unknown", reason=run.doubt)
 
     warnings = list(run.column_warnings)
     if warnings and study.privacy.epsilon is not None:
@@ -246,34 +155,11 @@ def _describe_run(run: DryRun, study: Study) -> DryRunResult:
     return DryRunResult(state="ready", problem=run.problem, warnings=tuple(warnings))
 
 
-def _describe_error(error: ApplianceError, study: Study) -> DryRunResult:
-    problem = _find_kind(error)
+def _describe_obstacles(obstacles: list[Obstacle], study: Study) -> DryRunResult:
+    problem = obstacles[0].problem
     may_depend_on_one_row = problem in ("unknown-class", "unreadable-values")
     if study.privacy.epsilon is not None and may_depend_on_one_row:
-        reason = (
-            "some rows are invalid, and private training skips only a few; p2pfl-node check --study FILE names them"
-        )
+        reason = f"some rows are invalid, and private training skips only a few; see p2pfl-node study show {study.name}"
         return DryRunResult(state="unknown", reason=reason)
-    return _failure(error, problem)
-
-
-def _find_kind(error: ApplianceError) -> ReadinessProblem | None:
-    match error:
-        case ChangedDuringReadError():
-            return None
-        case DataError():
-            return error.problem
-        case SmallCohortError():
-            return "small-cohort"
-        case IdentifierError():
-            return "identifier-cohort"
-        case UnlistedValueError():
-            return "unlisted-values"
-        case PrivacyError():
-            return "privacy-budget"
-    return "missing-software" if _lacks_module(error) else "other"
-
-
-def _lacks_module(error: ApplianceError) -> bool:
-    # A program runs in another process, so only the text of its exception is known.
-    return isinstance(error.__context__, ModuleNotFoundError) or "ModuleNotFoundError" in str(error)
+    reason = "; ".join(str(obstacle.error) for obstacle in obstacles)
+    return _failure(reason, problem)

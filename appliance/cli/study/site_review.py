@@ -7,11 +7,11 @@ from appliance.cli.shared.job_terminal import run_job
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.config.reload import data_digest
-from appliance.consent.approvals import Approvals
-from appliance.consent.privacy_limit import describe_exemption, find_budget, find_budget_conflict
+from appliance.consent.privacy_limit import config_for_study, describe_exemption, find_budget
 from appliance.jobs.local_site import LocalSite
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
+from appliance.readiness.request import StudyStart
 from appliance.readiness.review_job import Readiness, ReviewJob
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.status import Status
@@ -32,12 +32,14 @@ def review_site(
 ) -> SiteReview:
     """Compare a study with this site's files, and add what the running trainer has found."""
     study = details.study
+    study_config = config_for_study(file, config, study)
+    job = ReviewJob(config=study_config, study=study, bundle=bundle, start=StudyStart.of_details(details, config.node))
     try:
-        found = run_job(ReviewJob(config=config, study=study, bundle=bundle), LocalSite(file=file, config=config))
+        found = run_job(job, LocalSite(file=file, config=config))
     except OperatorError as error:  # the rest of the review does not depend on the trainer
-        found = Readiness(mismatches=[f"unknown: {error}"])
+        found = Readiness(problems=[f"unknown: {error}"])
 
-    missing = [*found.mismatches, *found.missing_packages, *found.data_problems]
+    missing = list(found.problems)
     if code_error:
         missing.append(code_error)
 
@@ -47,17 +49,10 @@ def review_site(
     else:
         missing += found.doubtful_packages
 
-    exemption = describe_exemption(study, config.data)
-    if exemption and Approvals.of_node(file, config.studies).predates_shared_budgets(study):
-        warnings.append(exemption)
-    elif conflict := find_budget_conflict(study, config.data):
-        missing.append(conflict)
-    elif found.budget_shortage and details.view.state != "finished":
+    if study_config != config:
+        warnings.append(describe_exemption(study, config.data))
+    if found.budget_shortage and details.view.state != "finished":
         missing.append(found.budget_shortage)
-
-    dataset = study.task.data
-    if dataset not in config.data:
-        missing.append(f"the dataset {dataset}: configure it in node.toml under [data.{dataset}]")
 
     if not details.view.includes(config.node):
         missing = ["does not apply: the study does not include this site"]

@@ -1,8 +1,5 @@
 """A site whose work is done by the built-in trainer, in this process. It needs only the trainer's libraries."""
 
-import contextlib
-import logging
-from collections.abc import Iterator
 from pathlib import Path
 from threading import Event
 
@@ -17,6 +14,7 @@ from appliance.protocol.model_metadata import FINAL_EVALUATION, TRAINING_ROUND, 
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder, WorkResult, origins_at
 from appliance.study_setup.base_model import Producer
+from appliance.system.log_levels import errors_only
 from appliance.trainer.evaluation import sample_history
 from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.process.study_session import Session, create_trainer
@@ -33,7 +31,7 @@ class TaskSite:
         if producer is not None and producer.origins and setup.trainer_dir is not None:
             self.history.copy_records(setup.trainer_dir, origins_at(setup.name, producer.origins))
 
-        with _errors_only(sample_history.log):  # the command reports on the validation set, once for all sites
+        with errors_only(sample_history.log):  # the command reports on the validation set, once for all sites
             self.trainer = create_trainer(
                 study,
                 setup.datasets,
@@ -108,13 +106,3 @@ class TaskSite:
         local_model.enqueue(compute_digest(global_model))
         local_model.run(Event(), lambda _: global_model, gains.append)
         return gains[0], self.trainer.samples
-
-
-@contextlib.contextmanager
-def _errors_only(logger: logging.Logger) -> Iterator[None]:
-    level = logger.level
-    logger.setLevel(logging.ERROR)
-    try:
-        yield
-    finally:
-        logger.setLevel(level)

@@ -143,5 +143,6 @@ def merge_proposed_weights(target: Path, other: Path) -> None:
     """Add another copy of the record of proposed weights to ``target``. Raises StateError."""
     weights: _Weights = {}
     for path in (target, other):
-        weights |= read_or_default({}, path, _WEIGHTS_MAGIC, _weights_decoder.decode)
+        stored: _Weights = read_or_default({}, path, _WEIGHTS_MAGIC, _weights_decoder.decode)
+        weights.update(stored)
     write_checksummed(target, _WEIGHTS_MAGIC, msgspec.msgpack.encode(weights))

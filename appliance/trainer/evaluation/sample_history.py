@@ -101,11 +101,6 @@ class SampleHistory:
         self.total_samples = 0
 
     @property
-    def is_identified(self) -> bool:
-        """Whether the samples have keys. If not, ``revision`` compares only their numbers and files."""
-        return self._assignment is not None
-
-    @property
     def has_begun(self) -> bool:
         """Whether this site has already worked for this start of the study, or trained in one of its origins."""
         starts = (self._latest_start(), *self._origins(started_at=None))
@@ -178,6 +173,16 @@ class SampleHistory:
         for name in origins:
             self._store.copy_from(trainer_dir, name)
         self._store.write(self._origins_file, Origins(started_at=0.0, origins=dict(origins)))
+
+    def copy_start(self, trainer_dir: Path, start: str) -> None:
+        """Like ``copy_records``, for a ``start_id`` of this study. Does nothing if it has not begun at that trainer."""
+        self._store.copy_from(trainer_dir, start)
+        if not self._store.has(start):
+            return
+
+        self._store.copy_from(trainer_dir, self._origins_file)
+        for name in self._origins(started_at=None):
+            self._store.copy_from(trainer_dir, name)
 
     def assign_sides(self, task: Task, data: Data, *, may_train: bool, files: FileSnapshot | None = None) -> Task:
         """Return the task with a validation set of which no sample has trained the study's models.

@@ -150,12 +150,8 @@ def _require_access(directory: Path) -> None:
         first_entry.stat()
 
 
-def find_mismatches(task: TaskSettings, code_dir: Path | None) -> list[str]:
-    """Return one message for each of the study's requirements that this site does not meet."""
-    return [str(error) for error in _find_errors(task, code_dir)]
-
-
-def _find_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[OperatorError]:
+def find_requirement_errors(task: TaskSettings, code_dir: Path | None) -> Iterator[OperatorError]:
+    """Yield an error for each of the study's requirements that this site does not meet."""
     if task.kind == "analysis" and task.name in {*BUILT_IN, SCRIPT_TASK}:
         yield OperatorError(
             f'task.name: {task.name} trains a model; remove task.kind, or use the analysis "{STATISTICS_TASK}"'
@@ -230,7 +226,7 @@ def verify_requirements(task: TaskSettings, code_dir: Path | None) -> None:
 
     Importing the task then runs the code that was verified. For a bundle, ``code_dir`` is where it was unpacked.
     """
-    if errors := list(_find_errors(task, code_dir)):
+    if errors := list(find_requirement_errors(task, code_dir)):
         error_type = type(errors[0])
         raise error_type("; ".join(map(str, errors)))
 

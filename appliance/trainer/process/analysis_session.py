@@ -133,6 +133,11 @@ class AnalysisSession:
         return contribution.encode()
 
     @property
+    def rows(self) -> "TableRows":
+        """The rows of the latest order, or else newly loaded rows."""
+        return self._load_rows() if self._state is None else self._state.rows
+
+    @property
     def data_report(self) -> DataReport:
         """The findings so far, for this site's status."""
         if self._state is None:

@@ -13,6 +13,7 @@ from appliance.protocol.settings import Rounds
 from tests.end_to_end.conftest import MakeCluster
 from tests.end_to_end.process.cluster import Cluster, NodeProcess, digest, plan
 from tests.end_to_end.process.waiting import until
+from tests.unit.backup.sites import find_unlisted
 
 pytestmark = pytest.mark.quick
 
@@ -60,6 +61,8 @@ def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: Ma
     for node in followers:
         node.signal(signal.SIGTERM)
     assert [node.wait_exit() for node in followers] == [0, 0]
+    state = leader.config.state
+    assert find_unlisted(path.relative_to(state) for path in state.rglob("*")) == []
     for node in cluster.nodes.values():
         assert "Traceback" not in node.log()
 

@@ -1,4 +1,4 @@
-"""The table of stored paths is complete. Each real cluster of the process tests checks that too."""
+"""The table of stored paths is complete. ``test_cluster.py`` also compares it with the files of a real node."""
 
 import importlib
 import re

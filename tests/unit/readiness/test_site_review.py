@@ -114,10 +114,10 @@ def test_other_code_for_a_selected_value_is_reported(try_cohort, kind):
     result, review = try_cohort({"ward": ["icu", "surgery"]}, kind)
     assert (result.state, result.problem) == ("ready", "merged-categories"), result
     assert b"its (80)" in result.encode()
-    assert review.data_problems
+    assert review.problems
 
     result, review = try_cohort({"ward": ["its", "surgery"]}, kind)
-    assert (result.state, result.problem, result.warnings, review.data_problems) == ("ready", None, (), [])
+    assert (result.state, result.problem, result.warnings, review.problems) == ("ready", None, (), [])
 
 
 def test_empty_training_cohort_names_the_other_codes(try_cohort):
@@ -130,7 +130,7 @@ def test_empty_training_cohort_names_the_other_codes(try_cohort):
 def test_analysis_by_an_identifier_fails_alike_with_and_without_the_person(try_cohort, column, present, absent):
     result, review = try_cohort({column: [present]})
     assert (result.state, result.problem) == ("failed", "identifier-cohort"), result
-    assert review.data_problems == [result.reason]
+    assert review.problems == [result.reason]
     assert try_cohort({column: [absent]}) == (result, review)
 
 
@@ -138,4 +138,4 @@ def test_small_cohort_of_an_analysis_is_told_only_to_the_site(try_cohort):
     result, review = try_cohort({"age": {"to": 3}})
     assert (result.state, result.problem) == ("ready", None)
     assert result.warnings
-    assert review.data_problems == list(result.warnings)
+    assert review.problems == list(result.warnings)

@@ -10,10 +10,14 @@ import pytest
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.trainer.loading import task_loader
-from appliance.trainer.loading.task_code import ENTRY_POINT_GROUP, code_digest, find_mismatches
+from appliance.trainer.loading.task_code import ENTRY_POINT_GROUP, code_digest, find_requirement_errors
 
 TRAP = "raise AssertionError('this code must not run')\n"
 OTHER = "sha256:" + "0" * 64
+
+
+def find_mismatches(task, code_dir):
+    return list(map(str, find_requirement_errors(task, code_dir)))
 
 
 @pytest.fixture

@@ -1,0 +1,136 @@
+"""Tries a training or an evaluation on copies of the trainer's records."""
+
+import tempfile
+import textwrap
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from appliance.aggregation.column_counts import empty_column_report
+from appliance.common.errors import OperatorError, StateError
+from appliance.common.wrapping import format_warning
+from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
+from appliance.jobs.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
+from appliance.local.simulation.site import SiteSetup, create_initial_model
+from appliance.local.simulation.task_site import TaskSite
+from appliance.protocol.study import Study
+from appliance.readiness.participation import budget_warning, find_exclusion
+from appliance.readiness.report import DryRun, report_rows
+from appliance.readiness.request import Depth, ReadinessRequest
+from appliance.readiness.run_warnings import describe_removed
+from appliance.site.work_orders import origins_at
+from appliance.tables.report_lines import WarningLine
+from appliance.task_types.registry import task_type
+from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
+from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.loading.task_errors import task_errors
+from appliance.trainer.privacy.ledger import PrivacyAccount, copy_ledgers
+from appliance.trainer.privacy.study_setup import open_account
+from appliance.trainer.process.study_session import load_site_task
+from appliance.trainer.task import Task
+
+
+def dry_run_training(request: ReadinessRequest, depth: Depth) -> DryRun:
+    """Load the data as the trainer does and, beyond ``Depth.TABLE``, try a model on it. Raises ApplianceError."""
+    with (
+        tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as directory,
+        task_errors(f"the task {request.study.task.name} fails with this site's data", request.config.studies.code),
+    ):
+        try:
+            _copy_records(request, Path(directory))
+            if depth is Depth.TABLE:
+                return _load_data(request, Path(directory))
+            return _try_model(request, Path(directory))
+        except StateError as error:  # the operator must find the ledger, not its copy
+            original_error = error.with_original_paths(f"{request.trainer_dir}/privacy", f"{directory}/privacy")
+            raise OperatorError(str(original_error)) from None
+
+
+def _copy_records(request: ReadinessRequest, directory: Path) -> None:
+    if request.study.privacy.epsilon is not None:
+        copy_ledgers(request.trainer_dir / "privacy", directory / "privacy")
+
+    origins = request.start.origins
+    if request.base is not None and request.base.producer is not None:
+        origins = origins_at(request.config.node, request.base.producer.origins)
+
+    history = SampleHistory(directory, request.study)
+    if origins:
+        history.copy_records(request.trainer_dir, origins)
+    history.copy_start(request.trainer_dir, request.start.id)
+
+
+def _load_data(request: ReadinessRequest, directory: Path) -> DryRun:
+    study = request.study
+    config = request.config
+    history = SampleHistory(directory, study)
+    task, _ = load_site_task(
+        study, config.data, directory, config.studies.code, node=config.node, strict=True, history=history
+    )
+
+    account = open_account(directory / "privacy", data=study.task.data, datasets=config.data, study=study, task=task)
+    samples = max(1, len(task.training)) if account is None else account.plan.rows
+    return _collect_findings(request, task, samples, account)
+
+
+def _collect_findings(request: ReadinessRequest, task: Task, samples: int, account: PrivacyAccount | None) -> DryRun:
+    site = request.config.node
+    mismatches = [note for note in task.notes if isinstance(note, WarningLine) and note.mismatch]
+    return DryRun(
+        exclusion=find_exclusion(request.study, site, samples, account),
+        budget_warning=budget_warning(request.study, site, account),
+        column_warnings=[note.mismatch for note in mismatches],
+        problem=next((note.problem for note in mismatches if note.problem), None),
+    )
+
+
+def _try_model(request: ReadinessRequest, directory: Path) -> DryRun:
+    study = request.study
+    config = request.config
+    base = request.base
+    setup = SiteSetup(name=config.node, datasets=config.data, machine=config.trainer, code_dir=config.studies.code)
+    site = TaskSite(study, setup, directory, producer=None)
+    metadata, model = create_initial_model(site, study, base)
+    if base is None and study.initial is not None:  # a new model stands in for a trained one
+        metadata = replace(metadata, columns=0)
+
+    if request.start.task not in ("", metadata.task):
+        raise OperatorError(f"the study uses the task {request.start.task}, but this site has {metadata.task}")
+
+    trainer = site.trainer
+    report = trainer.dry_run(model)
+    if trainer.account is not None and metadata.columns:
+        empty = empty_column_report(study, metadata.columns, has_counts=metadata.has_column_counts is True)
+        trainer.column_report(empty)  # it spends privacy budget before the first training round
+
+    findings = _collect_findings(request, trainer.task, trainer.samples, trainer.account)
+    lines = [report, *_describe_rows(study, site)]
+    if findings.budget_warning:
+        lines.append(format_warning(findings.budget_warning))
+    return replace(
+        findings,
+        report="\n".join(line for line in lines if line),
+        model=metadata,
+        exact_bytes=incompressible_bytes(model),
+        histogram_bytes=estimate_histogram_bytes(study, model),
+    )
+
+
+def _describe_rows(study: Study, site: TaskSite) -> list[str]:
+    trainer = site.trainer
+    lines = []
+    if task_type(study.task).has_feature_columns:
+        lines += report_rows("columns", trainer.task.notes)
+    training_rows = len(trainer.task.training)
+    validation_rows = len(trainer.task.held_out)
+    lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
+    if trainer.account is None:
+        lines.append(no_metrics_warning(study.privacy, validation_rows, MIN_VALIDATION_SAMPLES))
+    else:
+        lines.append(noisy_metrics_warning(study, validation_rows))
+    if site.history.rows:
+        descriptions = site.history.describe_rows(trainer.task)
+        lines += report_rows("evaluation", [line for text in descriptions for line in textwrap.wrap(text, 66)])
+    elif site.history.removed_samples:
+        lines += report_rows("initial", [describe_removed(site.history.removed_samples)])
+    return lines

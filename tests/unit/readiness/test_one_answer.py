@@ -1,0 +1,122 @@
+"""``check``, the review and the trainer's dry run agree on whether a site can run a study."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.common.errors import OperatorError
+from appliance.common.ids import start_id
+from appliance.config.config import load
+from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.protocol.settings import Aggregation, Data, Privacy, Rounds, TaskSettings
+from appliance.protocol.study import Study
+from appliance.readiness import trainer_dry_run
+from appliance.readiness.dry_run import DryRunJob
+from appliance.readiness.request import StudyStart
+from appliance.readiness.review_job import ReviewJob
+from appliance.site.dry_runs import DryRunOrder
+from appliance.site.work_orders import WorkOrder
+from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.process.dataset_watch import DatasetWatch
+from appliance.trainer.process.study_session import create_trainer
+from tests.unit.backup.sites import tree
+
+
+def training(**options):
+    options |= {"label": "died", "classes": ["no", "yes"], "numbers": ["age"]}
+    return Study("risk", task=TaskSettings("tabular", data="visits", options=options), privacy=Privacy("sum"))
+
+
+def count(where):
+    options = {"numbers": ["age", "seen"], "where": where, "analyses": [{"method": "count"}]}
+    task = TaskSettings("statistics", data="visits", kind="analysis", options=options)
+    return Study("count", task=task, privacy=Privacy("sum"))
+
+
+BY_GROUP = training(split={"group": "patient_id"})
+BY_TIME = training(split={"time": "seen"})
+PRIVATE = replace(training(), privacy=Privacy("sum", epsilon=3.0), rounds=Rounds(last=2))
+CAPPED = replace(training(), privacy=Privacy("sealed"), aggregation=Aggregation(most_samples=10))
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    [file] = create_cluster(tmp_path_factory.mktemp("readiness") / "c", ClusterPlan(nodes=1))
+    return load(file)
+
+
+@pytest.fixture
+def config(node, tmp_path, monkeypatch):
+    monkeypatch.setattr(DatasetWatch, "wait_for_export", lambda *_, **__: None)
+    (tmp_path / "state/trainer").mkdir(parents=True)
+    return replace(node, state=tmp_path / "state", data={"visits": Data("table", tmp_path / "visits.csv")})
+
+
+def export(config, **constants):
+    lines = ["patient_id,age,seen,died"]
+    for row in range(400):
+        seen = f"2021-{row // 40 + 1:02}-15"
+        cells = {"patient_id": f"P{row // 2}", "age": 30 + row / 8, "seen": seen, "died": ("no", "yes")[row % 2]}
+        lines.append(",".join(map(str, (cells | constants).values())))
+    config.data["visits"].path.write_text("\n".join(lines) + "\n")
+
+
+def ask_all(config, study, start=""):
+    """Return the reason that all three give; empty if the site is ready."""
+    before = tree(config.state)
+    try:
+        reason = DryRunJob(config=config, study=study, start=StudyStart(id=start)).run(None).exclusion
+    except OperatorError as error:
+        reason = str(error)
+    review = ReviewJob(config=config, study=study, bundle=None, start=StudyStart(id=start)).run(None)
+    dry_run = trainer_dry_run._check(DryRunOrder(id=start, study=study), config, config.state / "trainer")
+
+    assert dry_run.reason == reason
+    assert review.problems[:1] == ([reason] if reason else [])
+    assert tree(config.state) == before
+    return reason
+
+
+@pytest.mark.parametrize("study", [BY_GROUP, BY_TIME, PRIVATE, count({"seen": {"from": "2021-03-01"}})])
+def test_suitable_table_is_accepted(config, study):
+    export(config)
+    assert not ask_all(config, study)
+
+
+@pytest.mark.parametrize(
+    ("study", "constants", "cause"),
+    [
+        (BY_GROUP, {"patient_id": "REDACTED"}, "options.split"),
+        (BY_TIME, {"seen": "2021-01-01"}, "options.split"),
+        (BY_GROUP, {"died": "alive"}, "alive"),
+        (BY_GROUP, {"age": "old"}, "age"),
+        (CAPPED, {}, "most_samples"),
+        (count({"seen": {"from": 2021}}), {}, "dates"),
+    ],
+)
+def test_unsuitable_table_is_rejected_for_one_reason(config, study, constants, cause):
+    export(config, **constants)
+    assert cause in ask_all(config, study)
+
+
+def test_missing_file_is_named(config):
+    assert "visits.csv" in ask_all(config, BY_GROUP)
+
+
+def test_only_the_start_that_has_begun_continues_without_validation_rows(config):
+    export(config)
+    directory = config.state / "trainer"
+    order = WorkOrder(kind="train", round=1, base=BY_GROUP.digest, study=BY_GROUP, started_at=1.0)
+    history = SampleHistory(directory, BY_GROUP)
+    history.begin(order)
+    create_trainer(BY_GROUP, config.data, config.trainer, directory, None, history=history)
+    history.record(order, trains=True)
+    export(config, patient_id="REDACTED")
+
+    assert not ask_all(config, BY_GROUP, start_id(BY_GROUP.digest, 1.0))
+    assert ask_all(config, BY_GROUP, start_id(BY_GROUP.digest, 2.0))
+
+
+def test_review_builds_no_model(config, monkeypatch):
+    export(config)
+    monkeypatch.setattr("torch.nn.Linear.__init__", lambda *_, **__: pytest.fail("a layer was allocated"))
+    assert ReviewJob(config=config, study=BY_GROUP, bundle=None).run(None).problems == []
