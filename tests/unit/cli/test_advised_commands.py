@@ -16,8 +16,8 @@ PAGES = [page for page in PAGES if page.stem not in {"commands", "problems"}]  #
 COMMAND_PATTERN = re.compile(r"(?<![\w.-])(?<!-aG )(?<!lib/)p2pfl-node ((?:--)?[a-z](?:'[^'`\n]*'|[^`\n|;&>])*)")
 ADVICE_PATTERN = re.compile(r"(?<![\w./-])p2pfl-node ((?:--)?[a-z](?:(?!p2pfl-node)[^`\"\n|;&>(),.:]|[,.:](?=\w))*)")
 PLACEHOLDER = "VALUE"
-PROSE = set()
-"""Words that follow the name where it stands for the product, its service or a file format."""
+PROSE = re.compile(r"(and|authority|can't|cluster 1|command|configuration|member 1|model can|ran|there|trust)\b|.*\\w")
+"""Words that follow the name where it stands for the product, its service or a file format, or is in a regex."""
 
 
 def find_error(words):
@@ -53,8 +53,7 @@ def find_texts(node):
 def find_advice(text):
     """Return the words of each command in a message, up to the end of its clause."""
     text = re.sub(r"\$?\{[^{}]*\}|%s", f" {PLACEHOLDER} ", text)
-    commands = [match.split() for match in ADVICE_PATTERN.findall(text)]
-    return [words for words in commands if words[0] not in PROSE]
+    return [match.split() for match in ADVICE_PATTERN.findall(text) if not PROSE.match(match)]
 
 
 @pytest.mark.parametrize("advice", ["check --study FILE names them", "study aprove {name}", "reset"])
