@@ -14,6 +14,7 @@
 # make test-selinux   the packages in an emulated guest with SELinux enforcing; as root, an hour or more
 # make test-release   every test that .ci/run leaves out, except the long searches; as root, for hours
 # make nightly   long randomized simulations, fuzzing and mutation tests; about five hours on 2 cores
+# make generate   rewrites the pages of docs/ that are generated from the code
 # make docs   builds the manual in build/site
 # make rpm    the packages for RHEL 8 and 9, in dist/, and rpmlint on them; needs rpmbuild (packaging/rpm/README.md)
 # make repo KEY=...   a dnf repository of them in dist/repo, signed with that key of gpg
@@ -73,7 +74,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
 .PHONY: setup-flower test-flower setup-fuzz test-gpu test-install test-wheels nightly lint lock rpm repo clean
 .PHONY: setup-ci setup-debian setup-history setup-guests lint-workflow test-results test-stories-parallel test-stories-alone
-.PHONY: test-release test-rest test-selinux
+.PHONY: test-release test-rest test-selinux generate
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -147,6 +148,9 @@ demo: $(RUNTIME)
 
 docs: $(BIN)/mkdocs
 	$(BIN)/mkdocs build --strict --site-dir build/site
+
+generate: $(RUNTIME)
+	for script in docs/generate_*.py; do $(BIN)/python $$script || exit 1; done
 
 lint: $(READY)
 	$(BIN)/ruff check .

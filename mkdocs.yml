@@ -109,6 +109,7 @@ nav:
           - Network: reference/network.md
           - Prometheus metrics and alerts: reference/monitoring.md
           - Backups: reference/backups.md
+          - Stored paths: reference/stored-paths.md
       - APIs:
           - Python API reference: reference/python-api.md
           - Task reference: reference/task-api.md

@@ -7,10 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from docs.generate_stored_paths import PAGE, render
 from tests.unit.backup.sites import find_unlisted
 
 ROOT = Path(__file__).parents[3]
 JOIN = re.compile(r'\b(state|state_dir|trainer_dir|setup\.directory) / (?:"([^"]+)"|([A-Z_]+)\b)')
+
+
+def test_page_is_current():
+    assert PAGE.read_text(encoding="utf-8") == render(), "run: make generate"
 
 
 def test_unknown_path_is_found():

@@ -12,7 +12,7 @@ PROBLEMS = [problem for topic in TOPICS.values() for problem in list_problems(to
 
 def test_page_is_current():
     page = PAGE.read_text(encoding="utf-8")
-    assert page == render(page), "run: python docs/generate_problems.py"
+    assert page == render(page), "run: make generate"
 
 
 def test_every_example_belongs_to_one_problem():
