@@ -11,6 +11,7 @@ from appliance.node.proposals.store import merge_proposed_weights, proposal_vers
 from appliance.trainer.evaluation.sample_records import sample_record_version
 from appliance.trainer.process.analysis_session import rows_record_version
 from appliance.trainer.process.dataset_record import dataset_record_version
+from appliance.trainer.process.export_signs import tables_record_version
 from appliance.trainer.process.sent_results import merge_sent_results
 from appliance.trainer.programs.program_data import program_record_version
 
@@ -105,13 +106,15 @@ STORED_PATHS = (
     StoredPath("trainer/analyses/*.json", "the rows of an analysis", Keep(rows_record_version)),
     StoredPath("trainer/analyses/sent-results/*", "the rows behind each sent result", Merge(merge_sent_results)),
     StoredPath("trainer/analyses/variants/*/*", "a variant that has run", Keep()),
-    StoredPath("trainer/analyses/data-revisions/*+tables", "the sizes of complete exports", Keep()),
+    StoredPath(
+        "trainer/analyses/data-revisions/*+tables", "the sizes of complete exports", Keep(tables_record_version)
+    ),
     StoredPath("trainer/analyses/data-revisions/*+program", "a program's data changes", Keep(program_record_version)),
     StoredPath("trainer/analyses/data-revisions/*", "a dataset's revision", Keep(dataset_record_version)),
     StoredPath("trainer/trained-samples/*", "the rows that trained a study", Keep(sample_record_version)),
     StoredPath("trainer/local-layers/*", "a study's local layers", Replace()),
     StoredPath("trainer/programs/*", "a study's workspace", Replace()),
-    StoredPath("trainer/own", "local models", Replace()),
+    StoredPath("trainer/own/*", "a study's local model", Replace()),
     _round_state("trainer/checkpoint", "checkpoints and stored updates"),
     _machine_state("trainer/data", "cached data"),
     _machine_state("trainer/unpacked-bundles", "running code"),

@@ -177,4 +177,5 @@ def sample_record_version(path: Path) -> tuple[float, ...]:
     if record is None:
         return ()
     changes = record.details.revision.rows if record.details else 0
-    return store.read_round(name), len(record.training), changes
+    # The round comes last, because a record that is marked as incomplete gets the cluster's latest round.
+    return len(record.training), changes, record.is_complete, store.read_round(name)

@@ -105,6 +105,12 @@ class FormerTables:
             self._by_inode = tables
 
 
+def tables_record_version(path: Path) -> tuple[float, ...]:
+    """Return one value for all intact files of ``FormerTables``, which have no order; empty for a damaged file."""
+    tables = read_or_default(None, path, _MAGIC, _decoder.decode)
+    return () if tables is None else (0,)
+
+
 def _ends_within_row(path: Path, size: int) -> bool:
     """Return whether a table ends where a writer's buffer would, or its last line has fewer cells than its first."""
     if size % _BLOCK_BYTES == 0:

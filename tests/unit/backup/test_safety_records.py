@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from appliance.cluster.pki.ca_store import CaStore
+from appliance.cluster.pki.trust_store import TrustStore, split_crls
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest, start_id
 from appliance.config.config import load
@@ -101,6 +103,53 @@ def test_backup_replaces_damaged_records_and_their_rounds(site, tmp_path):
 
     run("restore", site, tmp_path / "backup")
     assert records(state).items() >= intact.items()
+
+
+@pytest.mark.parametrize("training", [b"", bytes(8)])
+def test_backup_repairs_a_record_that_is_marked_as_incomplete(site, tmp_path, training):
+    state = load(site).state
+    advance(state, 1)
+    complete = records(state)
+    run("backup", site, tmp_path / "backup")
+    RecordStore(state / "trainer").write(START, Record(sources=frozenset(), is_complete=False, training=training))
+    RecordStore(state / "trainer").write_round(START, 9)
+
+    run("restore", site, tmp_path / "backup")
+    assert records(state) == complete
+
+
+def test_files_of_later_studies_stay(site, tmp_path):
+    state = load(site).state
+    directories = [state / name for name in ("archive", "trainer/own", "trainer/programs", "trainer/local-layers")]
+    for directory in directories:
+        directory.mkdir(exist_ok=True)
+    run("backup", site, tmp_path / "backup")
+    for directory in directories:
+        (directory / "later").touch()
+
+    run("restore", site, tmp_path / "backup")
+    assert all((directory / "later").exists() for directory in directories)
+
+
+@pytest.mark.parametrize("is_backup_newer", [False, True])
+def test_certificate_stays_revoked(site, tmp_path, is_backup_newer):
+    state = load(site).state
+    ca = CaStore.open(site.parents[1] / "ca")
+    older = TrustStore.read(ca.directory / "ca.pem")
+    [revoked] = ca.revoke("node2")
+    newer = older.with_crl((ca.directory / "revoked.pem").read_bytes())
+
+    def store(trust):
+        (state / "trust.pem").write_bytes(trust.pem)
+        (state / "crls.pem").write_bytes(trust.crls[0].pem)
+
+    store(newer if is_backup_newer else older)
+    run("backup", site, tmp_path / "backup")
+    store(older if is_backup_newer else newer)
+
+    run("restore", site, tmp_path / "backup")
+    assert TrustStore.read(state / "trust.pem").is_revoked(revoked)
+    assert older.with_crls(split_crls((state / "crls.pem").read_bytes())).is_revoked(revoked)
 
 
 @pytest.mark.parametrize("earlier_rounds", [[], [1]])

@@ -43,6 +43,7 @@ RECORD_ACCESS = (
     "appliance.trainer.evaluation.sample_records.sample_record_version",
     "appliance.trainer.process.analysis_session.rows_record_version",
     "appliance.trainer.process.dataset_record.dataset_record_version",
+    "appliance.trainer.process.export_signs.tables_record_version",
     "appliance.trainer.process.sent_results.merge_sent_results",
     "appliance.trainer.programs.program_data.program_record_version",
 )
