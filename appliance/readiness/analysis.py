@@ -13,7 +13,6 @@ from appliance.analysis.result import ResultTable, decode_tables
 from appliance.analysis.run import run_locally
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.site_differences import looks_like_date
-from appliance.analysis.versions import analysis_fingerprint
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -27,7 +26,6 @@ from appliance.system.log_levels import errors_only
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.process import analysis_session
-from appliance.trainer.process.analysis_loader import load_analysis
 from appliance.trainer.process.analysis_session import AnalysisSession
 from appliance.trainer.tabular.cohort_values import RareSelection
 
@@ -58,7 +56,7 @@ def dry_run_analysis(request: ReadinessRequest, depth: Depth) -> DryRun:
 
         findings = _check_conditions(study, session.rows)
         if depth is Depth.REPORT:
-            return replace(findings, report=_run_to_end(config, study, session.rows))
+            return replace(findings, report=_run_to_end(config, study, session))
         return findings
 
 
@@ -86,11 +84,11 @@ def _check_conditions(study: Study, rows: "TableRows") -> DryRun:
     return DryRun(problem=problem, column_warnings=[str(text) for text in rows.cohort_warnings])
 
 
-def _run_to_end(config: Config, study: Study, rows: "TableRows") -> str:
+def _run_to_end(config: Config, study: Study, session: AnalysisSession) -> str:
     """Return the report of a run with only this site. Raises OperatorError."""
     task = study.task
-    analysis = load_analysis(task, config.studies.code)
-    transcript, error = run_locally(_with_error_as_table(analysis), task.options, {config.node: rows})
+    rows = session.rows
+    transcript, error = run_locally(_with_error_as_table(session.analysis), task.options, {config.node: rows})
 
     tables = decode_tables(transcript.result or b"{}")
     sums = len(transcript.sums)
@@ -102,7 +100,7 @@ def _run_to_end(config: Config, study: Study, rows: "TableRows") -> str:
     row_count = f"{rows.count} rows"
     if config.data[task.data].held_out:
         row_count += ", including those of held_out"
-    lines = report_rows("analysis", [analysis_fingerprint(task)])
+    lines = report_rows("analysis", [session.fingerprint])
     lines += report_rows("data", [row_count])
     lines += report_rows("columns", rows.report)
     lines += report_rows("local run", _describe_run(sums, tables, has_failed=bool(error)))

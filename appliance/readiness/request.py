@@ -1,5 +1,6 @@
 """The question whether a site can run a study."""
 
+from collections.abc import Iterable
 from enum import Enum, auto
 from pathlib import Path
 
@@ -8,7 +9,7 @@ from msgspec import Struct
 from appliance.common.ids import NodeName, start_id
 from appliance.config.config import Config
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.study import Study
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.views.studies import StudyDetails
 from appliance.site.work_orders import origins_at
 from appliance.study_setup.base_model import BaseModel
@@ -40,7 +41,13 @@ class StudyStart(Struct, frozen=True, kw_only=True):
     origins: dict[str, bool] = {}
 
     @classmethod
-    def of_details(cls, details: StudyDetails, site: NodeName) -> "StudyStart":
+    def of_details(cls, details: StudyDetails, site: NodeName, studies: Iterable[StudyDetails]) -> "StudyStart":
+        """A proposal has no origins yet, so it gets those of the study that its ``initial`` names."""
+        if details.view.proposal:
+            for parent in studies:
+                if details.study.initial == STUDY_REF_PREFIX + parent.view.name:
+                    return cls(origins=origins_at(site, parent.origins))
+
         own = start_id(details.digest, details.at)
         origins = origins_at(site, details.origins)
         origins.pop(own, None)

@@ -14,6 +14,7 @@ from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.readiness.participation import ExclusionError
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.site.work_orders import is_charged_to_ledger
@@ -70,7 +71,7 @@ class ReviewJob(Job[Readiness], frozen=True):
         assessment = self._assess()
         problems = []
         for error, kind in assessment.obstacles:
-            if kind == "privacy-budget":
+            if kind == "privacy-budget" and isinstance(error, ExclusionError):
                 budget_shortage = str(error)
             else:
                 problems.append(str(error))

@@ -60,9 +60,10 @@ class StartCheck:
 
     def find_start(self, study: Study) -> StudyStart:
         """Return what the cluster knows about this very study."""
-        for details in self.studies or ():
+        studies = self.studies or []
+        for details in studies:
             if details.digest == study.digest:
-                return StudyStart.of_details(details, self.config.node)
+                return StudyStart.of_details(details, self.config.node, studies)
         return StudyStart()
 
     def validate_study(self, study: Study) -> None:

@@ -79,7 +79,7 @@ def show(file: Path, name: str) -> None:
 def review_here(details: StudyDetails, file: Path, config: Config, studies: list[StudyDetails]) -> StudyReview:
     """Return a study's review, with what an operator can find out about this site's data and the study's code."""
     code = review_code(details.study, config)
-    site = review_site(details, file, config, code.bundle, code_error=code.error)
+    site = review_site(details, file, config, code.bundle, code_error=code.error, studies=studies)
     readiness = [Topic("columns", site.columns), Topic("warning", site.warnings), Topic("missing here", site.missing)]
 
     location = ""

@@ -28,12 +28,19 @@ class SiteReview(NamedTuple):
 
 
 def review_site(
-    details: StudyDetails, file: Path, config: Config, bundle: Bundle | None, *, code_error: str
+    details: StudyDetails,
+    file: Path,
+    config: Config,
+    bundle: Bundle | None,
+    *,
+    code_error: str,
+    studies: list[StudyDetails],
 ) -> SiteReview:
     """Compare a study with this site's files, and add what the running trainer has found."""
     study = details.study
     study_config = config_for_study(file, config, study)
-    job = ReviewJob(config=study_config, study=study, bundle=bundle, start=StudyStart.of_details(details, config.node))
+    start = StudyStart.of_details(details, config.node, studies)
+    job = ReviewJob(config=study_config, study=study, bundle=bundle, start=start)
     try:
         found = run_job(job, LocalSite(file=file, config=config))
     except OperatorError as error:  # the rest of the review does not depend on the trainer
@@ -58,6 +65,8 @@ def review_site(
         missing = ["does not apply: the study does not include this site"]
     elif not missing:
         missing = _ask_node(details, config)
+        if details.view.proposal and study.initial is not None and not start.origins:
+            missing.append("unknown: whether validation rows trained the initial model. The start checks that")
     return SiteReview(columns=found.columns, warnings=warnings, missing=missing or ["nothing"])
 
 

@@ -4,10 +4,7 @@ import functools
 
 from appliance.common.ids import Monotonic, NodeName
 from appliance.federation.rounds import aggregator_waits, scheduling_hints
-from appliance.federation.rounds.actions import (
-    Action,
-    LogMessage,
-)
+from appliance.federation.rounds.actions import Action, LogMessage
 from appliance.federation.rounds.aggregator import Aggregator
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
 from appliance.federation.rounds.study_scheduler import StudyScheduler

@@ -68,6 +68,7 @@ class AnalysisSession:
     """Executes the work orders of one analysis. The caller must have checked that the study is approved.
 
     Attributes:
+        analysis: the analysis, in the version of the latest order.
         fingerprint: identifies the analysis, and must match at all sites.
     """
 
@@ -97,7 +98,7 @@ class AnalysisSession:
         self._has_earlier_approval = has_earlier_approval
         self._code_dir = code_dir
         self._version = VERSION
-        self._analysis = load_analysis(study.task, code_dir)
+        self.analysis = load_analysis(study.task, code_dir)
         self.fingerprint = analysis_fingerprint(study.task)
 
         hex_digest = study.digest.removeprefix("sha256:")
@@ -157,7 +158,7 @@ class AnalysisSession:
             rows = self._load_rows()
         else:
             rows = state.rows
-        run = Run(self._analysis, rows, self._study.task.options)
+        run = Run(self.analysis, rows, self._study.task.options)
         return _RunState(rows=rows, run=run)
 
     def _load_rows(self) -> "TableRows":
@@ -194,7 +195,7 @@ class AnalysisSession:
         self._require_reviewed_sums(version)
 
         if version != self._version:
-            self._analysis = load_analysis(self._study.task, self._code_dir, version)
+            self.analysis = load_analysis(self._study.task, self._code_dir, version)
             self._state = None
             self._version = version
             self.fingerprint = analysis_fingerprint(self._study.task, version)

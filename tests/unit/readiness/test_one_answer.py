@@ -19,6 +19,7 @@ from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.study_session import create_trainer
 from tests.unit.backup.sites import tree
+from tests.unit.node.api.entries import details
 
 
 def training(**options):
@@ -58,6 +59,16 @@ def export(config, **constants):
         cells = {"patient_id": f"P{row // 2}", "age": 30 + row / 8, "seen": seen, "died": ("no", "yes")[row % 2]}
         lines.append(",".join(map(str, (cells | constants).values())))
     config.data["visits"].path.write_text("\n".join(lines) + "\n")
+
+
+def train(config, study):
+    """Record a round of a study that started at the time 1."""
+    directory = config.state / "trainer"
+    order = WorkOrder(kind="train", round=1, base=study.digest, study=study, started_at=1.0)
+    history = SampleHistory(directory, study)
+    history.begin(order)
+    create_trainer(study, config.data, config.trainer, directory, None, history=history)
+    history.record(order, trains=True)
 
 
 def ask_all(config, study, start=""):
@@ -104,16 +115,30 @@ def test_missing_file_is_named(config):
 
 def test_only_the_start_that_has_begun_continues_without_validation_rows(config):
     export(config)
-    directory = config.state / "trainer"
-    order = WorkOrder(kind="train", round=1, base=BY_GROUP.digest, study=BY_GROUP, started_at=1.0)
-    history = SampleHistory(directory, BY_GROUP)
-    history.begin(order)
-    create_trainer(BY_GROUP, config.data, config.trainer, directory, None, history=history)
-    history.record(order, trains=True)
+    train(config, BY_GROUP)
     export(config, patient_id="REDACTED")
 
     assert not ask_all(config, BY_GROUP, start_id(BY_GROUP.digest, 1.0))
     assert ask_all(config, BY_GROUP, start_id(BY_GROUP.digest, 2.0))
+
+
+def test_review_of_a_proposal_knows_the_rows_that_trained_its_initial_model(config):
+    export(config)
+    train(config, BY_GROUP)
+    parent = replace(details(BY_GROUP), origins={start_id(BY_GROUP.digest, 1.0): [config.node]})
+    study = replace(training(split={"columns": ["age"]}, held_out=0.05), name="next", initial="study:risk")
+    proposal = details(study)
+    proposal = replace(proposal, view=replace(proposal.view, proposal="pending"))
+
+    start = StudyStart.of_details(proposal, config.node, [parent])
+    [problem] = ReviewJob(config=config, study=study, bundle=None, start=start).run(None).problems
+    assert "initial model" in problem
+
+
+def test_budget_of_the_dataset_excludes_a_study_without_epsilon(config):
+    export(config)
+    limited = replace(config, data={"visits": replace(config.data["visits"], epsilon=3.0)})
+    assert "privacy.epsilon" in ask_all(limited, BY_GROUP)
 
 
 def test_review_builds_no_model(config, monkeypatch):
