@@ -118,7 +118,7 @@ def _find_missing_data(study: Study, config: Config) -> Iterator[str]:
             try:
                 path.stat()
             except OSError as error:
-                yield f"the trainer can't read {path}: {error.strerror}"
+                yield f"{path} can't be read ({error.strerror})"
     if study.task.code_digest:
         yield from find_missing_targets(data.links or {})
 
