@@ -39,8 +39,8 @@ OTHER_TESTS := $(addprefix --ignore ,$(STORIES) $(FLOWER) tests/end_to_end/syste
 MARKS := not release and not nightly
 # The order of sets is part of a seeded history, so the hash seed is fixed. The report has each test's duration.
 PYTEST = PYTHONHASHSEED=0 $(BIN)/python -m pytest --junitxml build/reports/$@.xml
-# Three workers on two cores, because many tests wait for their subprocesses.
-THREE_WORKERS := -n 3 --dist worksteal
+# Each further worker would collect all tests again.
+TWO_WORKERS := -n 2 --dist worksteal
 KEY ?= $(P2PFL_SIGNING_KEY)
 PYTHONS := .pythons
 # What can differ with the versions of Python and of the libraries: asyncio, TLS, cryptography, serialization, NumPy's
@@ -170,7 +170,7 @@ $(UPSTREAM)/raftos: | $(READY)
 	$(BIN)/python -m pip install --quiet --no-deps --target $(UPSTREAM) raftos==0.2.6
 
 test: lint
-	$(PYTEST) $(THREE_WORKERS) -m "not slow and $(MARKS)" $(OTHER_TESTS)
+	$(PYTEST) $(TWO_WORKERS) -m "not slow and $(MARKS)" $(OTHER_TESTS)
 
 test-results: $(READY)
 	$(PYTEST) -n 2 --dist loadscope -m "$(MARKS)" tests/results
@@ -226,7 +226,7 @@ endef
 define test_without_torch
 	$(<D)/bin/python -m pip install --quiet --root-user-action ignore --no-deps --editable .
 	$(<D)/bin/python --version
-	$(<D)/bin/python -m pytest --junitxml build/reports/$@.xml $(THREE_WORKERS) -m "$(MARKS)" --without-torch $(WITHOUT_TORCH)
+	$(<D)/bin/python -m pytest --junitxml build/reports/$@.xml $(TWO_WORKERS) -m "$(MARKS)" --without-torch $(WITHOUT_TORCH)
 endef
 
 setup-pythons: $(PYTHONS)/lowest/.ready $(PYTHONS)/newest/.ready

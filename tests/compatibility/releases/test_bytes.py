@@ -86,6 +86,7 @@ def entries(state: Path) -> Iterator[consensus.Entry]:
         yield from (record.entry for record in wal._decoder.decode(payload) if isinstance(record, wal._EntryRecord))
 
 
+@pytest.mark.slow
 def test_stored_consensus_state_round_trips(stored: Path, release: str) -> None:
     for state in states(stored):
         for file in (state / "consensus/vote", state / "consensus/log"):
@@ -97,6 +98,7 @@ def test_stored_consensus_state_round_trips(stored: Path, release: str) -> None:
         assert round_trips(snapshot.state, Studies.decode(snapshot.state).encode(), release)
 
 
+@pytest.mark.slow
 def test_stored_log_entries_round_trip(stored: Path, release: str) -> None:
     kinds = set()
     for state in states(stored):

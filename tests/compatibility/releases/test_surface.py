@@ -129,6 +129,7 @@ def test_surface_is_compatible_with_release(release: Path, current_surface: Surf
     assert not missing, "\n".join([f"incompatible changes since {release.stem}:", *missing])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "place",
     [

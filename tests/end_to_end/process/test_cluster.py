@@ -15,8 +15,6 @@ from tests.end_to_end.process.cluster import Cluster, NodeProcess, digest, plan
 from tests.end_to_end.process.waiting import until
 from tests.unit.backup.sites import find_unlisted
 
-pytestmark = pytest.mark.quick
-
 STATUS_KEYS = {
     "node",
     "role",
@@ -37,6 +35,7 @@ LINEAGE_KEYS = {
 }
 
 
+@pytest.mark.quick
 def test_nodes_elect_leader_commit_rounds_and_shut_down_cleanly(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(plan(3))
     cluster.start()

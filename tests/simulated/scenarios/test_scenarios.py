@@ -12,6 +12,7 @@ from tests.simulated.scenarios.script import replay
 FILES = sorted(Path(__file__).parent.glob("*.txt"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.stem)
 def test_scenario_produces_expected_output(file: Path, pytestconfig: pytest.Config) -> None:
     expected = file.read_text()

@@ -8,8 +8,6 @@ from tests.simulated.virtual.operators import start
 from tests.simulated.virtual.test_analyses import SITES, SLOW, analysis, assert_exact, sums, with_tables
 from tests.simulated.virtual.test_studies import lineage, wait_until_finished
 
-pytestmark = pytest.mark.quick
-
 
 @on_virtual_time
 async def test_node_serves_the_result_but_no_transcript_and_keeps_its_default_model(tmp_path):

@@ -43,6 +43,7 @@ def test_results_by_class_match_scikit_learn(classes, seed):
     assert (found.specificity, found.sensitivity) == (pytest.approx(recall) if classes == 2 else (msgspec.UNSET,) * 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", [2, 5, 14])
 @pytest.mark.parametrize("seed", range(3))
 def test_multi_label_metrics_match_scikit_learn(labels, seed):

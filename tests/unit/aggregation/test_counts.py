@@ -87,6 +87,7 @@ def tied_predictions(scores: int, seed: int = 0) -> Predictions:
     return np.stack([np.zeros(20_000), value * 0.7 - 2], 1).astype(np.float32), targets
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "cases",
     [

@@ -95,6 +95,7 @@ def test_protocol_2_ignores_the_description_like_release_0_3():
     assert train(INDEXED, step, "fedavgm", "sum", protocol=2)[2][0] == pytest.approx(-0.52)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "exchange"), CASES)
 @settings(max_examples=15)
 @given(
@@ -138,6 +139,7 @@ def test_other_programs_metadata_is_no_description():
     assert read_description(serialize_arrays({"w": np.zeros(2, "f4")}, {DESCRIPTION_KEY: "1"})) is None
 
 
+@pytest.mark.slow
 def test_description_of_many_tensors_fits_in_a_header():
     model = ProgramModel({str(index): np.zeros(()) for index in range(20_000)}).initial_model(b"")
     assert len(parse_model(model, read_network_layout(model))) == 20_000

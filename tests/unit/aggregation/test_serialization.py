@@ -101,6 +101,7 @@ def test_parse_rejects_malformed_model_with_reason(content: bytes, reason: str) 
         parse(content, SMALL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", range(len(VALID)))
 def test_parse_rejects_truncated_model(length: int) -> None:
     with pytest.raises(RemoteError):

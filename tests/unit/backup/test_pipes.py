@@ -27,6 +27,7 @@ def piped(command, config, **streams):
     return subprocess.run(arguments, check=False, timeout=60, **streams)
 
 
+@pytest.mark.slow
 def test_output_is_only_the_archive_and_restores_from_a_pipe_or_a_file(site, tmp_path):
     content = piped("backup", site).stdout
     assert (content[:4], content[-22:-18]) == (b"PK\3\4", b"PK\5\6")
@@ -50,6 +51,7 @@ def test_truncated_input_or_that_of_a_failed_backup_changes_nothing(site, tmp_pa
     assert tree(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_closed_pipe_fails_with_one_message(site):
     reader, writer = os.pipe()
     os.close(reader)
@@ -58,6 +60,7 @@ def test_closed_pipe_fails_with_one_message(site):
     assert (result.returncode, len(result.stderr.splitlines())) == (1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "stream"), [("backup", "stdout"), ("restore", "stdin")])
 def test_terminal_is_rejected(site, command, stream):
     controller, terminal = os.openpty()

@@ -32,6 +32,7 @@ def run(command):
     return CliRunner().invoke(main, command.split(), catch_exceptions=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", ["", "--alpha 0.01", "--data mnist:.", "--data table:a.csv", TABLES])
 @pytest.mark.parametrize("task", ["", "ann", "cnn", "tabular", "init_plugin:make", "init_plugin:typo"])
 @pytest.mark.parametrize("accept", ["all", "ask"])

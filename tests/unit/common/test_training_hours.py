@@ -39,6 +39,7 @@ def test_no_windows_means_always_open_and_several_mean_union() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_opens_in_returns_minutes_until_first_open_minute() -> None:
     hours = Hours(("Mon-Fri 22:15-06:00", "Sun 09:00-10:00"))
     for minute in range(0, MINUTES_PER_WEEK, 7):

@@ -115,6 +115,7 @@ def is_allowed(original, key, value):
     return key in rules and rules[key](value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", sorted(KEYS))
 def test_each_key_passes_as_a_variant_only_if_it_is_allow_listed(key):
     outcomes = []
@@ -130,6 +131,7 @@ def test_each_key_passes_as_a_variant_only_if_it_is_allow_listed(key):
     assert any(has_passed for _, has_passed in outcomes) == (key in ALLOWED | ALLOWED_OPTIONS)
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(
     original=st.sampled_from(ORIGINALS),

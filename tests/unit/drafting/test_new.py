@@ -91,6 +91,7 @@ COLUMNS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "values", "expected"), COLUMNS, ids=[name for name, _, _ in COLUMNS])
 def test_column_is_inferred_or_left_out_by_name(name, values, expected):
     write_table({"other": draw(lambda rng: rng.random(), seed=2), name: values})
@@ -155,6 +156,7 @@ def test_only_the_feature_that_gives_the_label_away_is_reported(columns):
     assert "Warning: after " in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "protocol"), [(1, 2), (2, 2), (3, 1), (3, 2)])
 @pytest.mark.parametrize("labels", [["no", "yes"] * (ROWS // 2), [row**4 / 7 for row in range(ROWS)]])
 def test_study_is_finite_and_suits_the_cluster(nodes, protocol, labels):

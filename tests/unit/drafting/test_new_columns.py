@@ -35,6 +35,7 @@ def validation_rows(options, mode=ReadMode.INFERRED):
     return sorted(task.held_out.features[:, 0].tolist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [{}, {"patient": PERSONS}, {"zper": PERSONS}], ids=["none", "named", "unnamed"])
 @pytest.mark.parametrize(
     "variant", ["--exclude age", "--feature x", "--label age", "--category age --hash-categories --model trees"]
@@ -48,6 +49,7 @@ def test_studies_of_one_table_validate_on_the_same_rows(key, variant):
     assert validation_rows(first) == validation_rows(second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "group"),
     [
@@ -80,6 +82,7 @@ def test_only_an_identifier_becomes_the_group(columns, group):
     assert group not in features(options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "values"),
     [

@@ -62,6 +62,7 @@ def test_format_that_needs_a_setting_with_privacy_is_named():
     assert "date_format" in invoke("study new s --label y --data large.csv --epsilon 3 --yes").stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "remedy"),
     [

@@ -78,6 +78,7 @@ def as_snapshot(directory):
     return snapshot
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["code", None])
 def test_script_finds_the_files_in_check_and_simulate_and_leaves_them_unchanged(code):
     make_cluster(code)
@@ -92,6 +93,7 @@ def test_script_finds_the_files_in_check_and_simulate_and_leaves_them_unchanged(
     assert Path("src/model/start.txt").read_text() == Path("s.files/model/start.txt").read_text() == "0.125"
 
 
+@pytest.mark.slow
 def test_site_without_the_same_bytes_is_told_its_directory_and_the_printed_command_fills_it():
     make_cluster("code")
     assert "cp -RL s.files/* " in new(*BUNDLE, "--weights", "src/model")
@@ -168,6 +170,7 @@ def test_study_without_code_takes_no_weights():
     new("--from", "s.toml", "--weights", "src/model", status=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [("--bundle", "lora"), ()], ids=["bundle", "installed"])
 def test_lora_template_trains_on_a_pinned_snapshot(options, request):
     declare_operators()  # transformers imports torchvision

@@ -69,6 +69,7 @@ def site(config, fake, tmp_path, monkeypatch):  # noqa: F811 - the fixtures
     return Site(config, fake)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS.values(), ids=COMMANDS)
 async def test_code_runs_after_approval_or_with_its_digest_until_it_is_refused(site, command):
     digest = site.study.digest

@@ -56,6 +56,7 @@ def test_ci_runs_every_step_as_make_target(checkout: Path) -> None:
     assert [target for target in _targets(checkout) if f"\n{target}:" not in makefile] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_failed_step_fails_ci_and_remaining_steps_still_run(checkout: Path, step: str) -> None:
     result = _run(checkout, fails=step)

@@ -46,6 +46,7 @@ def test_setup_falls_back_to_python3(tmp_path, programs):
     assert f"{tmp_path}/python3 -m venv" in _make(tmp_path, "--dry-run", "demo", programs=programs).stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("programs", "named"),
     [

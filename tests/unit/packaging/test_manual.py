@@ -25,6 +25,7 @@ def generated(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
     return (folder / "manual").read_text(), folder / "completion"
 
 
+@pytest.mark.slow
 def test_the_manual_has_commands_with_their_arguments_and_options(generated: tuple[str, Path]) -> None:
     manual, _ = generated
     assert '.SS "study start FILE"' in manual

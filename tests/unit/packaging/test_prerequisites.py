@@ -24,6 +24,7 @@ def test_device():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ci", "status", "skipped"),
     [("", 0, {"test_mark", "test_call", "test_device", "test_module"}), ("true", 1, {"test_device"})],

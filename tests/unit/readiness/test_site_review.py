@@ -20,6 +20,7 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+@pytest.mark.slow
 async def test_spent_budget_is_reported_without_the_data(site):
     task = TaskSettings("tabular", data="biopsies", options={"label": "y", "classes": ["0", "1"], "numbers": ["x"]})
     study = Study("loans", task=task, privacy=Privacy(epsilon=2.75), rounds=Rounds(last=2))

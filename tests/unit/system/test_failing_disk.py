@@ -77,6 +77,7 @@ def test_discarded_update_and_deleted_models_stay_deleted(disk: FailingDisk) -> 
         assert list((rebooted / "models").iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("write", "read"),
     [

@@ -29,6 +29,7 @@ def read(tmp_path, content):
     return described.numeric_column("cost").tolist(), [*map(int, re.findall(r"line (\d+)", str(table.warnings)))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "lines"),
     [

@@ -46,6 +46,7 @@ def read_error(path: Path, *numbers: str, texts: tuple[str, ...] = ()) -> str:
     return message.removeprefix(str(path)).lstrip(": ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "encoding"),
     [
@@ -243,6 +244,7 @@ def test_empty_rows_are_skipped(tmp_path: Path) -> None:
     assert [table.location(row)[-6:] for row in (0, 1)] == ["line 3", "line 5"]
 
 
+@pytest.mark.slow
 def test_reading_is_linear_in_number_of_columns(tmp_path: Path) -> None:
     names = [f"Column{number}" for number in range(20_000)]
     path = write(tmp_path, ",".join(names) + "\n" + ",".join("1" for _ in names) + "\n")

@@ -46,6 +46,7 @@ def rows_of(path, **settings):
     return TableRows(Data("table", path, **settings))
 
 
+@pytest.mark.slow
 @settings(max_examples=25, derandomize=True, deadline=None)
 @given(st.sampled_from([*TYPES]), st.integers(0, 2**32))
 def test_csv_parquet_and_workbook_give_the_same_result(tmp_path_factory, dtype, seed):
@@ -125,6 +126,7 @@ def test_cells_merged_down_a_column_are_filled_unless_rows_must_be_read_as_befor
         assert "A2:A4" in warnings[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stray", ["T1048576", "XFD1048576", "XFD500"])
 def test_stray_cell_is_named_and_costs_no_memory(tmp_path, stray):
     table = [["x", "y"], *([row, "a"] for row in range(100)), [], ["many", "b"]]
@@ -153,6 +155,7 @@ def test_trailing_minus_is_a_sign_only_among_amounts(tmp_path):
         rows_of(path).numbers("grade")
 
 
+@pytest.mark.slow
 def test_header_that_is_filled_to_the_last_column_opens(tmp_path):
     header = ["x", "y", *(f"Column{number}" for number in range(3, 16385))]
     rows = rows_of(write_workbook(tmp_path / "t.xlsx", [header, *([row, 1] for row in range(1000))]))

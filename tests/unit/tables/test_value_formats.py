@@ -44,6 +44,7 @@ def assert_numbers(table, expected):
     np.testing.assert_array_equal(table.numeric_column("x"), np.array(expected, np.float32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "expected"),
     [

@@ -233,6 +233,7 @@ def build(name):
     return TASKS[name]()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", cases({*TORCH, "densenet"}))
 def test_network_passes_dry_run_trains_resumes_and_evaluates(name):
     task, states, never = build(name), [], threading.Event()

@@ -61,6 +61,7 @@ def test_script_and_its_child_have_the_settings_of_the_dataset(tmp_path, rows):
     assert json.loads((tmp_path / "workspace" / "seen.json").read_text()) == [str(prefix), str(prefix), "t", "rows"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "advice"),
     [
@@ -183,6 +184,7 @@ def test_variables_of_a_task_reach_no_other_study(rows):
     assert rows.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["data", "data/rows.csv"])
 @pytest.mark.parametrize("files", [{}, {"data/rows.csv": "sample"}, {"data/rows.csv": "sample", "data/load.py": ""}])
 def test_path_from_the_script_file_leads_to_the_rows_of_the_site(tmp_path, rows, name, files):

@@ -34,6 +34,7 @@ def running(folder, files, script="train.py", **options):
         yield program
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ending", "status"),
     [
@@ -55,6 +56,7 @@ def test_program_leaves_its_output_and_no_process_however_it_ends(tmp_path, monk
     assert not [*(tmp_path / "scratch").iterdir()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("helper", "named"),
     [("json.py", "json.py"), ("app/time.py", "app/time.py"), ("types/__init__.py", "types"), ("os/path.py", "os")],
@@ -103,6 +105,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["pass", "sys.exit(0)", "raise KeyError('W')"])
 def test_script_leaves_the_same_files_as_with_python_alone(tmp_path, ending):
     files = {"train.py": f"{ORDINARY_SCRIPT}    {ending}\n", "conf/a b.yaml": "rate: 1"}

@@ -48,6 +48,7 @@ def resumed(base: bytes, state: TrainingState | None) -> TrainingResult:
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [1, 4, BATCHES, BATCHES + 1, 2 * BATCHES, 3 * BATCHES])
 def test_resumed_training_is_bit_identical(after: int) -> None:
     trainer = Trainer(SETTINGS, AnnTask(digits()))

@@ -82,6 +82,7 @@ def validating(session):
     return values(session.trainer.task.held_out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [{}, {"model": "trees"}])
 @pytest.mark.parametrize(
     "change",

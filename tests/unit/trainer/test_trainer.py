@@ -156,6 +156,7 @@ def test_adam_matches_pytorch_adam() -> None:
         assert torch.allclose(mine, default, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_fedavg_rounds_learn_digits() -> None:
     trainers = [Trainer(Training(epochs=2, batch_size=32), ann(number)) for number in range(5)]
     layout, model = trainers[0].layout, trainers[0].initial_model()
@@ -310,6 +311,7 @@ def test_thread_count_follows_machine_settings() -> None:
         torch.set_num_threads(before)
 
 
+@pytest.mark.slow
 def test_training_imports_neither_torch_compiler_nor_torchvision() -> None:
     """They would use 150 MB of a node's memory budget of 400 MB."""
     script = (

@@ -346,12 +346,14 @@ def find_violation(directory, study, seed):
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 8))])
 @pytest.mark.parametrize("study", STUDIES)
 def test_random_history_evaluates_no_trained_row_or_group(tmp_path, study, seed):
     assert find_violation(tmp_path / "site", study, seed) is None
 
 
+@pytest.mark.slow
 def test_random_histories_detect_a_missing_rule(tmp_path, monkeypatch):
     monkeypatch.setattr(unseen_samples, "_is_new_data", lambda *_: True)
     results = (find_violation(tmp_path / str(seed), "columns", seed) for seed in range(20))

@@ -55,6 +55,7 @@ def test_every_configurable_strategy_name_has_implementation() -> None:
     assert [min_updates(name, 2) for name in NAMES] == [1, 5, 5, 7, 5, 1, 1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @given(updates=st.lists(st.tuples(models(FINITE), COUNTS), min_size=5, max_size=8), base=models(FINITE))
 def test_valid_updates_aggregate_to_valid_model(name: str, updates: Updates, base: Arrays) -> None:
@@ -68,6 +69,7 @@ def test_valid_updates_aggregate_to_valid_model(name: str, updates: Updates, bas
     parse_update(serialize({tensor.name: aggregated[tensor.name] for tensor in SMALL}, SMALL), SMALL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ROBUST)
 @given(
     updates=st.lists(st.tuples(models(FINITE), COUNTS), min_size=5, max_size=8),
@@ -99,6 +101,7 @@ def test_krum_is_order_independent_with_tied_scores() -> None:
     assert len(aggregated) == 1, "1, 2 and 3 have equal scores, and two of them are selected"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["mean", *ROBUST])
 @given(model=models(FINITE), counts=st.lists(COUNTS, min_size=5, max_size=7), base=models(FINITE))
 def test_identical_updates_aggregate_to_that_update(name: str, model: Arrays, counts: list[int], base: Arrays) -> None:

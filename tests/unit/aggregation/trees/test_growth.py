@@ -30,6 +30,7 @@ def grown(classes, rounds=9, numbers=3):
     return forest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("classes", "digest"), [(0, "a6bcf326095a7c3e"), (2, "c0ac9c96fb9c1c8d"), (7, "d55c4a8ffed11e8e")]
 )
@@ -37,6 +38,7 @@ def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
     assert hashlib.sha256(serialize_arrays(grown(classes).to_arrays())).hexdigest()[:16] == digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [0, 2, 7])
 @pytest.mark.parametrize("scale", [0, -1, 1e-40, 1e48, -1e48])
 def test_no_sum_changes_finished_trees_or_gives_invalid_model(classes, scale):
@@ -67,12 +69,14 @@ def test_placeholder_leaves_bins_for_the_real_values(rows, mean, std, placeholde
     assert np.bincount(np.searchsorted(forest.bins[0, : forest.bin_counts[0] - 2], x[:, 0])).max() < 0.08 * rows
 
 
+@pytest.mark.slow
 def test_histograms_of_wide_table_with_many_classes_are_limited():
     forest = grown(30, 2, numbers=400)
     forest = dataclasses.replace(forest, columns=np.where(np.arange(64) >= 54, UNDECIDED, forest.columns))
     assert 500_000 < round_query(forest).size <= 1_000_000
 
 
+@pytest.mark.slow
 def test_damaged_model_is_rejected_or_can_grow():
     arrays, rng, rejected = grown(2, 4).to_arrays(), np.random.default_rng(0), 0
     for name in [*arrays] * 15:

@@ -63,6 +63,7 @@ def count_violations(forest, seed):
     return violations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [0, 2])
 @pytest.mark.parametrize("seed", range(3))
 def test_no_tree_violates_a_constraint_whatever_the_sums(classes, seed):
@@ -74,6 +75,7 @@ def test_no_tree_violates_a_constraint_whatever_the_sums(classes, seed):
     assert not find_violation(forest, MONOTONE, NUMBERS)
 
 
+@pytest.mark.slow
 def test_trees_without_constraints_violate_them_and_the_check_names_the_feature():
     assert count_violations(grown(2, {}), 0) > 0
     assert find_violation(grown(2, {0: 1}), MONOTONE, NUMBERS) == "decreasing in down"
@@ -88,6 +90,7 @@ def test_trees_that_were_split_without_constraints_are_finished_with_them():
     assert count_violations(forest, 0) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("classes", "digest"), [(0, "7998646ad2a793b0"), (2, "d74015a30024d89a")])
 def test_same_sums_give_same_bytes_on_every_machine(classes, digest):
     assert hashlib.sha256(serialize_arrays(grown(classes).to_arrays())).hexdigest()[:16] == digest

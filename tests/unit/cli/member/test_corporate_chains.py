@@ -43,6 +43,7 @@ def install(key=EC, root="", issuing="", leaf="", ca_extensions="", leaf_extensi
     return create("--certificate", "leaf.pem", "--certificate", "chain.p7b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "chain",
     [

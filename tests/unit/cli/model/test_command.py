@@ -157,6 +157,7 @@ async def test_export_rejects_model_with_wrong_digest(folder: Path, fake: FakeNo
     assert "does not match version 1" in message
 
 
+@pytest.mark.slow
 async def test_exported_torch_program_matches_network_output(
     folder: Path, fake: FakeNode, tmp_path: Path, weights: list[bytes]
 ) -> None:
@@ -245,6 +246,7 @@ async def test_predict_uses_personalized_model_unless_common_is_given(
     assert predictions["--force"] == pytest.approx([0.9, 0.1], abs=1e-3)
 
 
+@pytest.mark.slow
 async def test_export_own_writes_personalized_torch_program(
     folder: Path, loans: FakeNode, local_model: LocalModelRecord, tmp_path: Path
 ) -> None:

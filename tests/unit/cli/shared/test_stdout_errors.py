@@ -25,6 +25,7 @@ def node(tmp_path: Path) -> Path:
     return create_cluster(tmp_path / "c", ClusterPlan(nodes=1, base_port=free_ports(3)))[0].parent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", [["--help"], ["pki", "show", "--config", "node.toml"]], ids=" ".join)
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_stdout_on_full_disk_gives_one_line_error(node: Path, answer: list[str], unbuffered: str) -> None:
@@ -39,6 +40,7 @@ def test_stdout_on_full_disk_gives_one_line_error(node: Path, answer: list[str],
     )
 
 
+@pytest.mark.slow
 def test_closed_pipe_ends_command_quietly() -> None:
     read_fd, write_fd = os.pipe()
     os.close(read_fd)

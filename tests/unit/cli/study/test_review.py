@@ -119,6 +119,7 @@ async def test_proposal_needs_its_digest_even_after_a_review(site):
     assert not site.approvals.is_approved_by_operator(BUILT_IN)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("view", [["show"], ["code"], ["code", "--out", "copy"]])
 async def test_approval_by_name_fails_until_the_replaced_study_is_viewed(site, view):
     site.propose(SCRIPT)

@@ -11,6 +11,7 @@ from tests.unit.cluster.consensus.loopback import LoopbackCluster, Node, free_cl
 pytestmark = pytest.mark.timeout(60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shutdown", ["clean", "killed"])
 async def test_cluster_from_version_0_1_resumes_and_can_enable_bft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shutdown: str

@@ -30,6 +30,7 @@ def no_garbage_collection():
     gc.enable()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("iterations", [0, 1, 2, 3, 5, 8, 13, 21, 34])
 async def test_stopping_during_dial_backs_and_relays_closes_all_sockets(cluster, iterations):
     for name in ("node1", "node2"):

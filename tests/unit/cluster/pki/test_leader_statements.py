@@ -81,6 +81,7 @@ def test_rejects_any_modified_byte_in_payload_or_signature(
 
 
 # A mutation can make the serial number negative. cryptography warns about that, and a future release will reject it.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")
 @settings(max_examples=1500)
 @given(offset=st.integers(0, 4095), mask=st.integers(1, 255))

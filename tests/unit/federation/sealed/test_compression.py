@@ -148,6 +148,7 @@ def test_encode_raises_value_error_for_mismatched_layout(encoding: Encoding) -> 
 # --- error feedback --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @lossy
 @given(updates=st.lists(models(WEIGHTS), min_size=1, max_size=8), base=models(WEIGHTS))
 def test_error_feedback_preserves_sum_of_deltas(encoding: Encoding, updates: list[Arrays], base: Arrays) -> None:
@@ -179,6 +180,7 @@ def test_error_feedback_transmits_deltas_below_quantization_step() -> None:
     assert with_feedback == pytest.approx(0.1, abs=1 / 127)
 
 
+@pytest.mark.slow
 @lossy
 @given(updates=st.lists(models(WEIGHTS), min_size=2, max_size=20), base=models(WEIGHTS))
 def test_residual_stays_bounded_over_rounds(encoding: Encoding, updates: list[Arrays], base: Arrays) -> None:

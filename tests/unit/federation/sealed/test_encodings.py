@@ -137,6 +137,7 @@ def test_residual_is_not_carried_into_other_study(int8: Pair) -> None:
     assert stored_residual(int8) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash_at", [1, 2, 3])
 def test_crash_at_any_write_leaves_old_or_new_residual(
     int8: Pair, monkeypatch: pytest.MonkeyPatch, crash_at: int
@@ -186,6 +187,7 @@ def corrupt_residual_file(pair: Pair) -> None:
     (pair.directory / "residual").write_bytes(b"rubbish")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "logged"),
     [

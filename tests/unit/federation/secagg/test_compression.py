@@ -104,6 +104,7 @@ def test_overflow_is_detected_although_each_input_is_valid(bits):
     assert quantizer.unpack(words + words, 100) is None
 
 
+@pytest.mark.slow
 @each_width
 @pytest.mark.parametrize("sites", [3, 32])
 @pytest.mark.parametrize("outlier", [0.0, 0.1, 1.0])

@@ -63,6 +63,7 @@ def assert_is_fedavg(model, base, updates, privacy) -> None:
     assert np.array_equal(model["unchanged"], base["unchanged"])
 
 
+@pytest.mark.slow
 @WEIGHTS
 @pytest.mark.parametrize("seeds", [range(24), pytest.param(range(24, 1000), marks=pytest.mark.nightly)], ids=str)
 def test_sum_of_random_models_is_weighted_fedavg(privacy, seeds: range) -> None:

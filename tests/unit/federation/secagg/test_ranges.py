@@ -80,6 +80,7 @@ FALSE_RANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [SUM, SHARED], ids=["rounded weights", "exact weights"])
 @pytest.mark.parametrize("fault", FALSE_RANGES)
 def test_ranges_that_do_not_fit_invalidate_the_sum(tmp_path: Path, privacy, fault: str) -> None:

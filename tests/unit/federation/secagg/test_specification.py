@@ -149,6 +149,7 @@ def test_masked_update_of_protocol_1_unmasks_as_specified(sites: Sites) -> None:
         assert np.abs(actual - expected).max() <= 1, "equal up to rounding"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [SUM, SHARED], ids=["rounded weights", "shared site metrics"])
 def test_ranges_masked_updates_and_model_of_protocol_2_are_as_specified(tmp_path: Path, privacy: Any) -> None:
     rng, scales = np.random.default_rng(0), {"a": 1e-6, "b": 0.0, "c": 3e3}

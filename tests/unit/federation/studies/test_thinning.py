@@ -32,6 +32,7 @@ def fed(rounds, names=("s",), **options):
     return feed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_thinned_lineage_agrees_with_complete_one_and_with_its_own_snapshots(monkeypatch, seed):
     reduce_limits(monkeypatch)
@@ -115,6 +116,7 @@ def test_protocol_1_never_thins_and_warns_before_it_drops_versions(monkeypatch):
     assert "member finalize" in describe_unmet_retention(feed.studies.by_name["s"], Models(), is_thinned=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "versions", [12_000, pytest.param(YEAR, marks=[pytest.mark.nightly, pytest.mark.timeout(3600)])]
 )

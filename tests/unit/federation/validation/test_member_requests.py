@@ -236,6 +236,7 @@ class Minority:
                 yield members.without(node)
 
 
+@pytest.mark.slow
 def test_no_minority_changes_who_is_member_or_who_controls_one():
     kinds = Counter()
     for seed in range(60):

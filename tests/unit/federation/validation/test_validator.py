@@ -30,12 +30,14 @@ def find_rules(module):
 RULES = [rule for module in (membership, models, requests, validator) for rule in find_rules(module)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_validator_returns_expected_verdict(name):
     expected, entries, state = CASES[name]
     assert verdict(*entries, **state) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("module", "function", "line"), RULES, ids=lambda each: getattr(each, "__name__", each))
 def test_disabling_any_rule_makes_some_rejected_case_pass(monkeypatch, module, function, line):
     rule = getattr(module, function)

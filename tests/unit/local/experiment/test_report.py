@@ -126,6 +126,7 @@ def test_unwritable_output_directory_error_suggests_out_flag(tmp_path: Path) -> 
 
 
 # Matplotlib's own dependencies deprecate each other's names now and then.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::PendingDeprecationWarning")
 def test_each_figure_is_drawn_as_png_and_reproducible_svg(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib", reason="plots are an extra")

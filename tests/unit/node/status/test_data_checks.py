@@ -118,6 +118,7 @@ def test_low_recall_needs_enough_rows_and_high_recall_elsewhere(
     assert low_recall_classes(counts, class_totals(counts + counts_of(*others))) == expected
 
 
+@pytest.mark.slow
 def test_totals_derived_from_metrics_never_add_a_warning() -> None:
     rng, found = np.random.default_rng(0), 0
     for _ in range(200):

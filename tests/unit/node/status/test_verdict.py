@@ -1,5 +1,6 @@
 """Property: the verdict never calls a cluster healthy while its status lists a problem or a warning."""
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -87,6 +88,7 @@ def _warnings(status):
     ]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, derandomize=True, deadline=None)
 @example([])
 @given(st.lists(changes, max_size=3))

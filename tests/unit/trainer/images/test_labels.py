@@ -116,6 +116,7 @@ def test_ham10000_has_several_directories_and_keeps_lesions_together():
         read(**drafted())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [ReadMode.INFERRED, ReadMode.PRIVATE])
 @pytest.mark.parametrize("table", [TABLE, Path("labels.parquet")])
 @pytest.mark.parametrize("root", [ROOT, ROOT / "train"])

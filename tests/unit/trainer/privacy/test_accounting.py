@@ -40,6 +40,7 @@ def opacus_epsilon(*studies: PrivacySpent) -> float:
         return float(accountant.get_epsilon(1e-5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "studies",
     [
@@ -53,6 +54,7 @@ def test_epsilon_matches_opacus_prv_accountant(studies: tuple[PrivacySpent, ...]
     assert ours == pytest.approx(theirs, rel=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("epsilon", [0.5, 8.0, 500.0])
 def test_calibrated_plan_spends_full_budget_by_last_round(epsilon: float) -> None:
     private_study = study(epsilon=epsilon, last=20)
@@ -79,6 +81,7 @@ def test_evaluation_only_study_spends_full_budget_on_evaluation() -> None:
     assert evaluated.with_charge(rounds=1) is None
 
 
+@pytest.mark.slow
 def test_epsilon_uses_add_or_remove_one_adjacency() -> None:
     """Spending from versions in which one sample could change the split of others uses replace-one adjacency."""
     private_study = study(epsilon=3.0, last=10)

@@ -185,17 +185,20 @@ def assert_equals_opacus(task):
         descend(network, totals)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3 * len(ALL_LAYERS)))
 def test_one_row_changes_the_sum_by_at_most_the_bound(seed):
     task = random_task(seed, ALL_LAYERS, (torch.float32, torch.bfloat16, torch.float64)[seed // len(ALL_LAYERS)])
     assert_bounded(task, Network(task, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3 * len(OPACUS_LAYERS)))
 def test_sum_equals_that_of_opacus(seed):
     assert_equals_opacus(random_task(seed, OPACUS_LAYERS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(9))
 def test_ghost_clipping_is_bounded_and_equals_opacus(seed, monkeypatch):
     monkeypatch.delattr(PerSampleClipper, "clip_and_sum_samples")

@@ -33,6 +33,7 @@ def pool(tables, empty, bounds=None):
     return add_column_reports(empty, reports).pooled_statistics()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("further_sites", [[], [1000], [5, 50, 200]])
 @pytest.mark.parametrize("kind", COLUMNS)
 def test_scales_of_values_and_logarithms_survive_small_sites(kind, further_sites):

@@ -43,6 +43,7 @@ STATEFUL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STATEFUL)
 def test_evaluation_leaves_no_trace_in_the_update_or_in_other_scores(name):
     expected = train(noiseless(STATEFUL[name]))
@@ -65,6 +66,7 @@ class Files(list):
         return tuple(super().__getitem__(index))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 5])
 @pytest.mark.parametrize(
     "sample",

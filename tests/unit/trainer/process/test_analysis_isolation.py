@@ -45,11 +45,13 @@ def run(tmp_path, monkeypatch):
         sys.modules.pop(name, None)
 
 
+@pytest.mark.slow
 def test_module_state_mixes_no_sites_and_puts_no_row_into_an_error(run):
     assert run(CACHING) == [-0.5]
     assert "own rows" in run(CACHING, {"fail": True})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "later"), [(IMPORT, "pass"), ("", IMPORT)], ids=["at once", "after a sum"])
 def test_helper_runs_only_if_it_is_pinned(run, first, later):
     source = f"{first}\ndef analysis(rows, options):\n{BODY.format(later)}"

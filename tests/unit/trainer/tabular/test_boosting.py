@@ -80,6 +80,7 @@ def content() -> bytes:
     return fit(task(count=200))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [2, 5])
 @pytest.mark.parametrize("seed", range(2))
 def test_tree_predictions_match_lightgbm(monkeypatch: pytest.MonkeyPatch, classes: int, seed: int) -> None:
@@ -134,6 +135,7 @@ def test_tree_training_is_deterministic_for_seed() -> None:
     assert fit(tabular_task, 1) == fit(tabular_task, 1) != fit(tabular_task, 2)
 
 
+@pytest.mark.slow
 def test_trees_are_exported_without_lightgbm(monkeypatch: pytest.MonkeyPatch) -> None:
     content = fit(task(5, count=150))
     monkeypatch.setitem(sys.modules, "lightgbm", None)

@@ -38,6 +38,7 @@ def splits(booster):
             yield node
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [0, 2])
 @pytest.mark.parametrize("seed", range(3))
 def test_lightgbm_violates_no_constraint_on_either_side_of_any_edge(classes, seed):
@@ -80,6 +81,7 @@ def test_threshold_in_float32_is_the_edge_of_its_bin():
             assert np.float32(split["threshold"]) in forest.bins[split["split_feature"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["category", "str"])
 def test_data_frame_of_raw_values_is_rejected_and_read_features_encodes_every_row(dtype, tmp_path):
     towns = ["Köln", " KÖLN", 'the "Hague"', "東京", "unlisted", None]

@@ -39,6 +39,7 @@ def test_background_request_is_served_after_idle_delay() -> None:
         assert _read_key(keys)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_urgent_request_skips_idle_delay_and_flushes_earlier_requests() -> None:
     with keygen_process(3600.0) as (requests, keys):

@@ -65,6 +65,7 @@ SMALL = seal_parts([_payload(100)], PRIVATE.recipient, kind=EnvelopeKind.TO_LEAD
 SMALL_PROPOSED = seal_under_key(_payload(100), ROUND_KEY, term=5, round=6)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(offset=st.integers(0, len(SMALL) - 1), mask=st.integers(1, 255))
 def test_envelope_with_modified_byte_is_rejected(offset: int, mask: int) -> None:
