@@ -18,7 +18,8 @@ from appliance.sdk.views.status import Status
 from tests.end_to_end.browser import scenes
 from tests.unit.node.api.fake import FakeNode, served
 
-CHROMIUM = shutil.which("chromium")
+# The headless shell has the same engine, but builds no browser window for each page.
+CHROMIUM = shutil.which("chromium-headless-shell") or shutil.which("chromium")
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
