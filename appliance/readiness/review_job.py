@@ -8,13 +8,12 @@ from msgspec import Struct
 
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
-from appliance.consent.privacy_limit import find_budget
+from appliance.consent.privacy_limit import find_budget, find_budget_conflict
 from appliance.jobs.job import Caller, Job
 from appliance.jobs.trainer_directory import trainer_dir
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
-from appliance.readiness.participation import ExclusionError
 from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.site.work_orders import is_charged_to_ledger
@@ -37,7 +36,7 @@ class Readiness(Struct, frozen=True):
     doubtful_packages: list[str] = []
     """See ``Assessment``."""
     budget_shortage: str = ""
-    """Why the dataset's privacy budget does not cover the study."""
+    """Why what is left of the privacy budget does not cover the study. It is irrelevant once that has finished."""
 
 
 class ReviewJob(Job[Readiness], frozen=True):
@@ -69,9 +68,10 @@ class ReviewJob(Job[Readiness], frozen=True):
             return Readiness(budget_shortage=budget_shortage)
 
         assessment = self._assess()
+        has_conflict = bool(find_budget_conflict(self.study, self.config.data))
         problems = []
         for error, kind in assessment.obstacles:
-            if kind == "privacy-budget" and isinstance(error, ExclusionError):
+            if kind == "privacy-budget" and not has_conflict:
                 budget_shortage = str(error)
             else:
                 problems.append(str(error))

@@ -9,6 +9,7 @@ from appliance.config.config import Config
 from appliance.config.reload import data_digest
 from appliance.consent.privacy_limit import config_for_study, describe_exemption, find_budget
 from appliance.jobs.local_site import LocalSite
+from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.study import Study
 from appliance.readiness.request import StudyStart
@@ -65,7 +66,8 @@ def review_site(
         missing = ["does not apply: the study does not include this site"]
     elif not missing:
         missing = _ask_node(details, config)
-        if details.view.proposal and study.initial is not None and not start.origins:
+        has_records = bool(start.origins) and can_read_trainer_dir(config)
+        if details.view.proposal and study.initial is not None and not has_records:
             missing.append("unknown: whether validation rows trained the initial model. The start checks that")
     return SiteReview(columns=found.columns, warnings=warnings, missing=missing or ["nothing"])
 

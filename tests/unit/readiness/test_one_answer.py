@@ -16,6 +16,7 @@ from appliance.readiness.review_job import ReviewJob
 from appliance.site.dry_runs import DryRunOrder
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.privacy.restore_record import RestoreRecord, write_record
 from appliance.trainer.process.dataset_watch import DatasetWatch
 from appliance.trainer.process.study_session import create_trainer
 from tests.unit.backup.sites import tree
@@ -139,6 +140,16 @@ def test_budget_of_the_dataset_excludes_a_study_without_epsilon(config):
     export(config)
     limited = replace(config, data={"visits": replace(config.data["visits"], epsilon=3.0)})
     assert "privacy.epsilon" in ask_all(limited, BY_GROUP)
+
+
+def test_review_separates_an_unreconciled_ledger_from_what_a_finished_study_lacks(config):
+    export(config)
+    (config.state / "trainer/privacy").mkdir()
+    write_record(config.state / "trainer/privacy", RestoreRecord(restored_at=1.0))
+
+    review = ReviewJob(config=config, study=PRIVATE, bundle=None).run(None)
+    assert review.problems == []
+    assert "--reconcile" in review.budget_shortage
 
 
 def test_review_builds_no_model(config, monkeypatch):
