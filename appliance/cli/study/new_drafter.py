@@ -108,10 +108,10 @@ class Drafter:
     def _from_table(self, label: str) -> tuple[Draft, list[Data]]:
         """Return the draft of a tabular model, and the other sites' tables."""
         from appliance.drafting.feature_choice import FeatureChoices  # noqa: PLC0415 - needs PyArrow
-        from appliance.drafting.from_descriptions import DescribedTableJob  # noqa: PLC0415
-        from appliance.drafting.from_table import TableDraftJob  # noqa: PLC0415
-        from appliance.drafting.split_choice import SplitChoices  # noqa: PLC0415
-        from appliance.drafting.tabular_plan import TableChoices  # noqa: PLC0415
+        from appliance.drafting.from_descriptions import DescribedTableJob  # noqa: PLC0415 - as above
+        from appliance.drafting.from_table import TableDraftJob  # noqa: PLC0415 - as above
+        from appliance.drafting.split_choice import SplitChoices  # noqa: PLC0415 - as above
+        from appliance.drafting.tabular_plan import TableChoices  # noqa: PLC0415 - as above
 
         choices = TableChoices(
             label=label,
@@ -144,8 +144,8 @@ class Drafter:
 
     def _from_statistics_template(self) -> Draft:
         from appliance.drafting.analysis_columns import AnalysisChoices  # noqa: PLC0415 - needs PyArrow
-        from appliance.drafting.analysis_from_descriptions import DescribedStatisticsJob  # noqa: PLC0415
-        from appliance.drafting.analysis_from_table import StatisticsDraftJob  # noqa: PLC0415
+        from appliance.drafting.analysis_from_descriptions import DescribedStatisticsJob  # noqa: PLC0415 - as above
+        from appliance.drafting.analysis_from_table import StatisticsDraftJob  # noqa: PLC0415 - as above
 
         options = self.options
         choices = AnalysisChoices(
