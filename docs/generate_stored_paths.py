@@ -18,7 +18,8 @@ This page lists what a site stores, and what [a restore](backups.md#what-a-resto
 | keep | The machine's copy stays, unless it is damaged or its content shows that the backup's is newer |
 | merge | The result has the entries of both |
 
-A path that only the machine has stays, and one that only the backup has is restored.
+A path that only the machine has stays, except for `consensus`, `models`, `evidence` and the state of a round.
+A path that only the backup has is restored.
 """
 AREAS = {
     "config": (
