@@ -64,18 +64,14 @@ def _load_data(request: ReadinessRequest, directory: Path) -> DryRun:
     study = request.study
     config = request.config
     history = SampleHistory(directory, study)
-    task, split_training_samples = load_site_task(
+    task, samples = load_site_task(
         study, config.data, directory, config.studies.code, node=config.node, strict=True, history=history
     )
 
     account = open_account(directory / "privacy", data=study.task.data, datasets=config.data, study=study, task=task)
-    if study.rounds.uses_unseen_rows:
-        samples = split_training_samples
-    elif account is not None:
+    if account is not None:
         samples = account.plan.rows
-    else:
-        samples = len(task.training)
-    return _collect_findings(request, task, max(1, samples), account)
+    return _collect_findings(request, task, samples, account)
 
 
 def _collect_findings(request: ReadinessRequest, task: Task, samples: int, account: PrivacyAccount | None) -> DryRun:
