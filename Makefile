@@ -1,7 +1,8 @@
 # make demo   five real nodes on this machine, a leader killed in mid-round, the paper's tables
 # make test   the linters, the quick tests of every package, and one real cluster
 # make test-results   floors for the quality of models, counts of work, and the effect of each key of a study
-# make test-slow   the other tests of the code: simulated clusters, real processes, the browser, attacks
+# make test-simulated   the slow tests of clusters on virtual time
+# make test-slow   the other tests of the code: real processes, the browser, attacks
 # make test-gpu   the trainer's tests that use the device, and one study on real nodes, on a simulated GPU
 # make test-stories   end-to-end tests of the docs, the examples and the demos, on real clusters
 # make test-flower   Flower apps against Flower's own results, with the oldest and the newest supported flwr
@@ -32,6 +33,7 @@ READY := $(VENV)/.ready
 FUZZER := $(VENV)/.fuzzer
 UPSTREAM := $(VENV)/upstream
 STORIES := tests/end_to_end/stories
+SIMULATED := tests/simulated tests/security/anonymity
 FLOWER := tests/end_to_end/flower
 # Everything but the directories that have their own targets.
 OTHER_TESTS := $(addprefix --ignore ,$(STORIES) $(FLOWER) tests/end_to_end/system tests/gpu tests/results)
@@ -74,7 +76,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup setup-pythons setup-system demo docs test test-slow test-stories test-lowest test-newest test-system-smoke test-system
 .PHONY: setup-flower test-flower setup-fuzz test-gpu test-install test-wheels nightly lint lock rpm repo clean
 .PHONY: setup-ci setup-debian setup-history setup-guests lint-workflow test-results test-stories-parallel test-stories-alone
-.PHONY: test-release test-rest test-selinux generate
+.PHONY: test-release test-rest test-selinux generate test-simulated
 
 help:
 	@sed -n '1,/^$$/s/^# //p' Makefile
@@ -177,7 +179,10 @@ test-results: $(READY)
 
 # The tests of one file may share a cluster.
 test-slow: $(READY) $(UPSTREAM)/raftos
-	$(PYTEST) -n 3 --dist loadfile -m "slow and $(MARKS)" $(OTHER_TESTS)
+	$(PYTEST) -n 3 --dist loadfile -m "slow and $(MARKS)" $(OTHER_TESTS) $(addprefix --ignore ,$(SIMULATED))
+
+test-simulated: $(READY)
+	$(PYTEST) -n 2 --dist loadfile -m "slow and $(MARKS)" $(SIMULATED)
 
 test-gpu: $(READY)
 	$(PYTEST) -n 2 --dist worksteal -p tests.gpu.simulated_gpu -m "not nightly" $(ON_GPU)

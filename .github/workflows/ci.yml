@@ -28,6 +28,7 @@ jobs:
         targets:
           - docs lint-workflow lint test
           - test-results test-gpu
+          - test-simulated
           - test-slow
           - test-stories
           - test-flower

@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[3]
 TESTS = [
     "test",
     "test-results",
+    "test-simulated",
     "test-slow",
     "test-gpu",
     "test-stories",
@@ -32,7 +33,7 @@ def checkout(tmp_path: Path) -> Path:
     (tmp_path / ".ci").mkdir()
     (tmp_path / "bin").mkdir()
     shutil.copy(ROOT / ".ci/run", tmp_path / ".ci/run")
-    for name in ("bash", "dirname", "mkdir", "tee", "cat"):
+    for name in ("bash", "dirname", "mkdir", "tee", "cat", "setsid", "timeout", "chrt"):
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
     make = tmp_path / "bin/make"
     make.write_text('#!/bin/sh\necho "$1" >>targets\n[ "$1" != "$FAILS" ] && [ "$CI" = true ]\n')
@@ -64,6 +65,11 @@ def test_failed_step_fails_ci_and_remaining_steps_still_run(checkout: Path, step
     assert f"ci: make {step}: FAILED" in result.stdout
     passed = re.findall(r"make (\S+): passed, .*CPU: \d+ s", result.stdout)
     assert set(passed) == set(STEPS) - {step}
+
+
+def test_step_that_cannot_get_its_priority_fails_ci(checkout: Path) -> None:
+    (checkout / "bin/chrt").unlink()
+    assert _run(checkout).returncode == 1
 
 
 def test_workflow_runs_only_make_and_has_every_step_of_ci() -> None:
