@@ -6,7 +6,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-POLL_S = 0.05
+POLL_S = 0.1
 
 
 def until(condition: Callable[[], T | None], description: str, *, within_s: float = 30.0, every_s: float = POLL_S) -> T:

@@ -82,19 +82,17 @@ def _check_sbom(guest: Guest, package: str) -> None:
 
 
 @pytest.mark.smoke
-def test_dnf_installs_node_that_trains(bare: Guest) -> None:
+def test_dnf_installs_node_that_trains_and_runs_a_script_without_network_or_keys(bare: Guest) -> None:
     bare.run(f"{INSTALL} p2pfl-node")
     assert _packages(bare) == ["p2pfl-node", "p2pfl-node-core", "p2pfl-trainer"]
     train_single_node(bare, "--task ann")
     for package in ("p2pfl-node-core", "p2pfl-trainer"):
         _check_sbom(bare, package)
     report(f"dnf install p2pfl-node: {', '.join(_packages(bare))}; it trains")
+    _check_bundled_script(bare)
 
 
-@pytest.mark.smoke
-def test_bundled_script_runs_as_the_trainer_without_network_or_keys(bare: Guest) -> None:
-    bare.run(f"{INSTALL} p2pfl-node")
-    train_single_node(bare, "--task ann")
+def _check_bundled_script(bare: Guest) -> None:
     output = bare.run(f"""
 mkdir -p /root/study/src && cd /root/study
 cat >src/train.py <<'END'

@@ -150,7 +150,9 @@ async def test_masked_update_is_served_only_for_the_verified_cohort_and_only_to_
     async with sharded_cluster(tmp_path, start=False) as cluster:
         cluster.network.outbound_only = frozenset({"node0"})
         cluster.start()
+        cluster.network.bytes_per_s = dict.fromkeys(cluster.configs, 1e6)  # fewer rounds while the nodes probe node0
         await cluster.run(15.0)
+        await cluster.run_rounds(1)
         cluster.network.bytes_per_s = dict.fromkeys(cluster.configs, 50e3)
         await cluster.until(lambda: cluster["node1"].status().nodes["node1"].transfer)
         cohort_id = cluster["node1"]._dispatcher.handlers.transfers.shards._current.sum.cohort_id

@@ -32,7 +32,14 @@ def states(cluster: Cluster) -> list[dict[StudyName, str]]:
 
 async def wait_until_finished(cluster: Cluster, *studies: StudyName) -> None:
     """Wait until all running nodes show these studies as finished."""
-    await cluster.until(lambda: all(seen.get(name) == "finished" for seen in states(cluster) for name in studies))
+
+    def are_finished() -> bool:
+        replicated = [node._core.studies.by_name.get(name) for node in cluster.up.values() for name in studies]
+        if any(state is not None and state.state != "finished" for state in replicated):
+            return False  # building the views at every step is slow
+        return all(seen.get(name) == "finished" for seen in states(cluster) for name in studies)
+
+    await cluster.until(are_finished)
 
 
 @pytest.mark.release
