@@ -302,6 +302,7 @@ def _validate_data(config: Config, reject: _Reject) -> None:
         if data.source == "images" and data.path is None:
             reject(f"data.{name}.path", "is missing; source images needs the directory with the classes")
         _validate_labels(name, data, reject)
+        _validate_id(name, data, reject)
 
         if data.date_format is not msgspec.UNSET and not _is_date_format(data.date_format):
             reject(f"data.{name}.date_format", 'must be a strptime format with a year, such as "%d/%m/%Y"')
@@ -315,6 +316,13 @@ def _validate_data(config: Config, reject: _Reject) -> None:
         for column, local_name in data.columns.items():
             if local_name is True or local_name == "":
                 reject(f"data.{name}.columns.{column}", "must be the column's name at this site, or false if absent")
+
+
+def _validate_id(name: DataName, data: Data, reject: _Reject) -> None:
+    if data.id is True or data.id == "":
+        reject(f"data.{name}.id", "must be the column that identifies a person, or false if there is none")
+    if data.id and data.source != "table" and not data.labels:
+        reject(f"data.{name}.id", "names a column, so it needs a table, or images with labels")
 
 
 def _validate_labels(name: DataName, data: Data, reject: _Reject) -> None:

@@ -1422,6 +1422,8 @@ class Audit:
         for site, state in sorted(self._data_states.items()):
             if site in self._changed_after:
                 yield f"{site} reports that its data changed, last after version {self._changed_after[site]}"
+            if state.get("differs_from_initial"):
+                yield f"{site} reports that its rows differ from those of the initial model's training"
             if state.get("lacks_validation"):
                 yield f"{site} reports too few validation rows for metrics"
             if state.get("uses_fallback"):

@@ -22,11 +22,12 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
         revision: how often the dataset has changed since the site's first study of it.
         changes: how often the dataset has changed during this study.
         validation_changes: how many of those changes have altered the validation set.
-        lacks_validation: whether too few validation rows are left, so that the site trains without metrics.
+        lacks_validation: whether too few validation rows are left, or too many have changed, so that it has no metrics.
         uses_fallback: whether the site lacks the study's group column, and splits by ``split.columns``.
         rows: with ``rounds.rows``, whether the site evaluates its unseen rows, or can't tell them and evaluates its
             validation split. Empty in other studies.
         total_rows: with ``Study.shares_total_rows``, the site's labelled rows in the cohort; 0 if it shares no metrics.
+        differs_from_initial: whether rows were added, edited or removed since the site trained the initial model.
     """
 
     revision: ChangeCount = 0
@@ -36,6 +37,7 @@ class DataState(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     uses_fallback: bool = False
     rows: EvaluatedRows = ""
     total_rows: SampleCount = 0
+    differs_from_initial: bool = False
 
     def find_error(self, study: Study) -> str:
         """Return why a site must not report this state in a study; otherwise an empty string."""

@@ -69,7 +69,7 @@ class Cluster(Section, frozen=True):
     name: ClusterName
     members: dict[NodeName, Member]
     join: bool = False
-    protocol: Literal[1, 2, 3, 4] = 1
+    protocol: Literal[1, 2, 3, 4, 5] = 1
     file: Path | None = None
 
     @property
@@ -412,6 +412,7 @@ class Data(Section, frozen=True):
         python: the interpreter of the studies on this dataset. It takes precedence over ``trainer.python``.
         environment: environment variables for the code of those studies. The values may be secrets.
         links: symbolic links in that code's working directory, from a relative name to its target.
+        id: the column of the table or of ``labels`` that identifies the person in every export; false if there is none.
     """
 
     source: SourceName = "digits"
@@ -435,6 +436,7 @@ class Data(Section, frozen=True):
     python: Path | UnsetType = UNSET
     environment: dict[str, str] | UnsetType = UNSET
     links: dict[str, Path] | UnsetType = UNSET
+    id: str | bool | UnsetType = UNSET
 
     @property
     def paths(self) -> list[Path]:

@@ -109,6 +109,12 @@ class Study(Section, frozen=True):
         """The sites that evaluate each model, but never train."""
         return self.rounds.validation_only or ()
 
+    def evaluates_cohort_of(self, parent: "Study") -> bool:
+        """Return whether this study evaluates unseen rows, which it selects and labels as a training study did."""
+        if not self.rounds.uses_unseen_rows or parent.is_evaluation_only:
+            return False
+        return all(self.task.options.get(key) == parent.task.options.get(key) for key in ("where", "derived", "expect"))
+
     def trains_at(self, site: NodeName) -> bool:
         return site not in self.validation_sites
 

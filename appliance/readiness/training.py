@@ -51,12 +51,14 @@ def _copy_records(request: ReadinessRequest, directory: Path) -> None:
         copy_ledgers(request.trainer_dir / "privacy", directory / "privacy")
 
     origins = request.start.origins
+    parent = None
     if request.base is not None and request.base.producer is not None:
         origins = origins_at(request.config.node, request.base.producer.origins)
+        parent = request.base.producer.study
 
     history = SampleHistory(directory, request.study)
     if origins:
-        history.copy_records(request.trainer_dir, origins)
+        history.copy_records(request.trainer_dir, origins, parent)
     history.copy_start(request.trainer_dir, request.start.id)
 
 

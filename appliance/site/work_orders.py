@@ -117,6 +117,7 @@ class WorkOrder(Struct, frozen=True):
             and its origins. A trainer's record that ends earlier comes from a backup.
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.
+        keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
     """
 
     kind: WorkKind
@@ -141,6 +142,7 @@ class WorkOrder(Struct, frozen=True):
     last_rounds: dict[str, Round] | UnsetType = UNSET
     variant_of: Digest | UnsetType = UNSET
     has_column_counts: bool | UnsetType = UNSET
+    keeps_cohort: bool | UnsetType = UNSET
 
 
 class WorkResult(Struct, frozen=True):

@@ -5,6 +5,8 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 
+from msgspec import UNSET
+
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data
@@ -25,6 +27,7 @@ class ColumnMapping:
         sheet: the name of a workbook's sheet; empty for the first sheet.
         is_legacy: whether to read values as release 0.3 does. A study keeps the reading rules that it started with.
         hides_few: see ``apply_range``.
+        id: the study's name for the declared identifier; empty if the site has none, and None if it does not say.
     """
 
     def __init__(self, data: Data | None = None) -> None:
@@ -49,6 +52,10 @@ class ColumnMapping:
 
         self._site_names = {normalize_value(name): local for name, local in columns.items()}
         self._study_names = {normalize_value(str(local)): name for name, local in columns.items() if local}
+
+        self.id: str | None = None
+        if data is not None and data.id is not UNSET:
+            self.id = self.name_in_study(data.id) if isinstance(data.id, str) else ""
 
         self._values_by_spelling = {normalize_value(name): codes for name, codes in values.items()}
         self._values_by_code: dict[str, dict[str, str]] = {}
@@ -101,6 +108,10 @@ class ColumnMapping:
             elif expectation.unit:
                 line += "; not converted"
             yield line
+
+    def is_id(self, column: str) -> bool:
+        """Return whether a study's column is the declared identifier."""
+        return bool(self.id) and normalize_value(self.name_in_study(column)) == normalize_value(self.id or "")
 
     def may_lack(self, column: str) -> bool:
         """Return whether a file may lack a study column: the column is optional, and node.toml does not map it."""

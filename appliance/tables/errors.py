@@ -25,4 +25,7 @@ class UnlistedValueError(OperatorError):
 
 
 class SmallCohortError(OperatorError):
-    """A site has too few rows for a study. The message does not tell few rows from none."""
+    """A study's cohort has too few persons at this site, in all or in one class. ``reason`` has no path or remedy."""
+
+    reason = ""
+    lacks_only_class = False

@@ -23,7 +23,7 @@ from appliance.tables.report_lines import WarningLine, warning_line
 from appliance.task_types.registry import task_type
 
 if TYPE_CHECKING:
-    from appliance.trainer.evaluation.sample_history import FindTrained
+    from appliance.trainer.evaluation.unseen_samples import FindTrained
     from appliance.trainer.personalization.ensemble import PersonalizedModel
 
 _NO_ACCESS_WARNING = (
@@ -107,6 +107,13 @@ class PredictJob(Job[Predictions], frozen=True):
         lines: list[str] = []
         personalized, predictor = self._load_personalized(lines.append)
         history = SampleHistory(trainer_dir(self.config), self.study)
+        find_trained = partial(
+            history.find_trained,
+            self.started_at,
+            self.source,
+            origins=self.origins,
+            is_personalized=personalized is not None,
+        )
         predict = self._select_predict_function()
 
         caller.progress(f"predicting the rows of {self.source.name}")
@@ -119,7 +126,7 @@ class PredictJob(Job[Predictions], frozen=True):
                 personalized=personalized,
                 threshold=self.threshold,
                 report=lines.append,
-                find_trained=partial(history.find_trained, self.started_at, self.source, origins=self.origins),
+                find_trained=find_trained,
             )
 
         report = [ReportLine(text=wrap_warning(line), is_warning=isinstance(line, WarningLine)) for line in lines]

@@ -29,7 +29,7 @@ class TaskSite:
         self._directory = directory
         self.history = sample_history.SampleHistory(directory, study)
         if producer is not None and producer.origins and setup.trainer_dir is not None:
-            self.history.copy_records(setup.trainer_dir, origins_at(setup.name, producer.origins))
+            self.history.copy_records(setup.trainer_dir, origins_at(setup.name, producer.origins), producer.study)
 
         with errors_only(sample_history.log):  # the command reports on the validation set, once for all sites
             self.trainer = create_trainer(

@@ -17,7 +17,7 @@ from appliance.node.handlers.participant_jobs import UnreportedResult
 from appliance.node.handlers.request_processor import POLL_INTERVAL_S
 from appliance.protocol.model_metadata import STATISTICS_ROUND
 from appliance.protocol.operator_requests import ReportData
-from appliance.protocol.versioning import DATASET_RULES_VERSION
+from appliance.protocol.versioning import DATASET_RULES_VERSION, FEATURE_VERSIONS
 from appliance.site.work_orders import WorkResult
 
 log = logging.getLogger(__name__)
@@ -36,10 +36,12 @@ class DataReporter(Handler):
         if self._core.studies.protocol < DATASET_RULES_VERSION:
             return _without_incomparable_metrics(unreported)
 
+        state = unreported.state
+        if self._core.studies.protocol < FEATURE_VERSIONS["ReportData.state.differs_from_initial"]:
+            state = replace(state, differs_from_initial=False)
+
         order = unreported.assignment.order
-        request = ReportData(
-            study=order.study.name, digest=order.study.digest, round=order.round, state=unreported.state
-        )
+        request = ReportData(study=order.study.name, digest=order.study.digest, round=order.round, state=state)
         retry_at: float = self._clock()
         while self._may_contribute(request):
             history = self._core.studies.by_name[request.study].progress.data

@@ -23,6 +23,16 @@ def find_site_origins(studies: Mapping[StudyName, StudyState], state: StudyState
     return _site_origins(find_ancestry(studies, state), site)
 
 
+def keeps_cohort(studies: Mapping[StudyName, StudyState], state: StudyState) -> bool:
+    """Return ``WorkOrder.keeps_cohort``."""
+    origin = state.progress.origin
+    if origin is None or not state.study.is_evaluation_only:
+        return False
+
+    parents = (other.study for other in studies.values() if other.digest == origin.study_digest)
+    return any(map(state.study.evaluates_cohort_of, parents))
+
+
 def find_new_origins(studies: Studies, study: Study, source: Digest | None, site: NodeName) -> dict[str, bool]:
     """Return the origins that a study will have once it has started from the committed model ``source``."""
     if study.initial is None or studies.protocol < PROVENANCE_VERSION:

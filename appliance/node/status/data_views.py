@@ -17,10 +17,12 @@ from appliance.node.status.data_rows import ancestor_sites, evaluated_rows, row_
 from appliance.protocol.data_reports import DataReport
 from appliance.protocol.metrics import LOSS
 from appliance.protocol.model_metadata import Metrics
-from appliance.protocol.versioning import DATASET_RULES_VERSION
+from appliance.protocol.versioning import DATASET_RULES_VERSION, FEATURE_VERSIONS
 from appliance.sdk.views.data import DATA_FILES, DataView, SiteDataView, ValidationSet
 from appliance.sdk.views.studies import StudyView
 from appliance.task_types.registry import task_type
+
+_NO_METRICS = "There are no metrics from there; the site's own status says why."
 
 
 def with_data(
@@ -96,14 +98,20 @@ def _shared_notes(state: StudyState, sites: dict[NodeName, SiteDataView]) -> Ite
         else:
             yield f"The data of {site} changed {when}."
 
-    if versions := state.progress.data.validation_changes:
+    history = state.progress.data
+    if differing := [site for site in sites if history.state_of(site).differs_from_initial]:
+        yield f"At {format_names(differing)}, the rows differ from those of the initial model's training."
+
+    if versions := history.validation_changes:
         yield f"Versions from {versions[-1]} on have another validation set than earlier versions."
     yield from _best_model_notes(state)
     lacking = [site for site, data in sites.items() if data.lacks_validation]
     if lacking and state.study.is_evaluation_only:
-        yield f"At {format_names(lacking)}, too few rows can be evaluated, so there are no metrics from there."
+        yield f"At {format_names(lacking)}, too few rows can be evaluated, or too many have changed. {_NO_METRICS}"
+        if state.study.task.options.get("where") and state.study.task.options.get("classes"):
+            yield "Sites with few events in the cohort may therefore be missing, which can bias the result."
     elif lacking:
-        yield f"At {format_names(lacking)}, too few validation rows are left, so training there gives no metrics."
+        yield f"At {format_names(lacking)}, too few validation rows are left, or too many have changed. {_NO_METRICS}"
     if ungrouped := [site for site, data in sites.items() if data.uses_fallback]:
         yield (
             f"At {format_names(ungrouped)}, the split used its fallback, because the group column is missing. "
@@ -164,6 +172,8 @@ def _own_notes(state: StudyState, own: DataReport, protocol: int) -> Iterator[st
         yield f"This site's data changed; rows added: {own.added:,}, removed: {own.removed:,}."
     elif own.state.changes:
         yield "This site's data changed."
+    if own.state.differs_from_initial and protocol < FEATURE_VERSIONS["ReportData.state.differs_from_initial"]:
+        yield "This site's rows differ from those of the initial model's training."
     if own.needs_restart and state.state != "finished":
         yield "This site's program may still use the old rows. To load the present rows, restart the trainer."
     yield from map(escape_unprintable, own.warnings)

@@ -44,7 +44,12 @@ def table_topics(study: Study) -> Iterator[Topic]:
         return
 
     rows = [describe_where(cohort)]
-    if cohort.where:
+    if cohort.where and study.rounds.uses_unseen_rows:
+        rows.append(
+            f"A site shares metrics only with {MIN_ROWS} such rows. Unless the model was trained on this "
+            "cohort, it needs as many in each class."
+        )
+    elif cohort.where:
         rows.append(f"A site takes part only with at least {MIN_ROWS} such rows, and as many in each class.")
     yield Topic("cohort", rows)
     yield Topic("outcome", [options.label])

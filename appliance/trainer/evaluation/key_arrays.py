@@ -35,6 +35,12 @@ def is_beyond(keys: Keys, others: Keys) -> NDArray[np.bool_]:
     return earlier_copies(keys) >= count_in(keys, others)
 
 
+def count_missing(keys: Keys, others: Keys) -> int:
+    """Return the size of the difference of two multisets."""
+    distinct, counts = np.unique(keys, return_counts=True)
+    return int(np.maximum(counts - count_in(distinct, others), 0).sum())
+
+
 def encode_keys(keys: Keys) -> bytes:
     return keys.astype("<u8").tobytes()
 

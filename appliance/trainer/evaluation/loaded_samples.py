@@ -4,6 +4,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 from appliance.protocol.settings import Data
 from appliance.trainer.datasets.rearrangement import Rearrangeable, can_join
@@ -25,6 +26,8 @@ class LoadedSamples:
         values: for this site's own samples, keys that change with a sample's features or target.
         is_held_out: the samples that the study's split puts into a validation set.
         can_move: whether a sample can change from one set to the other.
+        has_ids: whether ``contents`` come from ``Task.sample_ids``, so that equal keys are no coincidence.
+        rarest_share: the rarest class's share of the samples; 1 if their classes are unknown, as in a regression.
     """
 
     identity: SampleIdentity
@@ -34,6 +37,25 @@ class LoadedSamples:
     values: Keys
     is_held_out: Mask
     can_move: bool
+    has_ids: bool
+    rarest_share: float
+
+    @classmethod
+    def to_predict(
+        cls, identity: SampleIdentity, contents: Keys, classes: NDArray[np.int64], *, has_ids: bool
+    ) -> "LoadedSamples":
+        """Return the labelled samples of a prediction, which are all in ``identity.validation``."""
+        return cls(
+            identity=identity,
+            contents=contents,
+            rows=identity.validation.rows,
+            groups=identity.validation.groups,
+            values=contents,
+            is_held_out=np.ones(len(contents), np.bool_),
+            can_move=False,
+            has_ids=has_ids,
+            rarest_share=_rarest_share(classes),
+        )
 
     @property
     def members(self) -> Keys:
@@ -107,7 +129,30 @@ def identify_samples(task: Task, data: Data) -> LoadedSamples | None:
         values=np.concatenate(values),
         is_held_out=np.repeat(sides, [len(keys) for keys in contents]),
         can_move=not has_validation_file and can_join(task.training, task.held_out),
+        has_ids=task.sample_ids(task.held_out) is not None,
+        rarest_share=_rarest_share(np.concatenate([_classes(task, task.training), _classes(task, task.held_out)])),
     )
+
+
+def _classes(task: Task, dataset: Rows) -> NDArray[np.int64]:
+    """Return each sample's class; empty unless the classes are known without reading the samples."""
+    if isinstance(dataset, Rearrangeable):
+        return np.array(dataset.class_indices(), np.int64)
+    if (
+        task.classes
+        and isinstance(dataset, Samples)
+        and isinstance(dataset.targets, Tensor)
+        and dataset.targets.ndim == 1
+    ):
+        return dataset.targets.long().cpu().numpy()
+    return np.empty(0, np.int64)
+
+
+def _rarest_share(classes: NDArray[np.int64]) -> float:
+    if not len(classes):
+        return 1.0
+    _, counts = np.unique(classes, return_counts=True)
+    return int(counts.min()) / len(classes)
 
 
 def for_validation_only(samples: LoadedSamples, task: Task) -> LoadedSamples | None:
@@ -126,7 +171,8 @@ def for_validation_only(samples: LoadedSamples, task: Task) -> LoadedSamples | N
     # A plug-in has chosen other samples, or another order.
     unused = samples.contents[is_beyond(samples.contents, keys)]
     contents = np.concatenate([keys, unused])
-    return LoadedSamples(
+    return replace(
+        samples,
         identity=replace(samples.identity, columns=()),
         contents=contents,
         rows=contents,

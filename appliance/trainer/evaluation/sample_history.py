@@ -6,12 +6,11 @@ trained in it. A study that is deleted and started again has the same digest, bu
 
 import dataclasses
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
 from msgspec.structs import replace
-from numpy.typing import NDArray
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.data_problems import DataError, Overlap
@@ -22,21 +21,21 @@ from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
-from appliance.tables.report_lines import warning_line
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
 from appliance.trainer.datasets.rearrangement import rearrange
 from appliance.trainer.evaluation.data_revision import DataRevision
 from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
-from appliance.trainer.evaluation.key_arrays import Keys, count_in, decode_keys, earlier_copies, encode_keys
+from appliance.trainer.evaluation.key_arrays import decode_keys, encode_keys
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
+from appliance.trainer.evaluation.recorded_sides import differs_from, extend_record
 from appliance.trainer.evaluation.sample_keys import id_keys
-from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore
-from appliance.trainer.evaluation.side_rules import Sides, decide_sides, extend_record, find_doubt, has_few_distinct
+from appliance.trainer.evaluation.sample_records import Details, Origins, Record, RecordStore, local_record_name
+from appliance.trainer.evaluation.side_choice import Sides, decide_private_sides, decide_sides
+from appliance.trainer.evaluation.side_rules import REAPPEARED, Comparison
 from appliance.trainer.evaluation.unseen_samples import (
-    ALIKE_REASON,
     UNIDENTIFIED_REASON,
     can_evaluate_training_set,
-    find_obstacle,
+    find_task_obstacle,
     find_unseen,
 )
 from appliance.trainer.task import Task
@@ -44,24 +43,23 @@ from appliance.trainer.task import Task
 _EDITED_ROWS_REASON = "training rows were edited or removed since, and an edited row is not recognized"
 _INCOMPLETE_REASON = "this site has no complete record of the training rows"
 _SHARD_REASON = "this site has a shard of a dataset, and no record of the rows that the other shards have trained"
-_UNSEEN_REMEDY = (
-    "New rows count if all training rows are still in the dataset, or if the new rows are a dataset with another name "
-    "and path"
+_UNSEEN_REMEDY = "To evaluate new rows, export only these, as a dataset with another name and path"
+_VALIDATION_REMEDY = (
+    "A new study without initial validates again. To keep validating through edits, it must split by an identifier "
+    "that is the same in every export (id in node.toml)"
 )
 _LOST_RECORD = Record(sources=frozenset(), is_complete=False)
-FindTrained = Callable[[Keys], tuple[NDArray[np.bool_], str]]
-"""``SampleHistory.find_trained`` for one study and one table or directory."""
 
 log = logging.getLogger(__name__)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class _Assignment:
-    """The loaded samples and their sets. With ``epsilon``, ``untrained`` may be only a part of the validation set."""
+    """The loaded samples and their sets, with ``Comparison.lost_rows``."""
 
     samples: LoadedSamples
     sides: Sides
-    untrained: Mask
+    lost_rows: int
 
 
 class SampleHistory:
@@ -77,8 +75,9 @@ class SampleHistory:
         has_changed: whether the two sets differ from the sets that were last recorded.
         lacks_validation: whether too few validation samples are left to share metrics.
         warnings: what the site's operator must know about the validation set.
-        rows: see ``DataState``.
+        rows, differs_from_initial: see ``DataState``.
         total_samples: the number of this site's samples, on both sides of the split.
+        has_small_cohort: whether an evaluation uses no row, because the cohort is below its minimum counts.
     """
 
     def __init__(self, trainer_dir: Path, study: Study) -> None:
@@ -88,6 +87,7 @@ class SampleHistory:
         self._sources = frozenset[str]()
         self._assignment: _Assignment | None = None
         self._lasting_doubt = ""
+        self._obstacle = ""
         self._recorded_start = ""
         self._has_recorded_training = False
 
@@ -99,6 +99,8 @@ class SampleHistory:
         self.warnings: list[str] = []
         self.rows: EvaluatedRows = ""
         self.total_samples = 0
+        self.differs_from_initial = False
+        self.has_small_cohort = False
 
     @property
     def has_begun(self) -> bool:
@@ -140,10 +142,11 @@ class SampleHistory:
         origins: dict[str, bool] = {}
         if not self._starts_untrained:
             origins = order.origins or _unknown_origins()
-        self._store.write(self._origins_file, Origins(started_at=order.started_at, origins=origins))
+        start = Origins(started_at=order.started_at, origins=origins, keeps_cohort=order.keeps_cohort is True)
+        self._store.write(self._origins_file, start)
 
-        stored_origins = stored.origins if stored else {}
-        return has_other_record or origins != stored_origins
+        previous = stored or Origins(started_at=0.0, origins={})
+        return has_other_record or start != replace(previous, started_at=order.started_at)
 
     def _mark_gaps(self, order: WorkOrder) -> bool:
         """Mark the records that lack rounds in which this site has trained; return whether there were any."""
@@ -165,14 +168,15 @@ class SampleHistory:
             self._store.write_round(start, last_round)
         return has_found_gap
 
-    def copy_records(self, trainer_dir: Path, origins: Mapping[str, bool]) -> None:
+    def copy_records(self, trainer_dir: Path, origins: Mapping[str, bool], parent: Study | None = None) -> None:
         """Take the place of ``begin`` without a node: copy a real trainer's records of the initial model's origins.
 
         Only the copies are parsed, because that may move a damaged file. A file that can't be copied counts as missing.
         """
         for name in origins:
             self._store.copy_from(trainer_dir, name)
-        self._store.write(self._origins_file, Origins(started_at=0.0, origins=dict(origins)))
+        keeps_cohort = parent is not None and self._study.evaluates_cohort_of(parent)
+        self._store.write(self._origins_file, Origins(started_at=0.0, origins=dict(origins), keeps_cohort=keeps_cohort))
 
     def copy_start(self, trainer_dir: Path, start: str) -> None:
         """Like ``copy_records``, for a ``start_id`` of this study. Does nothing if it has not begun at that trainer."""
@@ -196,15 +200,18 @@ class SampleHistory:
 
         samples = identify_samples(task, data)
         self.total_samples = len(task.training) + len(task.held_out)
+        if samples is not None:
+            if shortage := self._find_shortage(samples):
+                return self._withhold(task, shortage)
+            self.differs_from_initial = differs_from(samples, origins)
+
         if self._study.rounds.uses_unseen_rows:
             reason = doubt or self._find_shard_obstacle(data, origins)
-            reason = reason or find_obstacle(self._study, task, samples, origins, self._sources)
+            reason = reason or find_task_obstacle(self._study, task, samples, origins)
             if not reason:
                 return self._assign_unseen(task, samples, own, origins, files)
             self.rows = "split"
             self._warn(f"only the validation split is used: {reason}")
-            if reason == ALIKE_REASON:
-                doubt = reason
 
         if not may_train:
             task = task.with_all_rows_held_out()
@@ -219,13 +226,43 @@ class SampleHistory:
             if own is not None and not own.is_complete:
                 doubt = doubt or _INCOMPLETE_REASON
 
-        if doubt:
-            self.overlap = "unknown"
-            self._warn(f"validation rows may have trained its models: {doubt}")
+        self._announce_doubt(doubt)
         if self.rows:
             self._check_evaluation_size(task)
         elif self.has_begun:
             self._check_size(task)
+        return task
+
+    def _adopt(self, comparison: Comparison, sides: Sides) -> None:
+        self._obstacle = comparison.obstacle
+        if sides.validation.any():
+            self._lasting_doubt = comparison.doubt
+
+    def _announce_doubt(self, doubt: str) -> None:
+        if doubt:
+            self.overlap = "unknown"
+            self._warn(f"validation rows may have trained its models: {doubt}")
+
+    def _find_shortage(self, samples: LoadedSamples) -> str:
+        """Return what an evaluation's cohort lacks, or "". The model's own cohort needs no minimum for each class."""
+        shortage = samples.identity.shortage
+        if shortage is None:
+            return ""
+
+        stored = self._store.read(self._origins_file, Origins)
+        if shortage.lacks_only_class and stored is not None and stored.keeps_cohort:
+            return ""
+        return shortage.reason
+
+    def _withhold(self, task: Task, shortage: str) -> Task:
+        """Return the task without samples. Nothing that other sites learn may tell a few rows from none."""
+        nothing = np.zeros(self.total_samples, np.bool_)
+        _rearrange_task(task, nothing, nothing)
+        task.needs_validation_set = False
+        self.rows = "unseen"
+        self.lacks_validation = True
+        self.has_small_cohort = True
+        self._warn(f"no row is evaluated, because {shortage}")
         return task
 
     def _find_shard_obstacle(self, data: Data, origins: list[Record]) -> str:
@@ -244,7 +281,7 @@ class SampleHistory:
         origins: list[Record],
         files: FileSnapshot | None,
     ) -> Task:
-        """Return the task with all unseen samples as its validation set. ``find_obstacle`` must have found nothing."""
+        """Return the task with all unseen samples as its validation set."""
         self.rows = "unseen"
         can_move = can_evaluate_training_set(self._study, task, samples)
         if not can_move:
@@ -256,11 +293,15 @@ class SampleHistory:
         if samples is None:  # no sample of this site has trained
             self._compare_unidentified(task, own, origins, files)
         else:
-            unseen = find_unseen(dataclasses.replace(samples, can_move=False), origins, self._sources)
+            comparison = find_unseen(samples, origins, self._sources)
+            unseen = comparison.untrained
             if not can_move:
-                unseen &= samples.is_held_out
-            sides = Sides(training=np.zeros_like(unseen), validation=unseen, other_split=np.zeros_like(unseen))
-            self._assignment = _Assignment(samples=samples, sides=sides, untrained=unseen)
+                unseen = unseen & samples.is_held_out
+            nothing = np.zeros_like(unseen)
+            sides = Sides(training=nothing, validation=unseen, untrained=unseen, other_split=nothing)
+            self._assignment = _Assignment(samples=samples, sides=sides, lost_rows=comparison.lost_rows)
+            self._adopt(comparison, sides)
+            self._announce_doubt(self._lasting_doubt)
 
             validation = samples.own(unseen)
             _rearrange_task(task, samples.own(sides.training), validation)
@@ -272,7 +313,7 @@ class SampleHistory:
 
     def _report_left_out(self, task: Task, origins: list[Record]) -> None:
         left_out = self.total_samples - len(task.held_out)
-        if not left_out:
+        if not left_out or self._obstacle:
             return
 
         text = f"{left_out} of {self.total_samples} rows are left out: they or their groups may have trained the model"
@@ -285,7 +326,9 @@ class SampleHistory:
         """Let a site with too few rows take part in an evaluation without metrics, so that the others need not wait."""
         task.needs_validation_set = False
         self.lacks_validation = self._count_shared(task) < MIN_VALIDATION_SAMPLES
-        if self.lacks_validation:
+        if self._obstacle:
+            self._warn(f"no row is evaluated, because {self._obstacle}. {_UNSEEN_REMEDY}")
+        elif self.lacks_validation:
             self._warn(f"{len(task.held_out)} rows can be evaluated, too few for this site's metrics")
 
     def _count_shared(self, task: Task) -> int:
@@ -313,20 +356,19 @@ class SampleHistory:
         return UNIDENTIFIED_REASON if has_changed or has_trained_origin else ""
 
     def _assign_identified(self, task: Task, samples: LoadedSamples, own: Record | None, origins: list[Record]) -> None:
-        sides = decide_sides(samples, own, origins, self._sources)
-        untrained = sides.validation
+        sides, comparison = decide_sides(samples, own, origins, self._sources)
         if self._is_private:
-            sides = _private_sides(samples, origins)
-            untrained = untrained & sides.validation
-            if samples.own(sides.validation & ~untrained).any():
+            sides = decide_private_sides(samples, origins, comparison.untrained)
+            if samples.own(sides.validation & ~sides.untrained).any():
                 self._warn(f"validation rows may have trained its models: {_EDITED_ROWS_REASON}")
         else:
-            self._lasting_doubt = self._find_doubt(samples, sides, [own, *origins])
-        if own is None:
+            self._adopt(comparison, sides)
+        if own is None and not self._obstacle:
             self._require_compatible_split(samples, sides)
 
-        self._assignment = _Assignment(samples=samples, sides=sides, untrained=untrained)
-        self._report_removed(samples, sides)
+        self._assignment = _Assignment(samples=samples, sides=sides, lost_rows=comparison.lost_rows)
+        if not self._obstacle:
+            self._report_removed(samples, sides)
         is_due_to_origins = own is None or samples.own(sides.other_split).any()
         if self.removed_samples and is_due_to_origins and not self._is_private:  # a single row can cause it
             self.overlap = "removed"
@@ -335,13 +377,6 @@ class SampleHistory:
         validation = samples.own(sides.validation)
         _rearrange_task(task, training, validation)
         self._compare(DataRevision.first(samples.values[training], samples.values[validation]), own)
-
-    def _find_doubt(self, samples: LoadedSamples, sides: Sides, records: list[Record | None]) -> str:
-        """Return ``find_doubt`` for the newest record of training. A doubt about an older one is stored in it."""
-        for record in records:
-            if record is not None and record.training:
-                return find_doubt(samples, record, sides.validation, self._sources)
-        return ""
 
     def _require_compatible_split(self, samples: LoadedSamples, sides: Sides) -> None:
         """Raise DataError if too few validation samples remain because an origin has split the data differently."""
@@ -388,11 +423,10 @@ class SampleHistory:
         task.needs_validation_set = False
         has_lost_samples = self.revision.validation > 0 or self.removed_samples > 0 or not len(task.held_out)
         self.lacks_validation = has_lost_samples and self._count_shared(task) < MIN_VALIDATION_SAMPLES
-        if self.lacks_validation:
-            self._warn(
-                f"{len(task.held_out)} validation rows are left, too few for this site's metrics; "
-                "a new study without initial validates on the whole split again"
-            )
+        if self._obstacle:
+            self._warn(f"validation has ended, because {self._obstacle}. {_VALIDATION_REMEDY}")
+        elif self.lacks_validation:
+            self._warn(f"{len(task.held_out)} validation rows are left, too few for metrics. {_VALIDATION_REMEDY}")
 
     def describe_rows(self, task: Task) -> list[str]:
         """Return which rows of an assigned task are evaluated with ``rounds.rows``; empty without that key."""
@@ -417,11 +451,11 @@ class SampleHistory:
         self.has_changed = False
 
     def record_local_training(self) -> None:
-        """Record changed samples without a work order, because the local model will train on them."""
+        """Record the changed samples on which the local model will train. They stay unseen for the global model."""
         start = self._latest_start()
         record = self._read_own(start)
         if record is not None and self.has_changed:
-            self._store.write(start, self._with_current_samples(record, trains=True))
+            self._store.write(local_record_name(start), self._with_current_samples(record, trains=True))
 
     def _with_current_samples(self, record: Record, *, trains: bool) -> Record:
         """Return the record with the task's samples added, or marked as incomplete if they train and have no keys."""
@@ -441,31 +475,48 @@ class SampleHistory:
             return replace(record, details=details)
 
         validation = samples.contents[np.flatnonzero(samples.own(sides.validation))]
-        record = extend_record(record, details, samples, training=sides.training, untrained=self._assignment.untrained)
+        record = extend_record(
+            record,
+            details,
+            samples,
+            training=sides.training,
+            untrained=sides.untrained,
+            lost_rows=self._assignment.lost_rows,
+            has_new_ids=self._obstacle == REAPPEARED,
+        )
         return replace(record, sources=record.sources | self._sources, validation=encode_keys(validation))
 
     def find_trained(
-        self, started_at: float, table: Path, keys: Keys, *, origins: Mapping[str, bool] | None = None
-    ) -> tuple[NDArray[np.bool_], str]:
-        """Return a mask of a table's rows that trained the study's models, and why it may be incomplete, or "".
+        self,
+        started_at: float,
+        table: Path,
+        samples: LoadedSamples,
+        *,
+        origins: Mapping[str, bool] | None = None,
+        is_personalized: bool = False,
+    ) -> Comparison:
+        """Compare the samples of a prediction with those that trained the study's models.
 
         ``origins`` is what the node knows of this start of the study and its origins; None if the node does not say.
         """
         try:
             records, doubt = self._find_records(self._origins_of_models(started_at, origins or {}))
+            if is_personalized:
+                records = self._with_local_record(records, started_at)
         except StateError as error:  # prediction needs no access to the trainer's directory
             may_have_trained = not origins or any(origins.values())
-            return np.zeros(len(keys), np.bool_), str(error) if may_have_trained else ""
+            records = []
+            doubt = str(error) if may_have_trained else ""
 
-        is_trained = _find_trained(records, keys, candidates=keys)
-        for record in records:
-            is_trained |= _find_copies(record, keys)
+        comparison = find_unseen(samples, records, frozenset([str(table.absolute())]))
+        return dataclasses.replace(comparison, doubt=doubt or comparison.doubt)
 
-        source = str(table.absolute())
-        has_changed = _may_be_edited(records, keys[~is_trained], present=keys, sources=frozenset([source]))
-        if has_changed and not doubt:
-            doubt = _EDITED_ROWS_REASON
-        return is_trained, doubt
+    def _with_local_record(self, records: list[Record], started_at: float) -> list[Record]:
+        """Put the local model's record first, unless the study has trained on further rows since."""
+        local = self._store.read_record(local_record_name(start_id(self._study.digest, started_at)))
+        if local is None or (records and len(local.training) <= len(records[0].training)):
+            return records
+        return [local, *records]
 
     def _origins_of_models(self, started_at: float, known: Mapping[str, bool]) -> Mapping[str, bool]:
         """Return the origins of the study's own models: this start of the study, and its initial model's origins."""
@@ -523,21 +574,6 @@ class SampleHistory:
         return list(records.values()), doubt
 
 
-def leave_out_trained(labels: NDArray[np.int64], keys: Keys, find: FindTrained, noun: str) -> Iterator[str]:
-    """Set the labels of the samples that trained a model to -1, and yield what a reader of the results must know."""
-    labelled = np.flatnonzero(labels >= 0)
-    is_trained, doubt = find(keys[labelled])
-    if doubt:
-        yield warning_line(f"these results may include {noun} that trained the model: {doubt}")
-    if is_trained.all():
-        yield warning_line(
-            f"all labelled {noun} equal {noun} that trained the model, so these results are too optimistic"
-        )
-    elif is_trained.any():
-        labels[labelled[is_trained]] = -1
-        yield f"without the {is_trained.sum()} {noun} that trained the model,"
-
-
 def _unknown_origins() -> dict[str, bool]:
     """Return the origins to assume if none are known: an unknown study, in which this site may have trained."""
     return {UNKNOWN_ORIGIN: True}
@@ -565,55 +601,3 @@ def _after_earlier_release(loaded: DataRevision, assignment: _Assignment, record
     recorded = DataRevision.first(decode_keys(record.training), decode_keys(record.validation))
     revision = DataRevision.first(training, validation).after(recorded)
     return replace(revision, training_keys=loaded.training_keys, validation_keys=loaded.validation_keys)
-
-
-def _private_sides(samples: LoadedSamples, origins: list[Record]) -> Sides:
-    """Return the sets of a study with ``epsilon``, in which no sample's side may depend on other samples."""
-    candidates = samples.contents
-    if samples.identity.has_validation_file:
-        candidates = samples.contents[samples.is_held_out]
-
-    is_trained = np.zeros_like(samples.is_held_out)
-    is_trained[samples.is_held_out] = _find_trained(origins, samples.contents[samples.is_held_out], candidates)
-    return Sides(training=~samples.is_held_out, validation=samples.is_held_out & ~is_trained, other_split=is_trained)
-
-
-def _find_trained(records: Iterable[Record], keys: Keys, candidates: Keys) -> NDArray[np.bool_]:
-    """Return a mask of the ``keys`` that trained a model. ``candidates`` is the set from which ``keys`` were drawn.
-
-    Equal samples can't be told apart, so as many of them stay as have not trained. One sample more or less in any of
-    the sets therefore changes the result by at most one sample, on which differential privacy relies.
-    """
-    copies = count_in(keys, candidates)
-    copy_index = earlier_copies(keys)
-
-    is_trained = np.zeros(len(keys), np.bool_)
-    for record in records:
-        trained = count_in(keys, decode_keys(record.training))
-        validated = count_in(keys, decode_keys(record.validation))
-        untrained_copies = np.maximum(copies - trained, validated)
-        is_trained |= (trained > 0) & (copy_index >= untrained_copies)
-    return is_trained
-
-
-def _find_copies(record: Record, keys: Keys) -> NDArray[np.bool_]:
-    """Return a mask of the ``keys`` that have only trained, unless the table's rows are equal by chance."""
-    trained = decode_keys(record.training)
-    if not len(trained) or has_few_distinct(trained):
-        return np.zeros(len(keys), np.bool_)
-    return np.isin(keys, np.setdiff1d(trained, decode_keys(record.validation)))
-
-
-def _may_be_edited(records: Iterable[Record], keys: Keys, present: Keys, sources: frozenset[str]) -> bool:
-    """Return whether some of ``keys`` may be edited training samples: they are new, and training samples are gone."""
-    for record in records:
-        is_present = count_in(decode_keys(record.training), present) > 0
-        is_same_data = bool(sources & record.sources) or is_present.any()
-        if not is_same_data or is_present.all():
-            continue
-
-        untrained = record.details.untrained if record.details else record.validation
-        has_validated = count_in(keys, decode_keys(untrained)) > 0
-        if not has_validated.all():
-            return True
-    return False

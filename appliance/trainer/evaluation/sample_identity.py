@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.tables.errors import SmallCohortError
 from appliance.trainer.evaluation.key_arrays import Keys
 
 _NUMBERED_NAME = re.compile(r"\D*(\d{1,18})")
@@ -47,8 +48,10 @@ class SampleIdentity:
         numbers_copies: whether equal row keys get their sides by their order in the file.
         group_source: the column or pattern that names the groups; "" without groups.
         has_serial_groups: see ``are_serial_numbers``.
+        has_declared_groups: whether the groups are the dataset's ``id``, whose values the site promises to keep.
         has_validation_file: whether the validation set comes from a separate file or directory.
         uses_fallback: whether the study splits by group, but this site has no group column.
+        shortage: what the cohort of an evaluation lacks; None if it meets the minimum counts.
     """
 
     training: SampleKeys
@@ -61,16 +64,18 @@ class SampleIdentity:
     numbers_copies: bool = False
     group_source: str = ""
     has_serial_groups: bool = False
+    has_declared_groups: bool = False
     has_validation_file: bool = False
     uses_fallback: bool = False
+    shortage: SmallCohortError | None = None
 
 
 def are_serial_numbers(names: Iterable[str]) -> bool:
-    """Return whether IDs are numbered without a gap, so that another export may give them to other people."""
+    """Return whether IDs are numbered with few gaps, so that another export may give them to other people."""
     numbers = set()
     for name in filter(None, names):
         match = _NUMBERED_NAME.fullmatch(name)
         if match is None:
             return False
         numbers.add(int(match[1]))
-    return bool(numbers) and max(numbers) - min(numbers) < len(numbers)
+    return bool(numbers) and max(numbers) - min(numbers) < 2 * len(numbers)

@@ -2,6 +2,7 @@
 
 trained-samples/STUDY_DIGEST      the study's latest start, with its ``WorkOrder.origins``
 trained-samples/START_ID          the keys of the samples that trained in that start, and of those that validate
+trained-samples/START_ID.0        the same, with later rows on which only the site's local model has trained
 trained-samples/START_ID.round    the latest round that this record covers
 """
 
@@ -29,11 +30,12 @@ _MAGIC = b"p2pfl-node trained samples 1\n"
 T = TypeVar("T")
 
 
-class Origins(Struct, frozen=True):
-    """The ``WorkOrder.origins`` of one start of a study."""
+class Origins(Struct, frozen=True, omit_defaults=True):
+    """The fields of ``WorkOrder`` that describe one start of a study."""
 
     started_at: float
     origins: dict[str, bool]
+    keeps_cohort: bool = False
 
 
 class RowSides(Struct, frozen=True, kw_only=True):
@@ -43,7 +45,7 @@ class RowSides(Struct, frozen=True, kw_only=True):
     untrained: bytes = b""
 
 
-class GroupSides(Struct, frozen=True, kw_only=True):
+class GroupSides(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The sides of the rows of a dataset with groups.
 
     Attributes:
@@ -51,6 +53,7 @@ class GroupSides(Struct, frozen=True, kw_only=True):
         trained, untrained: as in ``RowSides``, with the keys of ``LoadedSamples.members``.
         trained_groups: the group of each key in ``trained``.
         untrained_groups: the groups of the keys in ``untrained``, each once.
+        were_reassigned: whether trained rows have reappeared under other identifiers during the study.
     """
 
     source: str
@@ -58,6 +61,7 @@ class GroupSides(Struct, frozen=True, kw_only=True):
     trained_groups: bytes = b""
     untrained: bytes = b""
     untrained_groups: bytes = b""
+    were_reassigned: bool = False
 
 
 class Details(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -68,6 +72,7 @@ class Details(Struct, frozen=True, kw_only=True, omit_defaults=True):
         rows: the sides by the raw cells of ``columns``; None unless they cover all samples that have trained.
         groups: the sides by group; None likewise.
         follows_change: whether the data has changed in this study, or a change before it has moved samples.
+        lost_rows: the edited or removed validation rows that the sides no longer list; None if release 0.5 wrote them.
     """
 
     revision: DataRevision
@@ -76,6 +81,7 @@ class Details(Struct, frozen=True, kw_only=True, omit_defaults=True):
     rows: RowSides | None = None
     groups: GroupSides | None = None
     follows_change: bool = False
+    lost_rows: int | None = None
 
 
 class Record(Struct, frozen=True):
@@ -153,6 +159,10 @@ class RecordStore:
         if _FILE_NAME.fullmatch(name):
             with contextlib.suppress(OSError):
                 shutil.copyfile(trainer_dir / TRAINED_SAMPLES_DIR / name, self._directory / name)
+
+
+def local_record_name(start: str) -> str:
+    return f"{start}.0"
 
 
 def _round_file(start: str) -> str:

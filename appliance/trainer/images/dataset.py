@@ -18,6 +18,7 @@ from torch import Tensor
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
+from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.image_options import ImageOptions, parse_image_options
@@ -221,6 +222,7 @@ def load_datasets(
             other_training=_other_keys(all_training, training, group_source),
             other_validation=_other_keys(all_validation, validation, group_source),
             group_source=group_source,
+            has_declared_groups=ColumnMapping(data).is_id(group_source),
             has_validation_file=data.held_out is not None,
         )
     return ImageDatasets(
@@ -378,12 +380,12 @@ def _label_images(listing: Listing, options: ImageOptions, mode: ReadMode, notes
         name = canonical(image.file)
         group = image.group
         if options.group is not None and not listing.group_column:
-            group = _find_group(root, name, options.group)
+            group = find_group(root, name, options.group)
         images.append(LabelledImage(path=os.path.join(root, image.file), label=label, group=group, name=name))
     return images
 
 
-def _find_group(root: Path, file: str, pattern: str) -> str:
+def find_group(root: Path, file: str, pattern: str) -> str:
     """Return what the pattern captures in a file's path, or the whole match if the pattern has no capturing group."""
     match = re.search(pattern, file)
     if match is None:

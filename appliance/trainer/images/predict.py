@@ -17,16 +17,21 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
+from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
 from appliance.task_types.image_options import ImageOptions
-from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
+from appliance.trainer.evaluation.loaded_samples import LoadedSamples
+from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
 from appliance.trainer.evaluation.sample_keys import id_keys
+from appliance.trainer.evaluation.unseen_samples import FindTrained, find_unseen, leave_out_trained
 from appliance.trainer.images.copies import image_id
+from appliance.trainer.images.dataset import find_group
 from appliance.trainer.images.decoding import Survey
 from appliance.trainer.images.directory import (
     ImageDirectory,
+    canonical,
     class_indices,
     class_names,
     format_examples,
@@ -53,7 +58,7 @@ def predict_images(
     personalized: PersonalizedModel | None = None,
     threshold: float | None = None,
     report: Callable[[str], None] = lambda _: None,
-    find_trained: FindTrained = lambda keys: (np.zeros(len(keys), np.bool_), ""),
+    find_trained: FindTrained = find_unseen,
 ) -> tuple[int, dict[str, float]]:
     """Write each image's path, label, predicted class and class probabilities.
 
@@ -89,8 +94,8 @@ def predict_images(
         unknown = sorted({name for name, label in zip(names, labels, strict=True) if name and label < 0})
         if unknown:
             results.append(warning_line(f"the study has no class {format_examples(unknown)}, so these have no label"))
-        image_ids = (image_id(os.path.join(source, file)) for file in files)
-        results += leave_out_trained(labels, id_keys(image_ids), find_trained, "images")
+        samples = _identify(source, files, labels, data, options)
+        results += leave_out_trained(labels, find_trained(samples), "images")
         results += _results(options, labels, predicted)
     for line in directory.notes + survey.depth_warnings(options.bit_depth) + results:
         report(line)
@@ -107,7 +112,8 @@ def _list_with_classes(source: Path, data: Data | None, options: ImageOptions) -
         return directory, class_names(directory.files, data)
 
     query = LabelQuery(classes=options.classes, label=options.label or None)
-    [listing] = list_dataset(labelled, query)
+    columns = {**(labelled.columns or {}), "group": False}  # predictions need no patients
+    [listing] = list_dataset(replace(labelled, columns=columns), query)
     listing.require_valid()
 
     prefix = source.resolve().relative_to(listing.root.resolve())
@@ -120,6 +126,43 @@ def _list_with_classes(source: Path, data: Data | None, options: ImageOptions) -
     return ImageDirectory(root=source, files=files, notes=listing.notes), names
 
 
+def _identify(
+    source: Path, files: Sequence[str], labels: NDArray[np.int64], data: Data | None, options: ImageOptions
+) -> LoadedSamples:
+    """Return the keys of the images that have a label."""
+    labelled = [file for file, label in zip(files, labels, strict=True) if label >= 0]
+    contents = id_keys(image_id(os.path.join(source, file)) for file in labelled)
+    try:
+        group_source, patients = _find_patients(source, labelled, data, options)
+    except OperatorError:  # the comparison says that it lacks them
+        group_source, patients = "", []
+
+    identity = SampleIdentity(
+        training=SampleKeys(rows=contents[:0]),
+        validation=SampleKeys(rows=contents, groups=id_keys(patients) if group_source else None),
+        group_source=group_source,
+        has_declared_groups=ColumnMapping(data).is_id(group_source),
+    )
+    return LoadedSamples.to_predict(identity, contents, labels[labels >= 0], has_ids=True)
+
+
+def _find_patients(
+    source: Path, files: Sequence[str], data: Data | None, options: ImageOptions
+) -> tuple[str, list[str]]:
+    """Return the column or pattern that names the patients, or "", and each file's patient. Raises OperatorError."""
+    if labelled := _find_labelled_data(source, data):
+        query = LabelQuery(classes=options.classes, label=options.label or None, group=options.group)
+        [listing] = list_dataset(labelled, query)
+        if listing.group_column:
+            prefix = source.resolve().relative_to(listing.root.resolve())
+            by_path = {Path(image.file): image.group for image in listing.images}
+            return listing.group_column, [by_path.get(prefix / file) or canonical(file) for file in files]
+
+    if not options.group:
+        return "", []
+    return options.group, [find_group(source, canonical(file), options.group) for file in files]
+
+
 def _find_labelled_data(source: Path, data: Data | None) -> Data | None:
     """Return the dataset's directory that contains ``source``, with its table of labels; None if there is none."""
     if data is None or not data.labels:
@@ -127,9 +170,8 @@ def _find_labelled_data(source: Path, data: Data | None) -> Data | None:
 
     for root, table in ((data.held_out, data.held_out_labels), (data.path, data.labels)):
         if root is not None and source.resolve().is_relative_to(root.resolve()):
-            columns = {**(data.columns or {}), "group": False}  # predictions need no patients
             labels = table or data.labels
-            return replace(data, path=root, labels=labels, columns=columns, held_out=None, held_out_labels=UNSET)
+            return replace(data, path=root, labels=labels, held_out=None, held_out_labels=UNSET)
     return None
 
 

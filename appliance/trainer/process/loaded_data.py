@@ -50,9 +50,10 @@ class LoadedData:
     @property
     def report(self) -> DataReport:
         """The state of the data. Raises StateError."""
+        history = self._history
         warnings = []
-        if self._history.revision.rows or self._history.rows:
-            warnings += [f"At this site, {text}." for text in self._history.warnings]
+        if history.revision.rows or history.rows or history.lacks_validation or history.differs_from_initial:
+            warnings += [f"At this site, {text}." for text in history.warnings]
         if self._task_files is not None:
             warnings += self._task_files.check()
         return replace(self._loaded_report, warnings=warnings)
@@ -83,6 +84,7 @@ class LoadedData:
             uses_fallback=isinstance(identity, SampleIdentity) and identity.uses_fallback,
             rows=self._history.rows,
             total_rows=total_rows,
+            differs_from_initial=self._history.differs_from_initial,
         )
         return DataReport(
             state=state,

@@ -13,6 +13,7 @@ from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.suppression import is_few
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.errors import SmallCohortError
+from appliance.tables.identifiers import PersonKeys, count_persons, declared_id
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import listed_keys
@@ -22,11 +23,13 @@ from appliance.trainer.tabular.cohort_values import RareSelection
 Mask = NDArray[np.bool_]
 
 
-def count_people(rows: Mask, groups: NDArray[np.int64] | None) -> int:
-    """Return the number of distinct groups among some rows; without groups, the number of rows."""
-    if groups is None:
-        return int(rows.sum())
-    return len(np.unique(groups[rows]))
+def read_person_keys(table: Table, groups: NDArray[np.int64] | None) -> PersonKeys:
+    """Return the keys that the minimum counts: the split's groups and the declared identifier. Raises DataError."""
+    keys = [] if groups is None else [groups]
+    if declared := declared_id(table):
+        _, persons = table.identifier_column(declared)
+        keys.append(persons)
+    return keys
 
 
 def selects_rows(options: Options) -> bool:
@@ -36,15 +39,10 @@ def selects_rows(options: Options) -> bool:
     return bool(options.where) or has_label_range or options.label in options.cohort.derived
 
 
-def require_minimum_counts(
-    table: Table, options: Options, usable: Mask, groups: NDArray[np.int64] | None = None
-) -> None:
-    """Raise SmallCohortError unless enough of the ``usable`` rows are in the cohort, in total and in each class.
-
-    ``groups`` has each row's group of the split, such as its patient; None if the groups are unknown.
-    """
+def find_shortage(table: Table, options: Options, usable: Mask, persons: PersonKeys) -> SmallCohortError | None:
+    """Return an error unless the ``usable`` rows of the cohort have enough persons, in total and in each class."""
     if not selects_rows(options):
-        return
+        return None
 
     selected = usable & table.in_cohort
     subsets = {"with a label": selected}
@@ -59,13 +57,15 @@ def require_minimum_counts(
     if causes:
         remedy += f". But first check the codes: {causes[0]}"
 
-    noun = "rows" if groups is None else "groups (split.group)"
+    noun = "persons or groups" if persons else "rows"
     for description, rows in subsets.items():
-        if count_people(rows, groups) < MIN_ROWS:
-            raise SmallCohortError(
-                f"{table.file.path}: the cohort has fewer than {MIN_ROWS} {noun} {description}, so this site can't "
-                f"take part. {remedy}"
-            )
+        if count_persons(rows, persons) < MIN_ROWS:
+            reason = f"the cohort has fewer than {MIN_ROWS} {noun} {description}"
+            error = SmallCohortError(f"{table.file.path}: {reason}, so this site can't take part. {remedy}")
+            error.reason = reason
+            error.lacks_only_class = rows is not selected
+            return error
+    return None
 
 
 def cohort_report(table: Table, options: Options, labelled: Mask) -> Iterator[str]:
@@ -91,7 +91,7 @@ def outside_warning(table: Table, options: Options) -> str:
 
 
 def merge_small_groups(
-    features: NDArray[np.float32], options: Options, groups: NDArray[np.int64] | None
+    features: NDArray[np.float32], options: Options, persons: PersonKeys
 ) -> tuple[NDArray[np.float32], list[str]]:
     """Return the features with each small group of a derived column merged into the nearest group, and warnings.
 
@@ -107,7 +107,7 @@ def merge_small_groups(
             continue
 
         codes = features[:, index]  # a view; 0 is a missing value
-        counts = {code: count_people(codes == code, groups) for code in range(1, len(listed) + 1)}
+        counts = {code: count_persons(codes == code, persons) for code in range(1, len(listed) + 1)}
         large = np.array([code for code, count in counts.items() if count >= MIN_ROWS])
         for code, count in counts.items():
             if not is_few(count):

@@ -13,16 +13,19 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
+from appliance.tables.errors import SmallCohortError
+from appliance.tables.identifiers import PersonKeys, count_persons
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.task_types.tabular_options import MAX_TARGET, Options, Split
 from appliance.trainer.evaluation.key_arrays import Keys, earlier_copies
-from appliance.trainer.evaluation.sample_identity import SampleKeys
+from appliance.trainer.evaluation.loaded_samples import LoadedSamples
+from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, are_serial_numbers
 from appliance.trainer.evaluation.sample_keys import content_keys, id_keys
 from appliance.trainer.tabular import holdout_split
-from appliance.trainer.tabular.cohort_limits import count_people, merge_small_groups, require_minimum_counts
+from appliance.trainer.tabular.cohort_limits import find_shortage, merge_small_groups, read_person_keys, selects_rows
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.narrow_ranges import clear_rare_features
 from appliance.trainer.tabular.schema_check import format_report
@@ -50,7 +53,7 @@ class Dataset:
         times: each row's ``split.time``, or the earliest of its group; None if the study does not split by time.
         start: the time at which the validation set begins; None if the study does not split by time.
         identified: the rows' keys; None without ``split.columns``.
-        outside_cohort: see ``SampleIdentity``.
+        outside_cohort, has_declared_groups, shortage: see ``SampleIdentity``.
         uses_fallback: whether the file lacks the column ``split.group``, so that ``groups`` is None.
     """
 
@@ -66,6 +69,8 @@ class Dataset:
     identified: IdentifiedRows | None
     outside_cohort: SampleKeys | None
     uses_fallback: bool
+    has_declared_groups: bool
+    shortage: SmallCohortError | None
 
     @property
     def numbers_copies(self) -> bool:
@@ -85,7 +90,14 @@ class Dataset:
         return SampleKeys(rows=keys[indices], groups=group_keys[positions])
 
 
-def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode = ReadMode.INFERRED) -> Dataset:
+def read_dataset(
+    path: Path,
+    options: Options,
+    mapping: ColumnMapping,
+    mode: ReadMode = ReadMode.INFERRED,
+    *,
+    allows_small_cohort: bool = False,
+) -> Dataset:
     """Read a file's rows in the cohort, except the rows without a label, group or time. Raises OperatorError."""
     split = options.split or Split()
     table = _read_with_split_columns(path, options, mapping, mode)
@@ -102,12 +114,12 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         times = table.time_column(split.time)
         split_columns.append((split.time, ~np.isnan(times)))
 
+    persons = read_person_keys(table, groups) if mode is ReadMode.INFERRED else []
     if options.classes:
-        labels, keep = _class_labels(table, options, groups)
+        labels, keep = _class_labels(table, options, persons)
     else:
         labels, keep = _regression_targets(table, options)
-    if not keep.any():
-        require_minimum_counts(table, options, keep, groups)  # no row must fail like a few rows
+    if not keep.any() and not selects_rows(options):  # otherwise, no row must fail like a few rows
         raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
     features = feature_matrix(table, options)
 
@@ -119,18 +131,20 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
     notes += warnings
 
     start = None
-    if times is not None:
+    if times is not None and keep.any():
         is_counted = keep
         if split.columns:  # rows without a label count too, so that the sides don't depend on the label
             is_counted = np.all([has_value for _, has_value in split_columns], axis=0)
         times, start = _split_times(times, groups, is_counted, options)
 
-    require_minimum_counts(table, options, keep, groups)
+    shortage = find_shortage(table, options, keep, persons)
+    if shortage and not allows_small_cohort:
+        raise shortage
     is_outside = keep & ~table.in_cohort
     keep = keep & table.in_cohort
 
     if table.mapping.hides_few:
-        notes += clear_rare_features(features, options, keep, groups)
+        notes += clear_rare_features(features, options, keep, persons)
 
     if not options.classes:
         notes += map(warning_line, _range_warnings(labels[keep], options))
@@ -139,10 +153,9 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
 
     rows = slice(None) if keep.all() else keep  # a slice copies nothing
     features = features[rows]
-    used_groups = None if groups is None else groups[rows]
     inputs = features
     if mode is ReadMode.INFERRED:  # with differential privacy, no row may affect another
-        inputs, warnings = merge_small_groups(features, options, used_groups)
+        inputs, warnings = merge_small_groups(features, options, [key[rows] for key in persons])
         notes += warnings
 
     return Dataset(
@@ -152,12 +165,14 @@ def read_dataset(path: Path, options: Options, mapping: ColumnMapping, mode: Rea
         labels=labels[rows],
         notes=notes,
         group_names=group_names,
-        groups=used_groups,
+        groups=None if groups is None else groups[rows],
         times=None if times is None else times[rows],
         start=start,
         identified=identify_rows(table, split, is_used=keep),
         outside_cohort=outside_cohort,
         uses_fallback=uses_fallback(table, split),
+        has_declared_groups=mapping.is_id(split.group or ""),
+        shortage=shortage,
     )
 
 
@@ -183,6 +198,38 @@ def _select_keys(
     return SampleKeys(rows=row_keys(features[mask], labels[mask]), groups=group_keys)
 
 
+def identify_predicted(table: Table, options: Options, features: NDArray[np.float32], labels: Labels) -> LoadedSamples:
+    """Return the cohort's labelled rows of a table to predict, which may lack the split's columns. -1 is no label."""
+    split = options.split or Split()
+    is_used = (labels >= 0) & table.in_cohort
+    contents = row_keys(features[is_used], labels[is_used])
+
+    group_source = ""
+    group_names: list[str] = []
+    groups = None
+    group_keys = None
+    if split.group and table.find_columns([split.group]):
+        group_source = split.group
+        group_names, groups = table.identifier_column(split.group)
+        group_keys = id_keys(group_names)[groups[is_used]]
+
+    identified = None
+    if table.find_columns(split.columns or ()):
+        identified = identify_rows(table, split, is_used)
+
+    identity = SampleIdentity(
+        training=SampleKeys(rows=contents[:0]),
+        validation=SampleKeys(rows=identified.keys if identified else contents, groups=group_keys),
+        unused=identified.unused if identified else None,
+        outside_cohort=_select_keys((labels >= 0) & ~is_used, features, labels, group_names, groups),
+        columns=identified.columns if identified else (),
+        group_source=group_source,
+        has_serial_groups=are_serial_numbers(group_names),
+        has_declared_groups=table.mapping.is_id(group_source),
+    )
+    return LoadedSamples.to_predict(identity, contents, labels[is_used], has_ids=False)
+
+
 def _select_splittable(
     table: Table, keep: NDArray[np.bool_], split_columns: list[tuple[str, NDArray[np.bool_]]]
 ) -> tuple[NDArray[np.bool_], list[str]]:
@@ -192,7 +239,7 @@ def _select_splittable(
         is_left_out = keep & ~has_value
         keep = keep & has_value
         name = escape_unprintable(column)
-        if not keep.any():
+        if is_left_out.any() and not keep.any():
             raise OperatorError(f"{table.file.path}: no row has a value of {name}, which task.options.split needs")
         if is_left_out.any():
             first = table.location(int(is_left_out.argmax()))
@@ -261,7 +308,7 @@ def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -
             warnings.append(f"{is_shared.sum()} rows equal rows of the training file")
 
     if training.times is not None and validation.times is not None:
-        is_early = validation.times <= training.times.max()
+        is_early = validation.times <= training.times.max(initial=-np.inf)
         if early := int(is_early.sum()):
             warnings.append(f"{early} rows are no later in {split.time} than the training file")
 
@@ -302,7 +349,7 @@ def _range_warnings(targets: NDArray[np.float32], options: Options) -> list[str]
     label = escape_unprintable(options.label)
     if outside:
         return [f"{label}: {outside} of {len(targets)} targets are outside the range, and are clipped to it"]
-    if low is None and 0 <= targets.min() < targets.std():
+    if low is None and len(targets) and 0 <= targets.min() < targets.std():
         return [f"{label} is never negative, but predictions may be; set range = {{ min = 0 }} in the study"]
     return []
 
@@ -321,7 +368,7 @@ def _regression_targets(table: Table, options: Options) -> tuple[Labels, NDArray
     return targets, ~np.isnan(targets)
 
 
-def _class_labels(table: Table, options: Options, groups: NDArray[np.int64] | None) -> tuple[Labels, NDArray[np.bool_]]:
+def _class_labels(table: Table, options: Options, persons: PersonKeys) -> tuple[Labels, NDArray[np.bool_]]:
     """Return the class indices, and a mask of the rows that have a label."""
     values, indices = table.categorical_column(options.label, options.classes)
     classes = {name: class_index for class_index, name in enumerate(listed_keys(options.classes))}
@@ -339,7 +386,7 @@ def _class_labels(table: Table, options: Options, groups: NDArray[np.int64] | No
         )
         count = int(is_unknown.sum())
         # An error would tell other sites that the cohort has these few people.
-        if options.where and is_few(count_people(is_unknown, groups)):
+        if options.where and is_few(count_persons(is_unknown, persons)):
             table.file.warnings.append(f"{count} rows are left out. {message}")
         else:
             table.report_invalid(count=count, message=message, problem="unknown-class")

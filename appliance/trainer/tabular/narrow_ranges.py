@@ -6,13 +6,13 @@ from numpy.typing import NDArray
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.suppression import is_few
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.tables.identifiers import PersonKeys, count_persons
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.tabular_options import Options
-from appliance.trainer.tabular.cohort_limits import count_people
 
 
 def clear_rare_features(
-    features: NDArray[np.float32], options: Options, is_used: NDArray[np.bool_], groups: NDArray[np.int64] | None
+    features: NDArray[np.float32], options: Options, is_used: NDArray[np.bool_], persons: PersonKeys
 ) -> list[str]:
     """Make a feature missing, in place, if only a few used rows or groups are in its range. Return warnings.
 
@@ -28,8 +28,8 @@ def clear_rare_features(
         if ranged.isdisjoint(cohort.sources(name)):
             continue
 
-        count = count_people(is_used & ~np.isnan(features[:, index]), groups)
-        if is_few(count) and count < count_people(is_used, groups):
+        count = count_persons(is_used & ~np.isnan(features[:, index]), persons)
+        if is_few(count) and count < count_persons(is_used, persons):
             features[:, index] = np.nan
             text = f"{name} is read as missing: fewer than {MIN_ROWS} of the study's rows or groups have a valid value"
             warnings.append(warning_line(escape_unprintable(text)))

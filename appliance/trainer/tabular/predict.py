@@ -25,11 +25,11 @@ from appliance.tables.table import Table
 from appliance.tables.table_writer import write_table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
 from appliance.task_types.tabular_options import Options, parse_options
-from appliance.trainer.evaluation.sample_history import FindTrained, leave_out_trained
+from appliance.trainer.evaluation.unseen_samples import FindTrained, find_unseen, leave_out_trained
 from appliance.trainer.personalization import ensemble
 from appliance.trainer.personalization.ensemble import EnsembleModule, PersonalizedModel
 from appliance.trainer.tabular.cohort_limits import outside_warning
-from appliance.trainer.tabular.dataset import row_keys
+from appliance.trainer.tabular.dataset import identify_predicted
 from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, read_table
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
@@ -55,7 +55,7 @@ def predict(
     personalized: PersonalizedModel | None = None,
     threshold: float | None = None,
     report: Callable[[str], None] = lambda _: None,
-    find_trained: FindTrained = lambda keys: (np.zeros(len(keys), np.bool_), ""),
+    find_trained: FindTrained = find_unseen,
 ) -> tuple[int, dict[str, float]]:
     """Write the rows of ``source`` to ``target``, with the model's predictions as additional columns.
 
@@ -67,7 +67,7 @@ def predict(
         personalized: this site's local model, which is ensembled with ``model``.
         threshold: for two classes, the probability from which the last class is predicted.
         report: receives each ``WarningLine``, and the results on the table's own labels.
-        find_trained: returns a mask of the rows that trained the model, and why it may be incomplete.
+        find_trained: says which rows did not train the model.
 
     Returns:
         The number of rows, and a summary: the number of rows per predicted class, or the sum and the mean of the
@@ -253,11 +253,14 @@ def _binary_results(
 
     class_by_value = np.array([classes.get(value, -1) for value in values])
     labels = class_by_value[indices]
+    if (labels[table.in_cohort] < 0).all():
+        return
+
+    comparison = find_trained(identify_predicted(table, settings, features.numpy(), labels))
     labels[~table.in_cohort] = -1
+    yield from leave_out_trained(labels, comparison, noun="rows")
     if (labels < 0).all():
         return
-    keys = row_keys(features.numpy(), labels)
-    yield from leave_out_trained(labels, keys, find_trained, noun="rows")  # sets the labels of these rows to -1
 
     yield f"at the threshold {threshold:g}:"
     for metric, class_index in (("sensitivity", 1), ("specificity", 0)):

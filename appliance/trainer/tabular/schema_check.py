@@ -14,7 +14,6 @@ from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping, truncate_value, value_mapping_hint
-from appliance.tables.errors import SmallCohortError
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine, warning_line, with_file
 from appliance.tables.table import Table
@@ -24,8 +23,9 @@ from appliance.task_types.tabular_options import Options, Split, parse_options
 from appliance.trainer.process.analysis_loader import load_rows
 from appliance.trainer.tabular.cohort_limits import (
     cohort_report,
+    find_shortage,
     merge_small_groups,
-    require_minimum_counts,
+    read_person_keys,
 )
 from appliance.trainer.tabular.cohort_values import report_warning
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
@@ -260,15 +260,13 @@ def _review_cohort(path: Path, options: Options, mapping: ColumnMapping, mode: R
         names, groups = table.identifier_column(split.group)
         is_used &= np.array([name != "" for name in names])[groups]
 
-    try:
-        require_minimum_counts(table, options, is_used, groups)
-    except SmallCohortError as error:
-        return [*map(warning_line, table.warnings), warning_line(str(error))]
+    persons = read_person_keys(table, groups)
+    if shortage := find_shortage(table, options, is_used, persons):
+        return [*map(warning_line, table.warnings), warning_line(shortage.reason)]
 
     features = feature_matrix(table, options)
-    cleared = clear_rare_features(features, options, is_used, groups)
-    used_groups = None if groups is None else groups[is_used]
-    _, merged = merge_small_groups(features[is_used], options, used_groups)
+    cleared = clear_rare_features(features, options, is_used, persons)
+    _, merged = merge_small_groups(features[is_used], options, [key[is_used] for key in persons])
     return [*cleared, *merged, *format_report(table, options)]
 
 

@@ -144,13 +144,11 @@ def asks_to_finalize(node: Node) -> bool:
     return FINALIZE in " ".join(node.run("status").stdout.split())
 
 
-def finalize_earlier_upgrade(cluster: MixedCluster, requester: Node) -> None:
-    cluster.wait(lambda: cluster.protocols() == {3}, "all nodes have protocol 3")
-    assert asks_to_finalize(requester)
-
+def finalize(cluster: MixedCluster, requester: Node) -> None:
+    cluster.wait(lambda: asks_to_finalize(requester), "status asks for the finalization")
     # The command fails until the requester has heard from every member.
     cluster.wait(lambda: requester.run(*FINALIZE.split()).returncode == 0, "all members sign")
-    cluster.wait(lambda: cluster.protocols() == {4}, "all nodes have protocol 4")
+    cluster.wait(lambda: cluster.protocols() == {5}, "all nodes have protocol 5")
 
 
 def generate_bundled_study(cluster: MixedCluster, author: Node) -> str:
@@ -180,14 +178,8 @@ def run_to_end(cluster: MixedCluster, name: str, text: str, starter: Node) -> No
 @pytest.mark.skipif(not has_code(RELEASE), reason=f"needs the repository's history back to {RELEASE}")
 def test_rolling_upgrade_from_0_5_loses_no_round_and_is_reversible(cluster: MixedCluster) -> None:
     node0, node1, node2, node3 = cluster.nodes
-    # 0.6 adds no protocol. To test finalization, begin as a cluster that has not finalized its upgrade to 0.5.
-    for node in cluster.nodes:
-        text = node.file.read_text()
-        node.file.write_text(text.replace("protocol = 4", "protocol = 3"))
-
     in_parallel(cluster.nodes, lambda node: node.start(OLD if node in (node0, node1) else NEW, with_trainer=True))
     cluster.wait(cluster.leader, "old and new nodes agree on a leader")
-    finalize_earlier_upgrade(cluster, node2)
 
     run_to_end(cluster, "private", PRIVATE_STUDY, node3)
     run_to_end(cluster, "summary", ANALYSIS, node0)
@@ -199,13 +191,15 @@ def test_rolling_upgrade_from_0_5_loses_no_round_and_is_reversible(cluster: Mixe
     cluster.restart(node0, NEW)
     cluster.restart(node1, NEW)
 
-    assert not asks_to_finalize(node2)
-    node2.check_output(*FINALIZE.split())  # it changes nothing, so a downgrade remains possible
-    assert cluster.protocols() == {4}
-
     # A cluster of only new nodes has stored nothing that 0.5 can't read.
     cluster.restart(node3, OLD)
     assert cluster.train()["samples"] == before["samples"]
+    assert node2.run(*FINALIZE.split()).returncode == 1
+    assert cluster.protocols() == {4}
+
+    cluster.restart(node3, NEW)
+    finalize(cluster, node2)
+    cluster.train()
 
     # A node that was down may lack signatures, so one complete file is enough.
     reports = (node.run("evidence", "loans", "--out", node.folder / "evidence.json") for node in (node2, node1, node0))

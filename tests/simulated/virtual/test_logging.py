@@ -51,7 +51,7 @@ async def test_healthy_cluster_logs_one_line_per_round_and_node(tmp_path: Path) 
     assert len(study_lines) == 4, "expected the study's start, two approvals and the trainer's data loading"
     assert [text for text in own if not text.startswith("study toy, ")] == [
         f"{first} leads term 1",
-        "the cluster uses protocol 4",
+        "the cluster uses protocol 5",
         f"{second} leads term 2, after {first}",
         f"{restarted} is shutting down: stopped by its operator",
         f"{stopped} is shutting down: stopped by its operator",

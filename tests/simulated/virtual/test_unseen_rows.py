@@ -14,7 +14,7 @@ from appliance.protocol.study import Study
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import start, submit_request
-from tests.simulated.virtual.test_data_checks import plan
+from tests.simulated.virtual.test_data_checks import plan, write_table
 from tests.simulated.virtual.test_members import configure_as_joining
 from tests.simulated.virtual.test_studies import wait_until_finished
 
@@ -24,9 +24,9 @@ SHARED = Privacy("sum", site_metrics="shared")
 ROWS = 200
 
 
-async def evaluate(cluster, name, initial, privacy, rows="unseen"):
+async def evaluate(cluster, name, initial, privacy, rows="unseen", **task_changes):
     """Run an evaluation, and return its view, which must be the same at every node."""
-    task = cluster["node0"].studies()[0].study.task
+    task = replace(cluster["node0"].studies()[0].study.task, **task_changes)
     rounds = Rounds(last=0, interval_s=0.0, rows=rows)
     await start(cluster, "node0", Study(name, initial=f"study:{initial}", task=task, rounds=rounds, privacy=privacy))
     await wait_until_finished(cluster, name)
@@ -164,3 +164,29 @@ async def test_evaluation_of_a_regression_has_no_note_on_a_vote(tmp_path):
         exam = await evaluate(cluster, "exam", first, SHARED)
         assert exam.best is not None
         assert not notes_on_others(exam)
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+@on_virtual_time
+async def test_new_year_with_few_events_has_metrics_unless_the_cohort_is_narrowed(tmp_path, protocol):
+    settings = plan(tmp_path, "sum", 1, {}, {}, {})
+    options = settings["task"].options | {"where": {"debt": {"from": 0}}}
+    settings |= {"task": replace(settings["task"], options=options), "privacy": SHARED}
+    async with running(tmp_path, start=False, protocol=protocol, **settings) as cluster:
+        for seed, (site, rows) in enumerate(zip(TRAINERS, (ROWS, ROWS, 14), strict=True), start=10):
+            year = write_table(tmp_path / f"{seed}.csv", seed, rows=rows)
+            cluster.configure([site], data=cluster.configs[site].data | {"year": year})
+        cluster.start()
+        await cluster.wait_for_round(0)
+        first = cluster.lineage[0].study
+        await wait_until_finished(cluster, first)
+
+        same = await evaluate(cluster, "same", first, SHARED, data="year")
+        assert evaluated_rows(same)["node2"] == 14
+        assert "rows differ" in str(same.notes)
+        assert bool(same.shared_notes) == (protocol == 5)
+
+        narrower = options | {"where": {"debt": {"from": 0.1}}}
+        narrowed = await evaluate(cluster, "narrowed", first, SHARED, data="year", options=narrower)
+        assert [site for site, data in narrowed.data.sites.items() if data.lacks_validation] == ["node2"]
+        assert "few events" in str(narrowed.shared_notes)

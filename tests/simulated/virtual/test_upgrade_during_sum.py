@@ -1,4 +1,4 @@
-"""No site drops out of a statistics round during which the cluster changes from protocol 3 to 4."""
+"""No site drops out of a statistics round during which the cluster upgrades from protocol 3."""
 
 import asyncio
 
@@ -25,7 +25,7 @@ def delay_upgrade(cluster, name):
     upgraded_at = []
 
     def lose_commits(sender, qc, now):
-        if qc.vote.kind == COMMIT and leader.studies.protocol == 4:
+        if qc.vote.kind == COMMIT and leader.studies.protocol > 3:
             upgraded_at.append(now)
             if now < upgraded_at[0] + LATE_S:
                 return

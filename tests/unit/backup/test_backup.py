@@ -215,7 +215,7 @@ def test_archive_alone_does_not_choose_the_state_directory(site, archive, tmp_pa
 
 
 def test_backup_and_restore_name_the_remaining_steps_under_protocol_1(site, tmp_path):
-    site.write_text(site.read_text().replace("protocol = 4", "protocol = 1"))
+    site.write_text(site.read_text().replace("protocol = 5", "protocol = 1"))
     assert "member finalize" in run("backup", site, tmp_path / "b")
     assert "member finalize" in run("restore", site, tmp_path / "b")
 

@@ -59,8 +59,9 @@ def test_appended_rows_validate_and_a_truncated_export_loses_nothing(tmp_path):
     assert grown > first
 
     site.run(ROWS[:100])
-    site.run(ROWS[10:] + NEW_ROWS)
-    assert set(site.validation) == set(grown) - set(range(10))
+    assert site.history.lacks_validation
+    site.run(ROWS + NEW_ROWS)
+    assert site.validation == grown
 
 
 def test_revision_counts_changes_of_each_set_across_restarts(tmp_path):
@@ -86,10 +87,10 @@ def test_groups_keep_their_sides_through_edits_and_new_groups_validate(tmp_path,
     assert max(site.validation) >= 300
 
 
-def test_new_pseudonyms_with_edits_only_train(tmp_path):
+def test_new_pseudonyms_with_edits_are_announced(tmp_path):
     site = started(tmp_path, split=GROUP)
     site.run([row._replace(patient=f"new{row.patient}") for row in aged(ROWS)])
-    assert site.training.total() == len(ROWS)
+    assert site.history.overlap == "unknown"
 
 
 def test_renumbered_groups_validate_no_trained_row(tmp_path):
@@ -128,9 +129,10 @@ def test_shards_validate_no_row_that_another_shard_has_trained(tmp_path, split):
         (tmp_path / str(shard)).mkdir()
         sites.append(started(tmp_path / str(shard), split=split, data={"shards": 2, "shard": shard}))
     trained = sites[0].training + sites[1].training
+    edited = set(trained)
 
     for site in sites:
-        site.run(ROWS[100:] + aged(ROWS[:100]))
+        site.run(ROWS[100:] + [aged([row])[0] if row.id in edited else row for row in ROWS[:100]])
         trained += site.training
     for site in sites:
         assert site.validation
@@ -188,7 +190,7 @@ class ReleasedRecord(msgspec.Struct):
 
 
 @pytest.mark.parametrize("split", [None, GROUP])
-@pytest.mark.parametrize("edits", [0, 100])
+@pytest.mark.parametrize("edits", [0, 1])
 def test_record_still_applies_after_rounds_with_release_0_4(tmp_path, split, edits):
     site = started(tmp_path, split=split)
     validation = site.validation
@@ -199,7 +201,7 @@ def test_record_still_applies_after_rounds_with_release_0_4(tmp_path, split, edi
     site.run(aged(ROWS[:edits]) + ROWS[edits:])
     assert set(site.validation) == set(validation) - set(range(edits))
     assert site.history.revision.rows == bool(edits)
-    assert (site.history.overlap == "unknown") == bool(edits and not split)
+    assert (site.history.overlap == "unknown") == bool(edits)
 
 
 def test_plugin_that_splits_by_position_validates_no_trained_sample(tmp_path, monkeypatch):
@@ -219,25 +221,23 @@ def test_plugin_that_splits_by_position_validates_no_trained_sample(tmp_path, mo
 
 
 @pytest.mark.slow
-def test_encoded_again_images_only_train_and_a_corrected_class_is_a_change(tmp_path):
+def test_corrected_class_is_a_change_and_encoding_one_class_again_ends_validation(tmp_path):
     root = write_classes(tmp_path / "images", ["a", "b"], count=20)
     site = ChangingSite(tmp_path)
     site.data = Data("images", root)
     options = {"classes": ["a", "b"], "architecture": "squeezenet1_1", "size": 32, "held_out": 0.4}
     site.task = {"name": IMAGE_TASK, "data": "rows", "options": options | {"copies": "together"}}
     site.run()
-    unchanged = [image for image in site.session.trainer.task.held_out.images if image.label == 1]
+    images = site.session.trainer.task.held_out.images
+    shutil.move(next(image.path for image in images if image.label == 1), root / "a")
+    site.run()
+    assert (site.history.revision.validation, len(site.session.trainer.task.held_out)) == (1, len(images))
 
     for path in (root / "a").iterdir():
         with Image.open(path) as image:
             image.resize((30, 30)).save(path)
     site.run()
-    task = site.session.trainer.task
-    assert (task.held_out.images, len(task.training)) == (unchanged, 40 - len(unchanged))
-
-    shutil.move(unchanged[0].path, root / "a")
-    site.run()
-    assert site.history.revision.validation == 2
+    assert (site.history.lacks_validation, len(site.session.trainer.task.training)) == (True, 40)
 
 
 @pytest.mark.parametrize("enabled", [True, False])

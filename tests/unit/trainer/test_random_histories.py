@@ -4,7 +4,6 @@ import itertools
 import random
 from collections import Counter
 
-import numpy as np
 import pytest
 from msgspec.structs import replace
 
@@ -24,7 +23,7 @@ STUDIES = {
     "time": {"split": {"time": "age"}},
     "group and time": {"split": GROUP | {"time": "age"}},
 }
-CHANGES = ("append", "remove", "edit", "round", "return edited", "revert", "copy", "rename")
+CHANGES = ("append", "remove", "edit", "edit healthy", "round", "return edited", "revert", "copy", "rename")
 SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed < 3 else pytest.mark.release) for seed in range(8)]
 NO_CHANGES = ("reorder", "restart", "follow-up")
 
@@ -51,6 +50,8 @@ class Table:
                 self.withdrawn = chosen
             case "edit":
                 rows = others + aged(chosen)
+            case "edit healthy":
+                rows = [row if row.sick else aged([row])[0] for row in self.rows]
             case "round":
                 rows = [row._replace(age=round(row.age)) for row in self.rows]
             case "return edited":
@@ -73,12 +74,20 @@ class Table:
         self.rows = rows
 
 
+def is_selected_remainder(before, after, rows, study):
+    """Return whether there are metrics, although over a tenth of the former validation rows are present but unused."""
+    if study == "time":  # its boundary moves
+        return False
+    unused = {row.id for row in rows if row.id in before and row.id not in after and "x" not in row.patient}
+    return bool(after) and len(unused) > len(before) / 10
+
+
 def find_violation(directory, study, seed):
     """Run a history. Return the first property that it violates, with the steps so far; None if all hold."""
     directory.mkdir()
     rng = random.Random(seed)
     table = Table(rng)
-    site = ChangingSite(directory, held_out=0.3, **STUDIES[study])
+    site = ChangingSite(directory, held_out=0.3, data={"id": "patient"}, **STUDIES[study])
     site.run(table.rows)
     trained = set(site.training)
 
@@ -100,7 +109,8 @@ def find_violation(directory, study, seed):
         violations = {
             "a removed row is used": not site.training + site.validation <= present,
             "a trained row validates": trained & set(site.validation),
-            "a row is unused": present - site.training - site.validation,
+            "a row is unused": site.validation and present - site.training - site.validation,
+            "a selected remainder validates": is_selected_remainder(validation, site.validation, table.rows, study),
             "a false alarm": site.history.overlap == "unknown",
             "the validation set changes": step in NO_CHANGES and site.validation != validation,
             "a change is counted": step in ("reorder", "restart") and site.history.revision != revision,
@@ -125,7 +135,7 @@ def test_random_history_with_other_settings_and_ids_validates_no_trained_row_una
     site = ChangingSite(tmp_path, held_out=0.6, **STUDIES[study])
     site.run(table.rows)
     trained = set(site.training)
-    changes = ("append", "remove", "edit", "round", "copy", "reorder")
+    changes = ("append", "remove", "edit", "edit healthy", "round", "copy", "reorder")
 
     steps = []
     for _ in range(6):
@@ -163,14 +173,13 @@ def test_random_history_with_other_settings_and_ids_validates_no_trained_row_una
 @pytest.mark.parametrize(
     ("owner", "rule", "replacement", "study", "violation"),
     [
-        (side_rules, "_has_vanished", False, "columns", "a trained row validates"),
-        (side_rules, "_may_return", True, "columns", "a trained row validates"),
-        (side_rules, "_find_regrouped", np.False_, "group", "a trained row validates"),
-        (SampleHistory, "_find_records", ([], ""), "columns", "a trained row validates"),
-        (DatasetWatch, "has_changed", False, "columns", "a removed row is used"),
+        (side_rules, "count_missing", lambda *_: 0, "columns", "a trained row validates"),
+        (side_rules, "_MAX_LOST_SHARE", 10, "columns", "a selected remainder validates"),
+        (SampleHistory, "_find_records", lambda *_: ([], ""), "columns", "a trained row validates"),
+        (DatasetWatch, "has_changed", lambda _: False, "columns", "a removed row is used"),
     ],
 )
 def test_random_histories_detect_a_missing_rule(tmp_path, monkeypatch, owner, rule, replacement, study, violation):
-    monkeypatch.setattr(owner, rule, lambda *_: replacement)
+    monkeypatch.setattr(owner, rule, replacement)
     results = (find_violation(tmp_path / str(seed), study, seed) for seed in range(20))
     assert any(result and result[0] == violation for result in results)

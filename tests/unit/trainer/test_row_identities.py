@@ -50,13 +50,12 @@ def test_renumbered_groups_validate_no_trained_row_that_is_also_edited(tmp_path,
     assert not site.validation & training
 
 
-@pytest.mark.parametrize(("step", "overlap"), [(1, "unknown"), (7, "none")])
-def test_serial_group_ids_that_no_unedited_row_confirms_are_announced(tmp_path, step, overlap):
+@pytest.mark.parametrize(
+    ("step", "data", "overlap"), [(1, {}, "unknown"), (1, {"id": "patient"}, "none"), (7, {}, "none")]
+)
+def test_serial_group_ids_that_no_unedited_row_confirms_are_announced(tmp_path, step, data, overlap):
     rows = [row._replace(patient=str(row.id // 3 * step)) for row in ROWS]
-    site = started(tmp_path, rows, split=GROUP)
-    site.run(aged(rows))
-    assert site.history.overlap == "none"
-
+    site = started(tmp_path, rows, split=GROUP, data=data)
     for _ in range(2):
         site.run(aged(aged(rows[:-3])))
         assert site.history.overlap == overlap
@@ -69,7 +68,7 @@ def test_trained_row_that_joined_a_validating_group_stays_out_after_an_edit(tmp_
     others = [row for row in ROWS if row.id != moved.id]
     site.run([*others, moved])
     site.run(others + aged([moved]))
-    assert site.validation == validation
+    assert set(site.validation) == set(validation) - {row.id for row in ROWS if row.patient == moved.patient}
 
 
 @pytest.mark.parametrize("split", [None, COLUMNS, GROUP])
@@ -101,19 +100,21 @@ def test_rows_that_were_edited_under_release_0_4_are_announced(tmp_path, is_foll
 
     for rows in (aged(ROWS), aged(ROWS) + make_rows(range(300, 330))):
         site.run(rows)
-        assert site.history.overlap == "unknown"
+        assert site.history.lacks_validation
 
 
-def predict_table(site):
+def predict_table(site, name="rows.csv", **options):
     """Return the number of rows behind the results of a prediction, and whether it warns of trained rows."""
     lines = []
-    find = partial(site.history.find_trained, 1.0, site.data.path)
+    find = partial(site.history.find_trained, 1.0, site.directory / name, **options)
     model = site.session.trainer.initial_model()
     target = site.directory / "out.csv"
-    predict(site.study.task.options, model, site.data.path, target, report=lines.append, find_trained=find)
+    predict(site.study.task.options, model, site.directory / name, target, report=lines.append, find_trained=find)
 
     counts = re.findall(r"of (\d+) rows with", "\n".join(lines))
-    return sum(map(int, counts)), any(isinstance(line, WarningLine) and "trained" in line for line in lines)
+    return sum(map(int, counts)), any(
+        isinstance(line, WarningLine) and ("trained" in line or "not compared" in line) for line in lines
+    )
 
 
 def test_prediction_leaves_out_every_copy_of_a_trained_row(tmp_path):
@@ -122,16 +123,18 @@ def test_prediction_leaves_out_every_copy_of_a_trained_row(tmp_path):
     assert predict_table(site) == (2 * site.validation.total(), False)
 
 
-def test_prediction_leaves_out_rows_that_only_the_local_model_has_trained_on(tmp_path):
+def test_only_personalized_prediction_leaves_out_rows_that_the_local_model_has_trained_on(tmp_path):
     site = started(tmp_path)
+    unseen = site.validation.total() + 150
     site.export(make_rows(range(450)))
     site._load(site.study)
     site.history.record_local_training()
-    assert predict_table(site) == (site.validation.total(), False)
+    assert predict_table(site, is_personalized=True) == (site.validation.total(), False)
+    assert predict_table(site) == (unseen, False)
 
 
 @pytest.mark.slow
 def test_prediction_warns_of_edited_rows_that_a_private_study_has_validated_on(tmp_path):
     site = started(tmp_path, privacy={"epsilon": 50.0})
     site.run(aged(ROWS))
-    assert predict_table(site) == (site.validation.total(), True)
+    assert predict_table(site) == (0, True)

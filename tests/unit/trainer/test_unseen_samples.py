@@ -14,9 +14,9 @@ from appliance.common.errors import ConfigurationError
 from appliance.protocol.settings import Data, Machine
 from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
 from appliance.study_setup.study_file import study_from_mapping
-from appliance.trainer.evaluation import unseen_samples
+from appliance.trainer.evaluation import side_rules
+from appliance.trainer.evaluation.loaded_samples import identify_samples
 from appliance.trainer.evaluation.sample_history import SampleHistory
-from appliance.trainer.evaluation.sample_keys import content_keys
 from appliance.trainer.evaluation.sample_records import TRAINED_SAMPLES_DIR, RecordStore
 from appliance.trainer.loading import task_loader
 from appliance.trainer.process.dataset_watch import DatasetWatch
@@ -26,7 +26,7 @@ from appliance.trainer.task import Samples
 from tests.unit.trainer.changing_table import COLUMNS, GROUP, ChangingSite, Row, aged, ids_of, make_rows
 from tests.unit.trainer.images.samples import write_classes
 from tests.unit.trainer.test_any_model import CustomTask
-from tests.unit.trainer.test_random_histories import CHANGES, STUDIES, Table
+from tests.unit.trainer.test_random_histories import CHANGES, STUDIES, Table, is_selected_remainder
 
 ROWS = make_rows(range(300))
 NEW_ROWS = make_rows(range(300, 420))
@@ -42,7 +42,7 @@ TASKS = {
 }
 
 
-def evaluate(site, origins=None, *, table=None, privacy=SHARED, rounds=UNSEEN, last_rounds=None):
+def evaluate(site, origins=None, *, table=None, privacy=SHARED, rounds=UNSEEN, **fields):
     """Load an evaluation of the model of the site's study, and return its session. ``table`` is another dataset."""
     task = site.task
     data = site.data
@@ -53,7 +53,7 @@ def evaluate(site, origins=None, *, table=None, privacy=SHARED, rounds=UNSEEN, l
     settings = {"name": "exam", "initial": "study:earlier", "task": task, "rounds": rounds, "privacy": privacy}
     study = study_from_mapping(settings)
     origins = origins or {site.start: True} | site.origins
-    order = WorkOrder("judge", 99, "", study, started_at=2.0, origins=origins, last_rounds=last_rounds or {})
+    order = WorkOrder("judge", 99, "", study, started_at=2.0, origins=origins, **fields)
     history = SampleHistory(site.directory, study)
     history.begin(replace(order, kind="first"))
 
@@ -147,7 +147,7 @@ def test_evaluation_without_the_models_groups_uses_only_former_validation_rows(t
     origins = {site.start: True}
     site.export(ROWS + NEW_ROWS)
     site.task["options"]["split"] = {"group": "id"}
-    assert set(evaluated(evaluate(site, origins))) < set(site.validation)
+    assert set(evaluated(evaluate(site, origins))) == set(site.validation)
 
 
 @pytest.mark.parametrize("task", ["features", "columns", "group"])
@@ -163,7 +163,7 @@ def test_new_dataset_with_a_few_equal_rows_is_new_but_an_edited_export_is_not(tm
     assert not evaluated(evaluate(site, table="next.csv"))
 
 
-@pytest.mark.parametrize("task", ["features", "group"])
+@pytest.mark.parametrize("task", ["features", "columns"])
 def test_replaced_table_gives_no_metrics_and_no_total(tmp_path, task):
     site = ChangingSite(tmp_path, **TASKS[task])
     site.run(ROWS)
@@ -217,7 +217,7 @@ def test_equal_rows_count_as_often_as_they_did_not_train(tmp_path):
 
     site.export(rows, "next.csv")
     session = evaluate(site, table="next.csv")
-    assert (session.history.rows, session.history.overlap) == ("split", "unknown")
+    assert (session.history.rows, session.history.overlap) == ("unseen", "unknown")
 
 
 @pytest.mark.parametrize("cause", ["lost", "restored", "foreign file", "shard"])
@@ -294,11 +294,12 @@ def test_images_that_did_not_train_are_evaluated(tmp_path):
 @pytest.mark.parametrize(("origins", "has_doubt"), [(None, True), ({"own": True}, True), ({"own": False}, False)])
 def test_prediction_doubts_only_where_the_site_may_have_trained(tmp_path, origins, has_doubt):
     site = ChangingSite(tmp_path)
-    keys = content_keys(Samples(torch.ones(3, 1), torch.ones(3)))
+    site.export(ROWS)
+    samples = identify_samples(task_loader.load(site.study.task, site.data, tmp_path), site.data)
     known = origins and {site.start: origins["own"]}
 
-    _, doubt = SampleHistory(tmp_path, site.study).find_trained(1.0, site.data.path, keys, origins=known)
-    assert bool(doubt) == has_doubt
+    comparison = SampleHistory(tmp_path, site.study).find_trained(1.0, site.data.path, samples, origins=known)
+    assert bool(comparison.doubt) == has_doubt
 
 
 def find_violation(directory, study, seed):
@@ -331,6 +332,7 @@ def find_violation(directory, study, seed):
         violations = {
             "a trained row is evaluated": trained & set(rows) - separate_copies,
             "a trained group is evaluated": has_groups and trained_patients & patients,
+            "a selected remainder is evaluated": is_selected_remainder(site.validation, rows, table.rows, study),
             "a removed row is evaluated": not rows <= ids(table.rows),
             "an unseen row is left out": has_only_grown and set(ids(table.rows)) - trained - set(rows),
         }
@@ -355,6 +357,6 @@ def test_random_history_evaluates_no_trained_row_or_group(tmp_path, study, seed)
 
 @pytest.mark.slow
 def test_random_histories_detect_a_missing_rule(tmp_path, monkeypatch):
-    monkeypatch.setattr(unseen_samples, "_is_new_data", lambda *_: True)
+    monkeypatch.setattr(side_rules, "count_missing", lambda *_: 0)
     results = (find_violation(tmp_path / str(seed), "columns", seed) for seed in range(20))
     assert any(result and result[0] == "a trained row is evaluated" for result in results)

@@ -41,7 +41,8 @@
       {{ 1 if p2pfl_node_releases | intersect(['0.1', '0.2'])
          else 2 if '0.3' in p2pfl_node_releases
          else 3 if '0.4' in p2pfl_node_releases
-         else 4 }}
+         else 4 if '0.5' in p2pfl_node_releases
+         else 5 }}
   block:
     # If the CA did not exist yet, no node can have run.
     - name: Check that no unreachable machine may hold an existing cluster

@@ -290,7 +290,7 @@ def test_renamed_relabelled_or_exported_image_that_trained_does_not_validate(tar
         study = replace(study, name="t", initial="study:s")
     _, validating = train_round(study, 2, origins)
 
-    assert validating
+    assert bool(validating) == target.endswith(".png")  # another encoding edits half of one class
     assert not trained & validating
 
 

@@ -163,7 +163,7 @@ def test_small_cohort_fails_like_an_empty_one(tmp_path):
     assert len(messages) == 1
 
     review = match_report(TaskSettings(name="tabular", options=OPTIONS | {"where": {"x": [198]}}), data)
-    assert warned(review, messages.pop())
+    assert warned(review, error.value.reason)
 
 
 def test_each_class_needs_ten_rows(tmp_path):
@@ -305,7 +305,7 @@ def test_minimum_counts_patients_in_training_and_in_the_review(tmp_path, options
     options = options | {"split": {"group": "patient"}}
     with pytest.raises(SmallCohortError) as error:
         tabular(data, options, tmp_path)
-    assert warned(match_report(TaskSettings(name="tabular", options=options), data), str(error.value))
+    assert warned(match_report(TaskSettings(name="tabular", options=options), data), error.value.reason)
 
 
 def test_derived_group_of_one_patient_is_merged(tmp_path):
