@@ -55,6 +55,9 @@ def dry_run_analysis(request: ReadinessRequest, depth: Depth) -> DryRun:
         session.execute(order, fetch=bytes)
 
         findings = _check_conditions(study, session.rows)
+        if task_type(study.task).declares_totals:
+            repeated = session.rows.describe_repeats(parse_options(study.task.options))
+            findings = replace(findings, repeated_persons=repeated)
         if depth is Depth.REPORT:
             return replace(findings, report=_run_to_end(config, study, session))
         return findings

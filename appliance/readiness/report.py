@@ -20,6 +20,7 @@ class DryRun(Struct, frozen=True):
         budget_warning: set if the dataset's privacy budget does not cover the whole study.
         column_warnings, problem: the columns that match the study poorly, and what other sites may know of them.
         doubt: why only the other sites' data can tell whether the study runs; otherwise empty.
+        repeated_persons: a warning if an analysis counts several rows of one person.
     """
 
     report: str = ""
@@ -31,6 +32,7 @@ class DryRun(Struct, frozen=True):
     column_warnings: list[str] = []
     problem: DataProblem | None = None
     doubt: str = ""
+    repeated_persons: str = ""
 
 
 def report_rows(heading: str, lines: Iterable[str]) -> list[str]:

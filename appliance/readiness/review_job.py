@@ -37,6 +37,8 @@ class Readiness(Struct, frozen=True):
     """See ``Assessment``."""
     budget_shortage: str = ""
     """Why what is left of the privacy budget does not cover the study. It is irrelevant once that has finished."""
+    repeated_persons: str = ""
+    """See ``DryRun``."""
 
 
 class ReviewJob(Job[Readiness], frozen=True):
@@ -90,6 +92,7 @@ class ReviewJob(Job[Readiness], frozen=True):
             problems=problems,
             doubtful_packages=assessment.doubtful_packages,
             budget_shortage=budget_shortage or run.budget_warning,
+            repeated_persons=run.repeated_persons,
         )
 
     def _assess(self) -> "Assessment":

@@ -2,7 +2,7 @@
 
 from appliance.analysis.statistics.option_parsing import parse_options, version_2_keys
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import ANALYSIS_2_VERSION, DATASET_RULES_VERSION
+from appliance.protocol.versioning import ANALYSIS_2_VERSION, DATASET_RULES_VERSION, PERSONS_VERSION
 from appliance.task_types.analysis import Analysis
 from appliance.task_types.study_keys import KeyRules, option_keys
 
@@ -22,10 +22,12 @@ class Statistics(Analysis):
         features = {f"task.options.{key}": ANALYSIS_2_VERSION for key in version_2_keys(self.task.options)}
         if "expect" in self.task.options:
             features["task.options.expect"] = DATASET_RULES_VERSION
+        if "per_person" in self.task.options:
+            features["task.options.per_person"] = PERSONS_VERSION
         if parse_options(self.task.options).where_only:
             features["task.options.where on a column outside numbers and categories"] = DATASET_RULES_VERSION
         return features
 
     def key_rules(self) -> KeyRules:
-        options = option_keys("analyses", "numbers", "categories", "where", "derived", "labels", "expect")
+        options = option_keys("analyses", "numbers", "categories", "where", "derived", "labels", "expect", "per_person")
         return super().key_rules() | options

@@ -146,6 +146,7 @@ IMAGE_CHANGES = [
 STATISTICS_CHANGES = [
     Change("task.options.analyses", [{"method": "count"}]),
     Change("task.options.numbers", ["b"]),
+    Change("task.options.per_person", {"id": "ward"}),
     Change("task.options.expect", {"a": {"from": 0}}),
     Change("task.options.categories", {"y": ["no", "yes"]}),
     Change("task.options.where", {"a": {"from": 0}}),

@@ -246,6 +246,8 @@ def _annotate(
     conditions = [describe_conditions(where) for where in (options.where, analysis.where) if where]
     if conditions:
         notes.append(f"Rows: {', and '.join(conditions)}.")
+    if options.per_person:
+        notes.append(f"Each site keeps {options.per_person.describe()}.")
     if analysis.require:
         notes.append(f"Rows that lack any of {', '.join(analysis.require)} are left out.")
 

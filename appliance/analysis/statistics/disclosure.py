@@ -23,8 +23,11 @@ from appliance.protocol.expectations import RANGE_RISK
 
 
 def describe_where(options: Options) -> str:
-    """Describe the rows that ``where`` selects."""
-    return escape_unprintable(describe_conditions(options.where)) or "all rows"
+    """Describe the rows that ``where`` and ``per_person`` select."""
+    parts = [describe_conditions(options.where)]
+    if options.per_person:
+        parts.append(options.per_person.describe())
+    return escape_unprintable("; ".join(filter(None, parts))) or "all rows"
 
 
 def describe_totals(options: Options) -> list[str]:

@@ -32,7 +32,7 @@ from appliance.analysis.statistics.methods import (
     columns_by_key,
     table_names,
 )
-from appliance.analysis.statistics.options import Options
+from appliance.analysis.statistics.options import Options, PerPerson
 from appliance.analysis.versions import VERSION
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
@@ -59,6 +59,7 @@ class _Content(Section, frozen=True):
     derived: dict[str, Any] = field(default_factory=dict)
     labels: dict[str, Any] = field(default_factory=dict)
     expect: dict[str, Expectation] = field(default_factory=dict)
+    per_person: PerPerson | None = None
 
 
 def parse_options(options: Mapping[str, object], version: int = VERSION) -> Options:
@@ -79,6 +80,7 @@ def parse_options(options: Mapping[str, object], version: int = VERSION) -> Opti
         captions=content.labels,
         version=version,
         expect=content.expect,
+        per_person=content.per_person,
     )
 
     parsed = _add_derived(declared, content.derived)
@@ -233,6 +235,11 @@ def _errors(options: Options) -> Iterator[str]:
     yield from _where_errors(options.where, options)
     yield from _label_errors(options)
     yield from expectation_errors(options.expect, options.declared_numbers)
+    if rule := options.per_person:
+        if rule.first and rule.last:
+            yield "per_person: has both first and last; remove one"
+        if rule.order in options.derived:
+            yield f"per_person: {rule.order} is derived; name a column of the table"
 
     taken_names = set[str]()
     total_steps = 0

@@ -85,7 +85,13 @@ def review_here(details: StudyDetails, file: Path, config: Config, studies: list
     location = ""
     if data := config.data.get(details.study.task.data):
         location = str(data.path or data.source)
-    local = LocalFindings(data_location=location, risks=code.risks, code_files=code.files, readiness=readiness)
+    local = LocalFindings(
+        warning=site.repeated_persons,
+        data_location=location,
+        risks=code.risks,
+        code_files=code.files,
+        readiness=readiness,
+    )
     return build_review(details, studies, config.node, local)
 
 

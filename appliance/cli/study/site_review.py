@@ -26,6 +26,7 @@ class SiteReview(NamedTuple):
     columns: list[str]
     warnings: list[str]
     missing: list[str]
+    repeated_persons: str
 
 
 def review_site(
@@ -69,7 +70,12 @@ def review_site(
         has_records = bool(start.origins) and can_read_trainer_dir(config)
         if details.view.proposal and study.initial is not None and not has_records:
             missing.append("unknown: whether validation rows trained the initial model. The start checks that")
-    return SiteReview(columns=found.columns, warnings=warnings, missing=missing or ["nothing"])
+    return SiteReview(
+        columns=found.columns,
+        warnings=warnings,
+        missing=missing or ["nothing"],
+        repeated_persons=found.repeated_persons,
+    )
 
 
 def review_budget(details: StudyDetails, file: Path, config: Config) -> str:

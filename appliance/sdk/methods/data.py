@@ -22,6 +22,8 @@ def table_cohort_facts(options: Options) -> Iterator[Fact]:
     """Yield the rows and the outcome of a tabular study, and the definitions of its derived columns."""
     cohort = options.cohort
     yield "Rows", describe_conditions(cohort.where) or "all rows"
+    if cohort.per_person:
+        yield "Persons", cohort.per_person.describe()
     yield "Left out", _describe_left_out(options)
 
     yield "Outcome", options.label

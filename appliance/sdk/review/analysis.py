@@ -115,9 +115,11 @@ def _describe_audience(details: StudyDetails) -> Iterator[str]:
 
 
 def _privacy_risks(details: StudyDetails) -> Iterator[str]:
+    cohort = find_cohort(details.study.task)
+    if cohort and not cohort.per_person:
+        yield f"The study counts rows. If a person has several, the minimum of {MIN_ROWS} protects no person."
     if details.study.privacy.trusted_sites:
         yield "The study may run with one or two sites (trusted_sites). The totals then reveal a site's own sums."
-    cohort = find_cohort(details.study.task)
     if cohort and cohort.where:
         yield "If the conditions select only one person, the totals show that person's values to the members."
     yield "If only one site has rows in a group, the group's totals are that site's."

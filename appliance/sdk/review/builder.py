@@ -34,12 +34,14 @@ class LocalFindings:
     """The parts of a review that only an operator may see, because they name paths, values or code.
 
     Attributes:
+        warning: what the reviewer must read first; usually empty.
         data_location: where the site keeps the study's dataset; empty if it has none.
         risks: the site's other datasets, and warnings about the study's code.
         code_files: the files of the study's bundle.
         readiness: how the site's data and packages match the study.
     """
 
+    warning: str = ""
     data_location: str = ""
     risks: Sequence[Topic] = ()
     code_files: Sequence[str] = ()
@@ -114,6 +116,7 @@ def public_findings(details: StudyDetails, readiness: ReadinessView | None = Non
 
 def _overview(details: StudyDetails, local: LocalFindings) -> Iterator[Topic]:
     study = details.study
+    yield Topic("warning", [local.warning])
     # One paragraph, so that the author's lines can't pass for statements of the review.
     yield Topic("description", [study.description.replace("\n", " ")])
 

@@ -64,7 +64,7 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
     if not task_type(task).declares_totals:
         return TableRows(data, is_legacy=is_legacy)
 
-    options = parse_options(task.options)
+    options = replace(parse_options(task.options), version=version)
     columns = [*options.declared_numbers, *options.declared_categories]
     rows = TableRows(
         data,
@@ -74,6 +74,8 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
         labels=options.captions,
         where_only=options.where_only,
     )
+    if options.per_person:
+        rows.keep_one_per_person(options.per_person, options)
 
     # Parse each column, so that a bad value is an error before the first sum, while the file may still change.
     for column in options.declared_numbers:
@@ -81,5 +83,5 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
     for column, values in options.declared_categories.items():
         rows.categories(column, values)
     if options.where:
-        rows.check_cohort(replace(options, version=version))
+        rows.check_cohort(options)
     return rows

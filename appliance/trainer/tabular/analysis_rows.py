@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import MISSING, Category
 from appliance.analysis.statistics.columns import read_all_rows
 from appliance.analysis.statistics.conditions import format_value
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import MIN_ROWS, Options, PerPerson
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
@@ -24,6 +24,7 @@ from appliance.tables.copies import copy_warnings
 from appliance.tables.csv_reader import CsvFile
 from appliance.tables.errors import UnlistedValueError
 from appliance.tables.file_formats import read_errors
+from appliance.tables.identifiers import count_values, may_identify
 from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
 from appliance.tables.table import Table
@@ -31,12 +32,11 @@ from appliance.tables.table_file import TableFile
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.trainer.datasets.file_snapshot import take_snapshot
 from appliance.trainer.datasets.shards import partition
+from appliance.trainer.tabular import per_person
 from appliance.trainer.tabular.cohort_values import (
     IdentifierError,
-    count_values,
     describe_frequent,
     find_rare_selection,
-    identifies_persons,
     report_warning,
 )
 
@@ -50,7 +50,7 @@ class TableRows:
     Attributes:
         column_digests: the SHA-256 of each array that was returned, by the column's name and its listed values.
         site, findings: the site's name, and the warnings of the analysis about these rows (``SiteRows``).
-        cohort_warnings: what ``check_cohort`` has found.
+        cohort_warnings: what ``keep_one_per_person`` and ``check_cohort`` have found.
     """
 
     def __init__(
@@ -87,12 +87,14 @@ class TableRows:
             table.file.warnings += copy_warnings(table)
 
         self._arrays: dict[str, NDArray[Any]] = {}
+        self._is_kept = np.ones(sum(table.num_rows for table in self._tables), np.bool_)
+        self._person_warnings: list[str] = []
         shards = self._partition(data.shards, data.seed)
         self._select(shards[data.shard])
 
     def _partition(self, shards: int, seed: int) -> list[NDArray[np.int64]]:
         """Return the row indices of each shard. Raises OperatorError."""
-        rows = sum(table.num_rows for table in self._tables)
+        rows = len(self._is_kept)
         if shards > rows:
             raise OperatorError(f"{self._tables[0].file.path} has {rows} rows, too few for {shards} shards")
         if shards == 1:
@@ -101,9 +103,9 @@ class TableRows:
 
     def _select(self, indices: NDArray[np.int64]) -> None:
         """Use these rows of the whole table, and forget what was recorded about other rows."""
-        self._indices = indices
+        self._indices = indices[self._is_kept[indices]]
         self.findings: list[str] = []
-        self.cohort_warnings: list[str] = []
+        self.cohort_warnings = list(self._person_warnings)
         self._left_out: dict[str, Counter[str]] = {}
         self.column_digests: dict[str, str] = {}
         self._missing: dict[str, int] = {}
@@ -118,8 +120,28 @@ class TableRows:
             parts.append(part)
         return parts
 
+    def keep_one_per_person(self, rule: PerPerson, options: Options) -> None:
+        """Leave out each person's other rows in the cohort. All shards count, because a person may be in several."""
+        [whole] = self.split(1)
+        columns = read_all_rows(whole, options)
+        cohort = columns.subset(columns.matches(options.where))
+        order = whole.numbers(rule.order) if rule.order else np.zeros(whole.count)
+        kept, self._person_warnings = per_person.select_rows(self._tables, rule, cohort, order)
+
+        self._is_kept[cohort.index] = False
+        self._is_kept[kept] = True
+        self._select(self._indices)
+
+    def describe_repeats(self, options: Options) -> str:
+        """Return a warning if the cohort has several rows of one person; otherwise an empty string."""
+        is_selected = read_all_rows(self, options).matches(options.where)
+        return per_person.describe_repeats(self._tables, self._indices[is_selected])
+
     def check_cohort(self, options: Options) -> None:
-        """Warn of few selected rows. Raises IdentifierError if an undeclared column of ``where`` identifies persons."""
+        """Warn of few selected rows. Raises IdentifierError if a column of ``where`` identifies persons."""
+        for column in options.where:
+            if any(map(self._tables[0].mapping.is_id, options.sources(column))):
+                raise _identifier_error(column)
         for column in options.where_only:
             self._check_selection(column, options.categories[column])
 
@@ -132,11 +154,9 @@ class TableRows:
         counts = Counter[str]()
         for table in self._tables:
             counts += count_values(*table.categorical_column(column, listed))
-        if identifies_persons(column, counts):
-            raise IdentifierError(
-                f"the study selects rows by {escape_unprintable(column)}, whose values may identify persons. "
-                "The totals could reveal one person's values, so this site takes no part"
-            )
+        # The selected values play no part. Otherwise, the answer would tell which site has a person.
+        if may_identify(column, counts):
+            raise _identifier_error(column)
 
         for key in listed_keys(listed):
             del counts[key]
@@ -414,6 +434,13 @@ class ExactView(_ExactColumns):
         if name in self._optional_columns and site_name and not self._find(site_name):
             return None
         return super()._column_index(name)
+
+
+def _identifier_error(column: str) -> IdentifierError:
+    return IdentifierError(
+        f"the study selects rows by {escape_unprintable(column)}, whose values may identify persons. "
+        "The totals could reveal one person's values, so this site takes no part"
+    )
 
 
 def _warn_if_empty(is_absent: NDArray[np.bool_]) -> list[str]:

@@ -6,7 +6,8 @@ aim it at one patient.
 
 import contextlib
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,17 +15,19 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import MISSING, Category
 from appliance.analysis.statistics.columns import Columns, read_all_rows
 from appliance.analysis.statistics.conditions import Range, format_value, to_number
+from appliance.analysis.statistics.option_parsing import parse_columns
 from appliance.analysis.statistics.site_differences import looks_like_date
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import truncate_value, value_mapping_hint
 from appliance.tables.errors import InvalidValueError
+from appliance.tables.identifiers import count_values
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.task_types.cohort_options import CohortOptions, source_columns, with_numbers
 from appliance.task_types.tabular_options import MAX_TARGET, Options
 from appliance.trainer.tabular.analysis_rows import ExactView
-from appliance.trainer.tabular.cohort_values import RareSelection, count_values, find_rare_selection
+from appliance.trainer.tabular.cohort_values import RareSelection, find_rare_selection
 from appliance.trainer.tabular.private_table import PrivateTable
 
 _MAX_MISSING_SHARE = 0.25
@@ -66,6 +69,18 @@ class _SourceRows:
         found, indices = self._table.categorical_column(column, listed)
         found_codes = np.array([codes.get(value, MISSING) for value in found], np.int64)
         return found_codes[indices]
+
+
+def match_conditions(table: Table, where: Mapping[str, Any]) -> NDArray[np.bool_]:
+    """Return a mask of the rows that meet conditions on a table's own columns. Raises OperatorError."""
+    if not where:
+        return np.ones(table.num_rows, np.bool_)
+
+    categories = {name: values for name, values in where.items() if isinstance(values, list)}
+    numbers = [name for name in where if name not in categories]
+    cohort = parse_columns(numbers, categories, where, derived={})
+    rows = _SourceRows(ExactView(table, where, optional=()), dispensable=())
+    return read_all_rows(rows, cohort).matches(cohort.where)
 
 
 def apply_cohort(table: Table, options: Options, *, needs_label: bool) -> None:

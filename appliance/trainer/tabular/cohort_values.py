@@ -3,20 +3,13 @@
 from collections import Counter
 from collections.abc import Mapping
 
-import numpy as np
-from numpy.typing import NDArray
-
 from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import truncate_value
-from appliance.tables.name_patterns import CLINICAL_CODE_NAME, PERSON_NAME, name_words
 from appliance.tables.report_lines import WarningLine, warning_line
-from appliance.tables.value_matching import is_missing
 
 _MAX_EXAMPLES = 5
-_MAX_CATEGORY_VALUES = 20
-_NEARLY_ALL = 0.9
 
 
 class IdentifierError(OperatorError):
@@ -27,35 +20,6 @@ class RareSelection(str):
     """A warning that a site has few rows or none with a selected value, perhaps because it has another code for it."""
 
     __slots__ = ()
-
-
-def count_values(values: list[str], indices: NDArray[np.int64]) -> Counter[str]:
-    """Count the values of a dictionary-encoded column, except the missing ones."""
-    counts = Counter[str]()
-    for value, count in zip(values, np.bincount(indices, minlength=len(values)).tolist(), strict=True):
-        if count and not is_missing(value):
-            counts[value] += count
-    return counts
-
-
-def identifies_persons(column: str, counts: Counter[str]) -> bool:
-    """Return whether a column is named after a person, or else has mostly distinct or nearly only rare values.
-
-    The selected values play no part. Otherwise, the answer would tell which site has a person.
-    """
-    words = name_words(column)
-    may_be_category = " " not in words and len(counts) < MIN_ROWS  # such as "patient", with "in" and "out"
-    if PERSON_NAME.fullmatch(words) and not may_be_category:
-        return True
-    if CLINICAL_CODE_NAME.fullmatch(words):
-        return False  # most diagnoses are rare at a small site
-
-    rows = counts.total()
-    if len(counts) >= MIN_ROWS and 2 * len(counts) > rows:
-        return True
-
-    rare_rows = sum(count for count in counts.values() if count < MIN_ROWS)
-    return len(counts) > _MAX_CATEGORY_VALUES and rare_rows >= _NEARLY_ALL * rows
 
 
 def find_rare_selection(column: str, selected: Mapping[str, int], left_out: Counter[str]) -> RareSelection | None:

@@ -11,9 +11,10 @@ from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import value_mapping_hint
+from appliance.tables.identifiers import may_identify
 from appliance.task_types.registry import task_type
 from appliance.trainer.tabular.analysis_rows import TableRows
-from appliance.trainer.tabular.cohort_values import find_rare_selection, identifies_persons
+from appliance.trainer.tabular.cohort_values import find_rare_selection
 
 COUNT = {"where": {"code": [428]}, "analyses": [{"method": "count"}]}
 DECLARED = COUNT | {"categories": {"code": [428]}}
@@ -70,7 +71,7 @@ def test_result_counts_the_sites_with_few_rows_of_a_selected_value(tmp_path, row
 )
 def test_identifier_is_told_from_a_code_by_its_name_and_its_values(column, rows_per_value, is_identifier):
     counts = Counter({f"v{number}": rows_per_value for number in range(50)})
-    assert identifies_persons(column, counts) is is_identifier
+    assert may_identify(column, counts) is is_identifier
 
 
 def test_mapping_is_suggested_only_for_a_value_that_the_site_lacks():
