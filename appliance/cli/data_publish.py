@@ -56,6 +56,7 @@ def publish(
         has_budget=find_budget(name, config.data) is not None,
         has_header=has_header,
         today=datetime.now(UTC).date().isoformat(),
+        asks=not yes and sys.stdin.isatty(),
     )
     draft = run_job(job, LocalSite(file=file, config=config))
     publications.require_acceptable(name, draft.description)
@@ -63,7 +64,7 @@ def publish(
     click.echo("The users of all sites will be able to read this:\n")
     print_description(name, draft.description)
     click.echo()
-    for note in _notes(draft, choices):
+    for note in (_describe_id(name, source, draft), *_notes(draft, choices)):
         click.echo(wrap(escape_unprintable(note)))
     if not yes:
         _confirm()
@@ -112,6 +113,21 @@ def _merge(given: tuple[str, ...], earlier: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*given, *earlier)))
 
 
+def _describe_id(name: str, data: Data, draft: DescriptionDraft) -> str:
+    if data.id:
+        return f"The declared identifier is {draft.person}."
+    if data.id is False:
+        return "node.toml declares that the table has no identifier."
+
+    text = f"No identifier is declared, so {draft.person} is used." if draft.person else "No identifier is declared."
+    if draft.candidates:
+        text += f" It could be {' or '.join(draft.candidates)}."
+    return (
+        f'{text} Name the person\'s column under [data.{name}] in node.toml: id = "{draft.person or "COLUMN"}", or '
+        "id = false if there is none."
+    )
+
+
 def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
     if choices.excluded:
         yield f"Left out by your choice: {', '.join(choices.excluded)}."
@@ -125,10 +141,7 @@ def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
     elif draft.persons:
         yield f"Values of few persons are left out. Persons are counted by {', '.join(draft.persons)}."
     else:
-        yield (
-            "Values of few rows are left out. If a person can have several rows, name the column that identifies the "
-            "person with --group COLUMN."
-        )
+        yield "Values of few rows are left out."
 
     for key, columns in draft.few_persons.items():
         yield f"Counted by {key}, too few persons have some values of {', '.join(columns)}."

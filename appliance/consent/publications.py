@@ -40,6 +40,7 @@ class DescriptionDraft(Struct, frozen=True, kw_only=True):
     """A description, with what only its operator is told.
 
     Attributes:
+        person, candidates: the identifier, which may be empty, and the other columns whose names suggest one.
         persons: the columns by which the persons behind a value were counted.
         doubtful: the columns with few values that count persons only if ``--group`` names no other column.
         unusable: the columns that are left out for their name or their format.
@@ -49,6 +50,8 @@ class DescriptionDraft(Struct, frozen=True, kw_only=True):
     """
 
     description: DataDescription
+    person: str
+    candidates: list[str]
     persons: list[str]
     doubtful: list[str]
     unusable: list[str]
@@ -89,7 +92,12 @@ class Publication(Struct, frozen=True, kw_only=True):
             if not _budget_digests(datasets) <= self.budgets:
                 return "another dataset has been given a privacy budget, and may share its file"
 
-        if _digest(datasets[name].without_process_settings()) != self.settings:
+        data = datasets[name].without_process_settings()
+        accepted = [data]
+        groups = [column.name for column in self.description.columns if column.is_group]
+        if data.id is False or data.id in (*groups, *self.choices.groups):  # it would count the same persons
+            accepted.append(msgspec.structs.replace(data, id=msgspec.UNSET))
+        if self.settings not in map(_digest, accepted):
             return f"[data.{name}] has changed in node.toml"
         return ""
 

@@ -35,6 +35,8 @@ class AnalysisChoices:
         where: the conditions on the rows, as --where takes them.
         until: the time at which survival curves end; None to infer it.
         is_count: whether the study only counts rows.
+        group, no_group: the column that identifies a person, or the choice to keep all rows.
+        first, last: the column by which the first or the last row of each person is kept.
     """
 
     label: str | None = None
@@ -49,6 +51,10 @@ class AnalysisChoices:
     where: Sequence[str] = ()
     until: float | None = None
     is_count: bool = False
+    group: str | None = None
+    no_group: bool = False
+    first: str | None = None
+    last: str | None = None
 
 
 class AnalysisColumns(ABC):
@@ -56,13 +62,15 @@ class AnalysisColumns(ABC):
 
     Attributes:
         origin: the table or the dataset, for messages.
+        person: the identifier, which ``identify`` sets; empty if each row counts.
         derived, expect: the content of these keys of ``task.options``.
     """
 
     def __init__(self, origin: str, target: Target, ask: Ask | None) -> None:
         self._target = target
-        self._ask = ask
+        self.ask = ask
         self.origin = origin
+        self.person = ""
         self.report: list[tuple[str, str]] = []
         self.warnings: list[str] = []
         self.derived: dict[str, Value] = {}
@@ -101,8 +109,16 @@ class AnalysisColumns(ABC):
         """Return how many values a column of a few whole numbers has (otherwise 0), and whether none is rare."""
 
     @abstractmethod
-    def group(self, columns: Sequence[Column], /) -> Column | None:
-        """Return the column that identifies persons, if there is one."""
+    def identify(self, choices: AnalysisChoices) -> None:
+        """Set ``person``, unless the user keeps all rows."""
+
+    @abstractmethod
+    def may_repeat(self, name: str, /) -> bool:
+        """Return whether several rows may share a value of an identifier."""
+
+    @abstractmethod
+    def find_varying(self, names: Sequence[str], cohort: Cohort, /) -> list[str]:
+        """Return the columns in which the cohort's rows of one person are known to differ."""
 
     @abstractmethod
     def review(self, used: Sequence[Column], cohort: Cohort, /) -> None:
@@ -168,7 +184,7 @@ class AnalysisColumns(ABC):
                 ambiguous.append(name)
             elif are_all_common:  # no estimate depends on the kind, so a rare value is not copied without need
                 categories.append(name)
-        return categories + ask_categories(ambiguous, self._ask)
+        return categories + ask_categories(ambiguous, self.ask)
 
     def put_references_first(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
         """Return the terms, with each category's reference as its first value. Raises OperatorError."""
@@ -207,8 +223,8 @@ class AnalysisColumns(ABC):
                 return next(value for value in column.values if value != positive)
 
         default = self.default_reference(column)
-        if self._ask and may_ask:
-            return self._ask(f"Which value of {column.name} is the reference?", column.values, default)
+        if self.ask and may_ask:
+            return self.ask(f"Which value of {column.name} is the reference?", column.values, default)
         return default
 
     def outcome(self, name: str, choices: AnalysisChoices) -> Column:
@@ -228,8 +244,8 @@ class AnalysisColumns(ABC):
 
         is_text = not self.holds_numbers(name)
         needs_event = bool(choices.time) or is_text
-        if needs_event and self._ask:
-            event = ask_event(name, values, self._ask)
+        if needs_event and self.ask:
+            event = ask_event(name, values, self.ask)
             return self._merged_event(name, values, event)
 
         problem = f"{name} has {len(values)} classes, not two values; name the event with --event VALUE"
@@ -259,7 +275,7 @@ class AnalysisColumns(ABC):
             if event and not is_certain:
                 self.warnings.append(f"check that {name} = {event} is the event, and does not mean censored.")
         if not event:
-            event = ask_event(name, values, self._ask)
+            event = ask_event(name, values, self.ask)
 
         if first == event:
             first, last = last, first

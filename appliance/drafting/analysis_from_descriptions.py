@@ -12,6 +12,7 @@ from appliance.drafting.columns import Column, Kind
 from appliance.drafting.described_columns import PooledColumn, PooledColumns
 from appliance.drafting.described_label import described_label
 from appliance.drafting.described_sites import DescribedSites
+from appliance.drafting.described_split import described_person
 from appliance.drafting.draft import Draft
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.label import Label
@@ -20,7 +21,7 @@ from appliance.drafting.study_text import Target, comment
 from appliance.jobs.job import Ask, Caller
 from appliance.tables.value_matching import normalize_value
 
-_UNCHECKED = "rare and missing values, ranges and persons with several rows"
+_UNCHECKED = "rare values, missing values and ranges"
 
 
 class DescribedStatisticsJob(DraftJob, frozen=True):
@@ -48,7 +49,7 @@ class _DescribedColumns(AnalysisColumns):
         super().__init__(f"the dataset {sites.dataset}", target, ask)
         self._columns = PooledColumns(sites)
         self.report += sites.report()
-        self.warnings.append(f"descriptions don't show {_UNCHECKED}. Each row counts as another person.")
+        self.warnings.append(f"descriptions don't show {_UNCHECKED}.")
         self.warnings += sites.warnings()
 
     def study_name(self, name: str) -> str:
@@ -111,8 +112,21 @@ class _DescribedColumns(AnalysisColumns):
         # A longer list may be a count, whose rare values are not described.
         return count, count == len(ZERO_ONE) and not column.incomplete_sites
 
-    def group(self, _: Sequence[Column]) -> None:
-        """A description calls its group an identifier, and does not say whether its values repeat."""
+    def identify(self, choices: AnalysisChoices) -> None:
+        if choices.group or choices.no_group:
+            self.person = choices.group or ""  # operators often leave identifiers out of a description
+        elif column := described_person(self._columns):
+            self.person = column.name
+
+    def may_repeat(self, _: str) -> bool:
+        return True
+
+    def find_varying(self, names: Sequence[str], _: Cohort) -> list[str]:
+        """Descriptions don't show that, so each site checks it in its review."""
+        if names:
+            text = f"if a person's rows differ in {' or '.join(names)}, use --first or --last"
+            self.report.append(("persons", text))
+        return []
 
     def review(self, used: Sequence[Column], cohort: Cohort) -> None:
         self._columns.review_cohort(cohort)

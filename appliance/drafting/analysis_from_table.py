@@ -25,16 +25,18 @@ from appliance.drafting.columns import (
 from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.from_code import render_plugin
-from appliance.drafting.group_column import find_group
 from appliance.drafting.label import Label, infer_label
+from appliance.drafting.person_choice import PersonCounter, choose_person
 from appliance.drafting.statistics_plan import draft_analyses
 from appliance.drafting.study_text import Target, pair, render_analysis
 from appliance.jobs.job import Ask, Caller
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.person_rows import NO_PERSON, has_repeats, number_persons, varies_within
 from appliance.tables.table import Table
 from appliance.tables.value_matching import normalize_value
 from appliance.trainer.tabular.analysis_rows import DOUBTFUL_MARKERS
+from appliance.trainer.tabular.cohort import match_conditions
 
 _MIN_ROWS_PER_CODE = 3
 
@@ -69,6 +71,7 @@ class _Columns(AnalysisColumns):
         assert data.path is not None  # noqa: S101 - a table source always has a path
         mapping = ColumnMapping(data).with_rules(is_legacy=not target.has_protocol_3)
         self.table = Table(data.path, mapping=mapping)
+        self._counter = PersonCounter(self.table, group="")
         self.report.append(("table", f"{short_path(data.path)}, {self.table.num_rows} rows"))
 
     def infer(self, file_name: str) -> Column:
@@ -78,13 +81,13 @@ class _Columns(AnalysisColumns):
             values = self.table.summary(file_name).values
             if np.isin(values, (0, 1)).all():
                 return dataclasses.replace(column, kind=Kind.CATEGORY, values=ZERO_ONE, distinct=len(ZERO_ONE))
-        return column
+        return dataclasses.replace(column, values=self._counter.frequent_values(column.name, column.values))
 
     def review(self, used: Sequence[Column], cohort: Cohort) -> None:
         """Check the conditions, and warn of values such as "None", which count as missing unless they are listed."""
         for name in cohort.where:
             file_name = self.table.column_name_in_file(name)
-            cohort.require_suitable(name, self.infer(file_name).kind)
+            cohort.require_suitable(name, self.infer(file_name).kind, is_id=self.table.mapping.is_id(name))
             if not self.holds_numbers(name):
                 unseen = cohort.unseen_values(name, [*value_counts(self.table, file_name)])
                 cohort.warn_of_unseen_values(name, unseen, "the table")
@@ -143,11 +146,12 @@ class _Columns(AnalysisColumns):
 
     def _category(self, column: Column, counts: Counter[str]) -> Column:
         """Return the column as a category that lists all of its values, and warn of rare values."""
-        rare = [value for value, count in counts.items() if count < MIN_VALUE_ROWS]
+        frequent = self._counter.frequent_values(column.name, [*counts])
+        rare = [value for value in counts if value not in frequent]
         if rare:
             rare_text = ", ".join(sort_values(rare))
             self.warnings.append(
-                f"fewer than {MIN_VALUE_ROWS} rows here have {column.name} = {rare_text}. A rare value can "
+                f"fewer than {MIN_VALUE_ROWS} persons here have {column.name} = {rare_text}. A rare value can "
                 "identify a person, or be a typing error."
             )
         return Column(name=column.name, kind=Kind.CATEGORY, distinct=len(counts), values=sort_values([*counts]))
@@ -206,10 +210,25 @@ class _Columns(AnalysisColumns):
 
     def codes(self, name: str) -> tuple[int, bool]:
         counts = self._count_codes(name)
-        return len(counts), all(count >= MIN_VALUE_ROWS for count in counts.values())
+        return len(counts), len(self._counter.frequent_values(name, [*counts])) == len(counts)
 
-    def group(self, columns: Sequence[Column]) -> Column | None:
-        return find_group(self.table, columns)
+    def identify(self, choices: AnalysisChoices) -> None:
+        if choices.group:
+            self.person = self.study_name(choices.group)
+        elif not choices.no_group:
+            choice = choose_person([self.table], self.ask)
+            self.person = choice.name
+            self.report += choice.report
+            self.warnings += choice.warnings
+        self._counter = PersonCounter(self.table, self.person)
+
+    def may_repeat(self, name: str) -> bool:
+        return has_repeats(number_persons([self.table], name))
+
+    def find_varying(self, names: Sequence[str], cohort: Cohort) -> list[str]:
+        persons = number_persons([self.table], self.person)
+        persons[~match_conditions(self.table, cohort.where)] = NO_PERSON
+        return [name for name in names if varies_within(persons, self.table.identifier_column(name)[1])]
 
     def draft(self, text: str) -> Draft:
         return Draft(text=text, report=self.report, warnings=[*self.table.warnings, *self.warnings])

@@ -2,10 +2,18 @@
 
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
-from appliance.analysis.statistics.conditions import Range, bounds_of, describe_conditions, parse_conditions, to_number
+from appliance.analysis.statistics.conditions import (
+    Condition,
+    Range,
+    bounds_of,
+    describe_conditions,
+    parse_conditions,
+    to_number,
+)
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.drafting.columns import Column, Kind, has_identifier_name
@@ -58,6 +66,18 @@ class Cohort:
             raise OperatorError(f"--{error}") from None
         return cls(where=where)
 
+    def within(self, wider: Mapping[str, Any]) -> "Cohort":
+        """Return the rows that also meet a study's ``where``."""
+        where: dict[str, Value] = {**wider, **self.where}
+        outer = parse_conditions(wider)
+        for name, condition in parse_conditions(self.where).items():
+            if name not in outer:
+                continue
+            where[name] = _intersect(outer[name], condition)
+            if not where[name]:
+                raise OperatorError(f"--where: the model's cohort has no such {name}: {describe_conditions(outer)}")
+        return Cohort(where=where)
+
     def has_range(self, name: str) -> bool:
         return isinstance(self.where.get(name), dict)
 
@@ -77,9 +97,9 @@ class Cohort:
         if is_constant:
             raise OperatorError(f"--where leaves at most one value of the label {label}; remove that condition")
 
-    def require_suitable(self, name: str, kind: Kind) -> None:
+    def require_suitable(self, name: str, kind: Kind, *, is_id: bool = False) -> None:
         """Reject a condition that a column of this kind can't meet, or that selects individuals."""
-        if kind == Kind.IDENTIFIER and has_identifier_name(name):
+        if is_id or (kind == Kind.IDENTIFIER and has_identifier_name(name)):
             raise OperatorError(f"--where: {name} is an identifier, so it would select individuals; use another column")
         if kind not in {Kind.NUMBER, Kind.DATE}:
             return
@@ -146,6 +166,28 @@ class Cohort:
 def parse_integers(values: Sequence[str]) -> list[Value]:
     """Return plain whole numbers as numbers, which is how a study's other keys will name them."""
     return [int(value) if _PLAIN_INTEGER.fullmatch(value) else value for value in values]
+
+
+def _intersect(first: Condition, second: Condition) -> Value:
+    """Return the condition that equals both together; empty if no value meets both."""
+    if not isinstance(first, Range):
+        return [value for value in first if _admits(second, str(value))]
+    if not isinstance(second, Range):
+        return _intersect(second, first)
+
+    lower = max(first, second, key=lambda each: each.limits[0])
+    upper = min(first, second, key=lambda each: each.limits[1])
+    if lower.limits[0] > upper.limits[1]:
+        return {}
+    bounds = {"from": lower.low, "to": upper.high}
+    return {key: bound for key, bound in bounds.items() if bound is not None}
+
+
+def _admits(condition: Condition, value: str) -> bool:
+    if isinstance(condition, Range):
+        low, high = condition.limits
+        return low <= to_number(_parse_bound(value)) <= high
+    return code_value(normalize_value(value)) in {code_value(normalize_value(str(each))) for each in condition}
 
 
 def _may_be_within(text: str, low: float, high: float) -> bool:

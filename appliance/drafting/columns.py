@@ -102,6 +102,8 @@ def infer_column(table: Table, file_name: str, name: str) -> Column:
     present = table.num_rows - summary.missing
     if not present:
         return Column(name=name, kind=Kind.EMPTY)
+    if table.mapping.is_id(name):
+        return Column(name=name, kind=Kind.IDENTIFIER, distinct=summary.distinct, present=present)
     if is_export_date(table, file_name):
         return Column(name=name, kind=Kind.EXPORT_DATE, distinct=summary.distinct, present=present)
     if is_row_number(table, file_name):
@@ -109,7 +111,11 @@ def infer_column(table: Table, file_name: str, name: str) -> Column:
     # A flag, whose cells are "x" or empty, has only one value too. It varies if both cases have enough rows.
     if summary.distinct == 1 and min(present, summary.missing) < MIN_VALUE_ROWS:
         return Column(name=name, kind=Kind.CONSTANT)
+    return _infer_from_values(table, file_name, name, summary)
 
+
+def _infer_from_values(table: Table, file_name: str, name: str, summary: ColumnSummary) -> Column:
+    present = table.num_rows - summary.missing
     is_numeric = summary.minimum is not None
     if is_numeric:
         kind = _numeric_kind(table, file_name, name, summary)

@@ -2,35 +2,36 @@
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
-from appliance.config.template import Value
-from appliance.drafting.columns import FEATURE_KINDS, Kind, has_identifier_name
+from appliance.drafting.columns import FEATURE_KINDS, Column, Kind, has_identifier_name
 from appliance.drafting.described_columns import PooledColumn, PooledColumns
-from appliance.drafting.split_choice import (
-    SplitChoices,
-    SplitDraft,
-    describe_split,
-    fitting_names,
-    has_metadata_name,
-)
+from appliance.drafting.split_choice import SplitChoices, SplitDraft, split_keys
 
 _RISK = "If a person has several rows, the metrics are then too optimistic"
 
 
 def described_split(columns: PooledColumns, choices: SplitChoices) -> SplitDraft:
     """Draft the split. Raises OperatorError."""
-    keys, warnings = _choose_group(columns, choices)
+    group, warnings = _choose_group(columns, choices)
+    time = None
     if choices.time:
-        time = columns.require(choices.time)
-        if not time.may_hold_numbers:
-            raise OperatorError(f"--time needs dates or numbers ({time.name}: {time.describe_types()})")
-        keys["time"] = time.name
+        column = columns.require(choices.time)
+        if not column.may_hold_numbers:
+            raise OperatorError(f"--time needs dates or numbers ({column.name}: {column.describe_types()})")
+        time = column.name
 
-    if choices.time or "group" not in keys or "fallback" in keys:
-        keys["columns"] = [*_deciding_columns(columns)]
-        # Without this key each site decides from its rows, which differential privacy does not allow.
-        if columns.sites.with_budget and not choices.time:
-            keys["copies"] = "together"
-    return SplitDraft(keys=keys, description=describe_split(keys), warnings=warnings)
+    keys = split_keys(group, time, _shared_columns(columns))
+    if "columns" not in keys and (group is None or group.is_optional):
+        raise OperatorError("too few columns are described to tell rows apart; name an identifier with --group")
+    # Without this key each site decides from its rows, which differential privacy does not allow.
+    if "columns" in keys and columns.sites.with_budget and not time:
+        keys["copies"] = "together"
+    return SplitDraft(keys=keys, warnings=warnings)
+
+
+def described_person(columns: PooledColumns) -> PooledColumn | None:
+    """Return the identifier that most sites have published; None if they agree on none."""
+    identifiers = [column for column in columns if _grouping_sites(column) and _is_agreed_identifier(column)]
+    return max(identifiers, key=lambda column: len(_grouping_sites(column)), default=None)
 
 
 def _grouping_sites(column: PooledColumn) -> list[str]:
@@ -43,53 +44,47 @@ def _is_agreed_identifier(column: PooledColumn) -> bool:
     return has_majority or column.kinds == {Kind.IDENTIFIER}
 
 
-def _choose_group(columns: PooledColumns, choices: SplitChoices) -> tuple[dict[str, Value], list[str]]:
-    """Return the keys ``group`` and ``fallback`` where they are needed, and warnings."""
+def _choose_group(columns: PooledColumns, choices: SplitChoices) -> tuple[Column | None, list[str]]:
+    """Return the group column or None, and warnings."""
     if choices.no_group:
-        return {}, []
+        return None, []
     if choices.group and choices.group not in columns:  # operators often leave identifiers out of a description
-        return {"group": choices.group}, [f"no site describes {choices.group}; a site without it can't run the study."]
+        undescribed = Column(name=choices.group, kind=Kind.IDENTIFIER)
+        return undescribed, [f"no site describes {choices.group}; a site without it can't run the study."]
 
-    marked = [column for column in columns if _grouping_sites(column)]
-    if choices.group:
-        group = columns.find(choices.group)
-    else:
-        identifiers = [column for column in marked if _is_agreed_identifier(column)]
-        if not identifiers:
-            return {}, [
-                f"the descriptions show no common identifier of persons, so rows are split. {_RISK}: use --group."
-            ]
-        group = max(identifiers, key=lambda column: len(_grouping_sites(column)))
+    group = columns.find(choices.group) if choices.group else described_person(columns)
+    if group is None:
+        return None, [
+            f"the descriptions show no common identifier of persons, so rows are split. {_RISK}: use --group."
+        ]
 
-    keys: dict[str, Value] = {"group": group.name}
     warnings = []
     if group.lacking:
-        keys["fallback"] = True
         warnings.append(
             f"{group.name} is not described at {format_names(group.lacking)}. A site that lacks it splits rows. "
             f"{_RISK}: have its identifier mapped to {group.name} in node.toml."
         )
 
-    dissenting = {site for column in marked if column is not group for site in _grouping_sites(column)}
+    dissenting = {site for column in columns if column is not group for site in _grouping_sites(column)}
     if sites := dissenting.difference(group.lacking):
         warnings.append(
             f"at {format_names(sites)}, a column other than {group.name} identifies persons; see data list."
         )
-    return keys, warnings
+    return group.as_kind(Kind.IDENTIFIER), warnings
 
 
-def _deciding_columns(columns: PooledColumns) -> list[str]:
-    """Return the names for ``split.columns``: what varies, outlasts an export, and if possible is at every site."""
-    lasting = []
+def _shared_columns(columns: PooledColumns) -> list[Column]:
+    """Return the candidates for ``split.columns``: what varies, and if possible is at every site."""
+    varying = []
     for column in columns:
         kind = column.common_kind()
         may_be_feature = kind in FEATURE_KINDS or (kind == Kind.UNKNOWN and not has_identifier_name(column.name))
-        if may_be_feature and not column.is_constant_at_each_site and not has_metadata_name(column.name):
-            lasting.append(column)
+        if may_be_feature and not column.is_constant_at_each_site:
+            varying.append(column)
 
-    typed = [column for column in lasting if column.kinds]
+    typed = [column for column in varying if column.kinds]
     shared = [column for column in typed if not column.lacking]
-    for candidates in (shared, typed, lasting):
+    for candidates in (shared, typed, varying):
         if len(candidates) > 1:  # the label alone can't decide
-            return fitting_names([column.as_kind(Kind.UNTYPED) for column in candidates])
-    raise OperatorError("too few columns are described to tell rows apart; name an identifier with --group")
+            return [Column(name=column.name, kind=column.common_kind()) for column in candidates]
+    return []

@@ -21,6 +21,7 @@ from appliance.drafting.label import class_order_warnings, order_classes
 from appliance.drafting.study_text import Target, pair, render
 from appliance.jobs.job import Caller, Inputs
 from appliance.protocol.settings import IMAGE_TASK, Data, Training
+from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.image_options import DEFAULT_ARCHITECTURE, NOT_SAFETENSORS, BatchNormMode, has_batch_norm
 from appliance.trainer.images.copies import describe_copies, read_ids
@@ -142,10 +143,13 @@ def draft_from_images(
 
 def _listings(sites: Sequence[Data], choices: ImageChoices) -> Iterator[tuple[Data, Listing]]:
     """Yield each listing of training or validation images, after its dataset. Raises OperatorError."""
-    query = LabelQuery(classes=choices.classes, label=choices.label, group=choices.group)
     for data in sites:
+        declared = ColumnMapping(data).id or None
+        query = LabelQuery(classes=choices.classes, label=choices.label, group=choices.group or declared)
         for listing in list_dataset(data, query):
             listing.require_valid()
+            if declared and not choices.group and not listing.group_column:
+                raise OperatorError(f"{data.labels} has no column {data.id}, which node.toml declares as its id")
             yield data, listing
 
 
@@ -183,7 +187,7 @@ def _infer_group(data: Data, listing: Listing) -> str | None:
         is_valid_expression = re.fullmatch(r"[\w -]+", listing.group_column)
         return listing.group_column if is_valid_expression else None
 
-    ignores_patients = (data.columns or {}).get("group") is False
+    ignores_patients = data.id is False or (data.columns or {}).get("group") is False
     if not data.labels or ignores_patients:
         return None
     return find_patient_pattern([image.file for image in listing.images]) or None
@@ -194,6 +198,8 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     listings = list(_listings(sites, choices))
     groups = {choices.group or _infer_group(data, listing) for data, listing in listings}
     group = groups.pop() if len(groups) == 1 else None
+    if not choices.group:
+        group = ColumnMapping(sites[0]).id or group
 
     report = list[tuple[str, str]]()
     warnings = list[str]()

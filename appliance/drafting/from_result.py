@@ -12,14 +12,16 @@ from appliance.common.ids import DataName, NodeName, StudyName
 from appliance.drafting.draft import Draft
 from appliance.drafting.from_bundle import with_bundle
 from appliance.drafting.study_text import comment
-from appliance.protocol.settings import Privacy, Rounds, Training
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings, Training
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.protocol.versioning import FEATURE_VERSIONS, STUDY_SITES_VERSION
 from appliance.readiness.start import StartCheck
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyDetails
 from appliance.study_setup.study_file import render_study
+from appliance.tables.value_matching import normalize_value
 from appliance.task_types.registry import task_type
+from appliance.task_types.tabular_options import Split, parse_options
 
 _ROWS_VERSION = FEATURE_VERSIONS["rounds.rows"]
 _CALIBRATION_VERSION = FEATURE_VERSIONS["privacy.site_calibration"]
@@ -27,13 +29,20 @@ _UNSEEN_ROWS = "every row that is known not to have trained the model, except th
 
 
 def draft_evaluation(
-    name: StudyName, source: str, cluster: StartCheck | None, *, dataset: str | None, sites: Sequence[NodeName]
+    name: StudyName,
+    source: str,
+    cluster: StartCheck | None,
+    *,
+    dataset: str | None,
+    sites: Sequence[NodeName],
+    where: Sequence[str] = (),
 ) -> Draft:
     """Draft a study that evaluates the best model of the study ``source``. Raises OperatorError.
 
     Args:
         dataset: the dataset to evaluate on; None for that of ``source``.
         sites: the sites that evaluate; empty for all members.
+        where: the conditions of --where, which narrow the model's cohort.
     """
     if cluster is None or not cluster.is_node_running:
         raise OperatorError(f"--evaluate asks the node for the study {source}; give the --config of a running node")
@@ -44,10 +53,15 @@ def draft_evaluation(
     trained = details.study
 
     obstacle = _find_obstacle(trained, cluster.protocol)
+    task = replace(trained.task, data=_validate_dataset(dataset or trained.task.data))
+    cohort_report: list[tuple[str, str]] = []
+    if where:
+        task, cohort_report = _narrow_cohort(task, where, obstacle)
+
     study = Study(
         name=name,
         initial=STUDY_REF_PREFIX + trained.name,
-        task=replace(trained.task, data=_validate_dataset(dataset or trained.task.data)),
+        task=task,
         training=Training(batch_size=trained.training.batch_size, seed=trained.training.seed),
         rounds=_rounds(trained.rounds, uses_unseen_rows=not obstacle),
         privacy=_privacy(details, sites, cluster),
@@ -58,6 +72,7 @@ def draft_evaluation(
     report = [
         ("model", f"the best model of {trained.name}"),
         ("data", study.task.data),
+        *cohort_report,
         ("rows", rows),
         ("sites", format_names(study.privacy.sites) if study.privacy.sites else "all members"),
     ]
@@ -73,6 +88,30 @@ def draft_evaluation(
 
     files = api.bundle(study.task.bundle).files
     return with_bundle(draft, files, source=None, omitted=[])
+
+
+def _narrow_cohort(
+    task: TaskSettings, conditions: Sequence[str], obstacle: str
+) -> tuple[TaskSettings, list[tuple[str, str]]]:
+    """Return the task with further conditions on its rows, and the report's line on them. Raises OperatorError."""
+    from appliance.drafting.cohort import Cohort  # noqa: PLC0415 - needs PyArrow
+
+    if not task_type(task).has_feature_columns:
+        raise OperatorError("--where needs a model of the task tabular; evaluate another dataset with --data")
+    if obstacle:
+        raise OperatorError(f"--where is not possible, because {obstacle}; evaluate another dataset with --data")
+
+    options = parse_options(task.options)
+    known = [options.label, *options.numbers, *options.categories, *(options.derived or ()), *(options.where or ())]
+    spellings = {normalize_value(name): name for name in known}
+    given = Cohort.parse(conditions, lambda name: spellings.get(normalize_value(name), name))
+    given.require_varying(options.label, options.classes)
+    group = (options.split or Split()).group or ""
+    if normalize_value(group) in map(normalize_value, given.where):
+        raise OperatorError(f"--where: {group} is an identifier, so it would select individuals; use another column")
+
+    cohort = given.within(options.where or {})
+    return replace(task, options={**task.options, "where": cohort.where}), [*cohort.report()]
 
 
 def _require_final_model(details: StudyDetails) -> None:

@@ -1,6 +1,7 @@
 """Drafts a study of the task ``tabular`` from the tables of one site or more."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,7 @@ from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.feature_choice import TableFeatures, choose_features
 from appliance.drafting.label import Label, infer_label
 from appliance.drafting.leakage import leaks_label
+from appliance.drafting.person_choice import PersonCounter
 from appliance.drafting.private_study import UNCOVERED, PrivateDraft
 from appliance.drafting.split_choice import draft_split
 from appliance.drafting.study_text import Target
@@ -26,7 +28,7 @@ from appliance.drafting.tabular_plan import (
     group_left_out,
     select_kinds,
 )
-from appliance.jobs.job import Caller
+from appliance.jobs.job import Ask, Caller
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import warning_line
@@ -39,14 +41,16 @@ _NO_CODE = -1
 
 class TableDraftJob(DraftJob, frozen=True):
     choices: TableChoices
+    asks: bool
 
-    def run(self, _: Caller) -> Draft:
+    def run(self, caller: Caller) -> Draft:
         data, *others = self.datasets
-        return draft_from_table(self.name, data, self.choices, self.target, others)
+        ask = caller.ask if self.asks else None
+        return draft_from_table(self.name, data, self.choices, self.target, others, ask=ask)
 
 
 def draft_from_table(
-    name: str, data: Data, choices: TableChoices, target: Target, others: Sequence[Data] = ()
+    name: str, data: Data, choices: TableChoices, target: Target, others: Sequence[Data] = (), *, ask: Ask | None = None
 ) -> Draft:
     """Draft a study that predicts the label, from this site's table and any of other sites. Raises OperatorError."""
     assert data.path is not None  # noqa: S101 - a table source always has a path
@@ -73,10 +77,11 @@ def draft_from_table(
     cohort.require_varying(label_name, label.classes)
     for column in columns:
         if column.name in cohort.where:
-            cohort.require_suitable(column.name, column.kind)
+            cohort.require_suitable(column.name, column.kind, is_id=mapping.is_id(column.name))
 
-    split = draft_split(tables, columns, label_name, choices.split, target)
+    split = draft_split(tables, columns, label_name, choices.split, target, ask=ask)
     columns = choose_features(source, split.mark_group(columns), label_name, choices.features)
+    columns = _without_rare_values(columns, tables, str(split.keys.get("group", "")))
     columns = fit_columns(columns, label, split, choices)
 
     features = select_kinds(columns, *FEATURE_KINDS)
@@ -102,6 +107,7 @@ def draft_from_table(
     text = plan.render(name, target)
 
     report = [("table", f"{short_path(each.file.path)}, {each.num_rows} rows") for each in tables]
+    report += split.report
     report += plan.report(target)
     _dismiss_number_warnings(tables, columns)
     warnings = [
@@ -118,6 +124,16 @@ def draft_from_table(
             warnings += private.format_warnings(each)
         warnings.append(UNCOVERED)
     return Draft(text=text, report=report, warnings=warnings, copied=_copied_values(label, features, choices))
+
+
+def _without_rare_values(columns: Sequence[Column], tables: Sequence[Table], group: str) -> list[Column]:
+    """Return the columns without the listed values that too few persons have in every table."""
+    counters = [PersonCounter(table, group) for table in tables]
+    result = []
+    for column in columns:
+        frequent = {value for counter in counters for value in counter.frequent_values(column.name, column.values)}
+        result.append(replace(column, values=[value for value in column.values if value in frequent]))
+    return result
 
 
 def _review_privacy(text: str, target: Target, tables: Sequence[Table], datasets: Sequence[Data]) -> PrivateDraft:

@@ -2,17 +2,17 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-
-import numpy as np
+from dataclasses import dataclass, field, replace
 
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.drafting.columns import FEATURE_KINDS, Column, Kind
 from appliance.drafting.feature_choice import TableFeatures, find_column
-from appliance.drafting.group_column import MANY_KEYS, find_group, is_named_as_id, repeats
+from appliance.drafting.person_choice import PersonChoice, choose_person
 from appliance.drafting.study_text import Target, comment, pair
+from appliance.jobs.job import Ask
 from appliance.tables.copies import copy_warnings, count_copies
+from appliance.tables.identifiers import rank_name
 from appliance.tables.name_patterns import name_words
 from appliance.tables.row_identity import identifying_columns
 from appliance.tables.table import Table
@@ -20,10 +20,7 @@ from appliance.tables.value_matching import normalize_value
 
 _MAX_NAME_BYTES = 2048
 """The part of a study's size that ``split.columns`` may take."""
-_MIN_GROUPED_SHARE = 0.95
 _FEW_GROUPS = 20
-_MAX_EXPORT_DAYS = 31
-"""Dates on so few days may say when the parts of a table were exported, whatever their name."""
 _METADATA_NAME = re.compile(
     r"(.* )?(updated?|modified|changed|insert(ed)?|import(ed)?|emitted)( (at|on|by|date|time|ts|dt|dttm))?"
     r"|(.* )?(load|run|batch|etl|job|extract) id|(source |input )?file ?(name)?"
@@ -53,12 +50,16 @@ class SplitDraft:
 
     Attributes:
         keys: the content of ``task.options.split``; empty if the study has none.
-        description: one line for the report.
+        report: the lines on how the group was chosen.
     """
 
     keys: dict[str, Value]
-    description: str
     warnings: list[str]
+    report: list[tuple[str, str]] = field(default_factory=list)
+
+    @property
+    def description(self) -> str:
+        return _describe(self.keys)
 
     def mark_group(self, columns: Sequence[Column]) -> list[Column]:
         """Return the columns, with the group as an identifier: no value of it both trains and validates."""
@@ -78,85 +79,80 @@ class SplitDraft:
         return "".join(parts)
 
 
+def split_keys(group: Column | None, time: str | None, columns: Sequence[Column]) -> dict[str, Value]:
+    """Return the split of a draft from rows or from descriptions. ``columns`` are those that may identify a row."""
+    keys: dict[str, Value] = {}
+    if group:
+        keys["group"] = group.name
+        if group.is_optional:
+            keys["fallback"] = True
+    if time:
+        keys["time"] = time
+
+    # With a time, the columns let rows without a label count for the start of the validation period too.
+    if columns and (time or group is None or group.is_optional):
+        keys["columns"] = [*_deciding_names(columns)]
+    return keys
+
+
 def draft_split(
-    tables: Sequence[Table], columns: Sequence[Column], label: str, choices: SplitChoices, target: Target
+    tables: Sequence[Table],
+    columns: Sequence[Column],
+    label: str,
+    choices: SplitChoices,
+    target: Target,
+    *,
+    ask: Ask | None,
 ) -> SplitDraft:
     """Draft the split from all inferred columns, including the label. Raises OperatorError."""
-    table = tables[0]
     if (choices.group or choices.time) and not target.has_protocol_2:
         raise OperatorError(f"--group and --time need protocol 2; {_UPGRADE}")
 
-    keys: dict[str, Value] = {}
-    group, warnings = _choose_group(tables, columns, label, choices, target)
-    if group:
-        keys["group"] = group.name
-        warnings += _group_warnings(table, group)
-        if group.is_optional:
-            keys["fallback"] = True
+    person = PersonChoice(name=choices.group or "")
+    if not choices.group and not choices.no_group:
+        person = choose_person(tables, ask, label=label)
 
-    if choices.time:
-        time = find_column(TableFeatures(tables), columns, choices.time, option="--time", label=label)
-        _validate_time(tables, time)
-        keys["time"] = time.name
-        # With columns, rows without a label count for the start of the validation period too.
-        if target.has_protocol_4 and (names := _deciding_columns(tables, columns)):
-            keys["columns"] = [*names]
-    elif group is None or group.is_optional:
-        if not target.has_protocol_4:
-            warnings.append(f"before protocol 4, other features give other validation rows. To avoid that, {_UPGRADE}.")
-        elif names := _deciding_columns(tables, columns):
-            # The largest table shows best whether different people have equal rows.
-            largest = max(tables, key=lambda each: each.num_rows)
-            keys["columns"] = [*names]
-            keys["copies"] = count_copies(largest, names).rule
-
-    for each in tables:
-        warnings += copy_warnings(each)
-    return SplitDraft(keys=keys, description=describe_split(keys), warnings=warnings)
-
-
-def _choose_group(
-    tables: Sequence[Table], columns: Sequence[Column], label: str, choices: SplitChoices, target: Target
-) -> tuple[Column | None, list[str]]:
-    """Return the group column or None, and warnings of columns that may identify persons but are not used."""
-    table = tables[0]
-    if choices.no_group:
-        return None, []
-    if choices.group:
-        named = find_column(TableFeatures(tables), columns, choices.group, option="--group", label=label)
-        if named.distinct <= 1:
-            raise OperatorError(f"--group: {named.name} has too few values to split by ({named.kind})")
-        if named.is_optional and not target.has_protocol_4:
-            raise OperatorError(f"--group: some tables lack {named.name}, which needs protocol 4; {_UPGRADE}")
-        return named, []
-
-    group = find_group(table, columns)
-    if group is None or group.name == label:
-        return None, [*_possible_key_warnings(columns)]
-
-    obstacle = _find_obstacle(tables, group, target)
-    if repeats(group):
+    group = None
+    warnings = [*person.warnings]
+    if person.name:
+        named = find_column(TableFeatures(tables), columns, person.name, option="--group", label=label)
+        obstacle = _find_obstacle(named, target)
+        if obstacle and choices.group:
+            raise OperatorError(f"--group: {obstacle}")
         if obstacle:
-            return None, [_ungrouped_warning(group, obstacle)]
-        return group, []
+            warnings.append(f"one person's rows may both train and validate: {obstacle}.")
+        else:
+            group = named
+            warnings += _group_warnings(tables[0], group)
 
-    warnings = [*_possible_key_warnings(columns)]
-    if obstacle:
-        return None, warnings
-    return group, warnings
+    time = None
+    if choices.time:
+        column = find_column(TableFeatures(tables), columns, choices.time, option="--time", label=label)
+        _validate_time(tables, column)
+        time = column.name
 
-
-def _find_obstacle(tables: Sequence[Table], group: Column, target: Target) -> str:
-    """Return why a recognized identifier is not used unless the user asks for it; "" if it is used."""
-    if not target.has_protocol_2:
-        return "a split by group needs protocol 2"
-    if group.is_optional and not target.has_protocol_4:
-        return "some tables lack it, and a fallback needs protocol 4"
+    shared = _shared_columns(tables, columns) if target.has_protocol_4 else []
+    keys = split_keys(group, time, shared)
+    if not keys and not target.has_protocol_4:
+        warnings.append(f"before protocol 4, other features give other validation rows. To avoid that, {_UPGRADE}.")
+    if "columns" in keys and not time:
+        # The largest table shows best whether different people have equal rows.
+        largest = max(tables, key=lambda table: table.num_rows)
+        keys["copies"] = count_copies(largest, _deciding_names(shared)).rule
 
     for table in tables:
-        file_name = _file_name(table, group.name)
-        if file_name and table.summary(file_name).missing > (1 - _MIN_GROUPED_SHARE) * table.num_rows:
-            return f"add --group {group.name}, which leaves out the many rows without a value"
+        warnings += copy_warnings(table)
+    return SplitDraft(keys=keys, warnings=warnings, report=person.report)
+
+
+def _find_obstacle(group: Column, target: Target) -> str:
+    """Return why a study can't split by a column; "" if it can."""
+    if group.distinct <= 1:
+        return f"{group.name} has too few values to split by ({group.kind})"
+    if not target.has_protocol_2:
+        return f"a split by {group.name} needs protocol 2; {_UPGRADE}"
+    if group.is_optional and not target.has_protocol_4:
+        return f"some tables lack {group.name}, which needs protocol 4; {_UPGRADE}"
     return ""
 
 
@@ -168,25 +164,12 @@ def _file_name(table: Table, name: str) -> str | None:
         return None
 
 
-def _possible_key_warnings(columns: Sequence[Column]) -> Iterator[str]:
-    for column in columns:
-        has_many_ids = column.kind == Kind.CATEGORY and is_named_as_id(column) and column.distinct >= MANY_KEYS
-        if repeats(column) and (column.kind == Kind.IDENTIFIER or has_many_ids):
-            yield _ungrouped_warning(column, f"if it identifies persons, add --group {column.name}")
-
-
-def _ungrouped_warning(column: Column, remedy: str) -> str:
-    return (
-        f"values of {column.name} repeat. If a person's rows are in both the training and the validation set, the "
-        f"metrics are too optimistic: {remedy}."
-    )
-
-
 def _group_warnings(table: Table, group: Column) -> Iterator[str]:
     name = group.name
-    if group.kind in FEATURE_KINDS:
+    is_identifier = table.mapping.is_id(name) or rank_name(name) > 0
+    if group.kind in FEATURE_KINDS and not is_identifier:
         yield f"{name} is used as the group, and not as a feature. If it identifies nobody, use --no-group."
-    if group.kind == Kind.ROW_NUMBER:
+    if group.kind == Kind.ROW_NUMBER and not is_identifier:
         yield f"{name} looks like a row number. If a new export renumbers the rows, they change sides."
     if group.is_optional:
         yield f"some tables lack {name}, so those sites split without groups. If it has another name there, map it."
@@ -203,8 +186,8 @@ def _validate_time(tables: Sequence[Table], time: Column) -> None:
         raise OperatorError(f"--time: {time.name} has too few values to split by ({time.kind})")
 
 
-def _deciding_columns(tables: Sequence[Table], columns: Sequence[Column]) -> list[str]:
-    """Return the names for ``split.columns``. Every site needs these columns, so possible features are preferred."""
+def _shared_columns(tables: Sequence[Table], columns: Sequence[Column]) -> list[Column]:
+    """Return the candidates for ``split.columns``. Every site needs them, so possible features are preferred."""
     shared = [column for column in columns if column.distinct]
     for table in tables:
         shared = [column for column in shared if _file_name(table, column.name)]
@@ -212,15 +195,15 @@ def _deciding_columns(tables: Sequence[Table], columns: Sequence[Column]) -> lis
     shared = [column for column in shared if normalize_value(column.name) in identifying]
 
     # One mistyped cell makes a column unreadable, which must not change the split.
-    candidates = [column for column in shared if column.kind in {*FEATURE_KINDS, Kind.UNREADABLE}] or shared
-    lasting = [column for column in candidates if not _may_describe_export(tables[column.table], column)]
+    return [column for column in shared if column.kind in {*FEATURE_KINDS, Kind.UNREADABLE}] or shared
+
+
+def _deciding_names(candidates: Sequence[Column]) -> list[str]:
+    """Return ``split.columns``: the columns that outlast an export, as far as the study can hold their names."""
+    lasting = [column for column in candidates if not _may_describe_export(column)]
     if len(lasting) > 1:  # the label alone can't decide
         candidates = lasting
-    return fitting_names(candidates)
 
-
-def fitting_names(candidates: Sequence[Column]) -> list[str]:
-    """Return the names of as many columns as ``split.columns`` can hold."""
     # Of a wide table, the columns with most values tell its rows apart best.
     fitting = set()
     size = 0
@@ -232,23 +215,12 @@ def fitting_names(candidates: Sequence[Column]) -> list[str]:
     return [column.name for column in candidates if column.name in fitting]
 
 
-def has_metadata_name(name: str) -> bool:
-    """Return whether a column's name suggests that it describes the export, and not the row."""
-    return _METADATA_NAME.fullmatch(name_words(name)) is not None
-
-
-def _may_describe_export(table: Table, column: Column) -> bool:
+def _may_describe_export(column: Column) -> bool:
     """Return whether the next export may have other cells in a column for the same rows."""
-    if has_metadata_name(column.name):
-        return True
-    if column.kind != Kind.DATE:
-        return False
-
-    days = table.summary(table.column_name_in_file(column.name)).values
-    return len(np.unique(np.floor(days))) <= _MAX_EXPORT_DAYS
+    return column.kind == Kind.DATE or _METADATA_NAME.fullmatch(name_words(column.name)) is not None
 
 
-def describe_split(keys: dict[str, Value]) -> str:
+def _describe(keys: dict[str, Value]) -> str:
     if "group" in keys and "time" in keys:
         return f"by the first {keys['time']} of each {keys['group']}; the latest validate"
     if "time" in keys:

@@ -4,6 +4,9 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import msgspec
+
+from appliance.analysis.statistics.options import PerPerson
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.drafting.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns, is_usable
@@ -13,7 +16,7 @@ from appliance.drafting.columns import (
     Kind,
 )
 from appliance.drafting.draft import Draft
-from appliance.drafting.group_column import repeats
+from appliance.drafting.per_person import choose_per_person
 from appliance.drafting.study_text import Target, comment, pair, render_analysis, render_table
 from appliance.drafting.tabular_plan import format_columns
 
@@ -32,6 +35,7 @@ class _Analysis(NamedTuple):
 
 def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices, target: Target) -> Draft:
     """Draft a count, or a summary table with the models that the label allows. Raises OperatorError."""
+    columns.identify(choices)
     cohort = Cohort.parse(choices.where, columns.study_name)
     outcome = columns.outcome(choices.label, choices) if choices.label else None
     if outcome:
@@ -62,6 +66,12 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
     else:
         analyses = _analyses(modelled, time, terms, by=by, grid=grid, target=target)
 
+    decisive = [column.name for column in responses]
+    if outcome and choices.terms:  # the first term is the exposure
+        decisive.append(terms[0].name)
+    per_person = choose_per_person(columns, decisive, cohort, choices, target)
+    columns.report.append(("rows", per_person.describe() if per_person else "each counts as another person"))
+
     used = [*declared.values()]
     columns.review(used, cohort)
     columns.report += _report(analyses, terms, by, choices)
@@ -69,7 +79,7 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
     columns.report += [("left out", text) for text in left_out]
     columns.warnings += cohort.warnings
 
-    task = _render_task(used, columns, cohort, analyses, left_out)
+    task = _render_task(used, columns, cohort, analyses, left_out, per_person=per_person)
     draft = columns.draft(render_analysis(name, task, target))
     categories = {column.name: column.values for column in used if column.kind == Kind.CATEGORY}
     draft.copied.update(_copied_values(categories, outcome, choices))
@@ -84,14 +94,7 @@ def _choose_terms(
     named = [column.name for column in (*responses, *terms)]
     _require_distinct(named)
 
-    others = columns.remaining_columns(named)
-    group = columns.group([*others, *terms])
-    if group and group in others:
-        others[others.index(group)] = dataclasses.replace(group, kind=Kind.IDENTIFIER)
-    if group and repeats(group):
-        columns.warnings.append(
-            f"values of {group.name} repeat. Counts and standard errors treat each row as another person."
-        )
+    others = columns.remaining_columns([*named, columns.person])
 
     usable = [column for column in others if is_usable(column) and not cohort.has_one_value(column.name)]
     left_out = []
@@ -227,7 +230,13 @@ def _analyses(
 
 
 def _render_task(
-    used: Sequence[Column], columns: AnalysisColumns, cohort: Cohort, analyses: Sequence[_Analysis], left_out: list[str]
+    used: Sequence[Column],
+    columns: AnalysisColumns,
+    cohort: Cohort,
+    analyses: Sequence[_Analysis],
+    left_out: list[str],
+    *,
+    per_person: PerPerson | None,
 ) -> str:
     parts = [pair("name", "statistics"), "\n[task.options]\n"]
     numbers = [column.name for column in used if column.kind == Kind.NUMBER]
@@ -237,6 +246,11 @@ def _render_task(
         parts.append(pair("where", cohort.where, "selects the rows of all analyses"))
     elif numbers:
         parts.append(pair("where", {numbers[0]: {"from": 0}}, "selects the rows of all analyses", is_active=False))
+    if per_person:
+        parts += [
+            comment(f"Each site keeps {per_person.describe()}."),
+            pair("per_person", msgspec.to_builtins(per_person)),
+        ]
     parts += [comment(f"Left out: {text}") for text in left_out]
 
     categories = [column for column in used if column.kind == Kind.CATEGORY]

@@ -380,7 +380,7 @@ def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]
     partly_listed = [column for column in categories if 0 < len(column.values) < column.distinct]
     if partly_listed:
         names = format_columns(partly_listed)
-        yield "not listed", f"values of {names} that are long or have fewer than {MIN_VALUE_ROWS} rows"
+        yield "not listed", f"values of {names} that are long, or of fewer than {MIN_VALUE_ROWS} persons"
 
     for kind, left_out in group_left_out(columns):
         yield "left out", f"{format_columns(left_out)} ({kind})"

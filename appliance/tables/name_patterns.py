@@ -8,7 +8,7 @@ _PERSON = "patient|customer|client|subject|person|user|member|account|employee|p
 _KEY = "id|key|no|nr|nbr|num|number|ref"
 PERSON_NAME = re.compile(
     rf"({_PERSON}) ?({_KEY}|name|code)?|(first|last|full|sur) ?name|name|id|(.* )?(ssn|iban|mrn|uuid|guid|pid|seqn)"
-    rf"|(pat|pt|u?subj|cust) ?({_KEY})|.* ({_PERSON}) (id|key)|id ({_PERSON})"
+    rf"|(pat|pt|u?subj|cust|emp) ?({_KEY})|.* ({_PERSON}) (id|key)|id ({_PERSON})"
     rf"|({_PERSON}) ?(uid|hash|identifier|pseudonym)|patienten ?(id|nr|nummer)|pseudonym|eid|nhs (no|number)"
     r"|uniquepid"
 )

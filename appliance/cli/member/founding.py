@@ -175,7 +175,7 @@ def export(file: Path, out: Path | None) -> None:
         )
     },
     sections=[
-        Section(title="Trust and data", names=["--fingerprint", "--data", "--accept"]),
+        Section(title="Trust and data", names=["--fingerprint", "--data", "--id", "--accept"]),
         Section(title="Network", names=["--listen", "--proxy", "--proxy-credentials"]),
     ],
 )
@@ -188,6 +188,14 @@ def export(file: Path, out: Path | None) -> None:
     multiple=True,
     help="A dataset of this site: digits, mnist:PATH, table:FILE or images:DIR. "
     "Studies know it as NAME, by default its kind.",
+)
+@click.option(
+    "--id",
+    "ids",
+    metavar="[NAME=]COLUMN",
+    multiple=True,
+    help="The column that identifies a person in the dataset NAME, or in every table of --data. Leave COLUMN empty if "
+    "there is none.",
 )
 @click.option(
     "--accept",
@@ -210,6 +218,7 @@ def join(
     cluster_file: Path,
     fingerprint: str | None,
     data: tuple[str, ...],
+    ids: tuple[str, ...],
     accept: str | None,
     proxy: str | None,
     proxy_credentials: Path | None,
@@ -242,6 +251,7 @@ def join(
     if listen is not None:
         values["network", "listen"] = listen
     values.update(_parse_data(data))
+    values.update(_parse_ids(ids, values))
 
     plan = Join(file, cluster, values)
     _confirm_join(plan, cluster, fingerprint)
@@ -316,6 +326,20 @@ def _parse_data(options: tuple[str, ...]) -> dict[KeyPath, Value]:
             values["data", name, "path"] = str(path.absolute())
             if not os.path.exists(path):  # in a container, only the trainer has the data
                 click.echo(format_warning(f"{path} was not found here; the trainer will need it."), err=True)
+    return values
+
+
+def _parse_ids(options: tuple[str, ...], given: dict[KeyPath, Value]) -> dict[KeyPath, Value]:
+    """Return the keys of node.toml that the --id options set. ``given`` has those of --data."""
+    sources = {path[1]: value for path, value in given.items() if path[-1] == "source"}
+    values: dict[KeyPath, Value] = {}
+    for option in options:
+        name, _, column = option.rpartition("=")
+        tables = [dataset for dataset, source in sources.items() if source == "table" and name in ("", dataset)]
+        if not tables:
+            raise click.UsageError(f"--id {option} needs its table: --data {name or 'NAME'}=table:FILE")
+        for table in tables:
+            values["data", table, "id"] = column or False
     return values
 
 

@@ -54,6 +54,8 @@ _SECTIONS = [
         names=[
             "--label",
             "--where",
+            "--group",
+            "--no-group",
             "--time",
             "--class",
             "--regression",
@@ -72,8 +74,6 @@ _SECTIONS = [
             "--model",
             "--feature",
             "--exclude",
-            "--group",
-            "--no-group",
             "--hash-categories",
             "--epsilon",
             "--range",
@@ -82,7 +82,7 @@ _SECTIONS = [
     ),
     Section(
         title="Statistics (--template statistics)",
-        names=["--count", "--term", "--event", "--reference", "--until"],
+        names=["--count", "--term", "--event", "--reference", "--until", "--first", "--last"],
         text="The analysis has a summary table. --label adds a regression, which is logistic if the label has two "
         "values. With --time too, you get survival curves and a Cox regression. If the event or a term's type is "
         "ambiguous, the command asks on a terminal, and otherwise names the option that you need.",
@@ -110,7 +110,7 @@ _SECTIONS = [
         title="From another study",
         names=["--from", "--evaluate"],
         text="For --evaluate, the running node provides the settings, and this command reads no rows. --data may "
-        "name another dataset.",
+        "name another dataset, and --where narrows the model's cohort.",
     ),
 ]
 
@@ -166,12 +166,12 @@ _SECTIONS = [
 @click.option(
     "--group",
     metavar="COLUMN|REGEX",
-    help="The column that identifies a person, so that nobody is in both training and validation. For images, a "
-    "regular expression that finds the person in the relative path.",
+    help="The column that identifies a person, so that nobody both trains and validates, or counts twice in "
+    "statistics. For images, also a regular expression for the relative path.  [default: the dataset's id]",
 )
-@click.option(
-    "--no-group", is_flag=True, help="Split the rows individually, even if a column looks like a person's identifier."
-)
+@click.option("--no-group", is_flag=True, help="Split or count all rows individually, even if a person has several.")
+@click.option("--first", metavar="COLUMN", help="Keep each person's first row by this column of dates or numbers.")
+@click.option("--last", metavar="COLUMN", help="Keep each person's last row by this column.")
 @click.option(
     "--time",
     metavar="COLUMN",
@@ -292,9 +292,7 @@ _SECTIONS = [
     metavar="PIXELS",
     help="Resize the images to this height and width.  [default: 224; 64 in a PyTorch template]",
 )
-@click.option(
-    "--yes", "-y", is_flag=True, help="Don't ask before copying code, or values from the data, into the study."
-)
+@click.option("--yes", "-y", is_flag=True, help="Ask nothing, also before copying code or values into the study.")
 @click.option("--force", is_flag=True, help="Overwrite NAME.toml. Changed code is never overwritten.")
 def new(*, file: Path, name: str, **values: Any) -> None:
     """Write the study file NAME.toml. This command sends nothing to the other sites.

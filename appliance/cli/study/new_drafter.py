@@ -46,7 +46,12 @@ class Drafter:
         other_data: list[Data] = []
         if options.evaluated is not None:
             draft = draft_evaluation(
-                self.name, options.evaluated, self.cluster, dataset=options.own_data, sites=options.sites
+                self.name,
+                options.evaluated,
+                self.cluster,
+                dataset=options.own_data,
+                sites=options.sites,
+                where=options.where,
             )
             return draft, other_data
 
@@ -139,7 +144,13 @@ class Drafter:
 
         dataset, table = self._find_own_table()
         others = self._find_other_data(dataset, table)
-        job = TableDraftJob(name=self.name, datasets=[table, *others], target=self._target(dataset), choices=choices)
+        job = TableDraftJob(
+            name=self.name,
+            datasets=[table, *others],
+            target=self._target(dataset),
+            choices=choices,
+            asks=self.options.is_interactive,
+        )
         return _run_draft_job(job, self.site), others
 
     def _from_statistics_template(self) -> Draft:

@@ -22,10 +22,21 @@ _IMAGE_OPTIONS = (*_NETWORK_OPTIONS, "size", "group")
 ANALYSIS_TEMPLATES = ("statistics", "analysis")
 _FOR_IMAGES = {(None, None), ("pytorch", None), (None, IMAGE_TASK)}
 """The values of --template and --task with which a dataset of images gives the classes."""
-_STATISTICS_OPTIONS = ("time", "terms", "event", "references", "as_categories", "as_numbers", "until", "is_count")
+_PERSON_OPTIONS = ("group", "no_group", "first", "last")
+_STATISTICS_OPTIONS = (
+    "time",
+    "terms",
+    "event",
+    "references",
+    "as_categories",
+    "as_numbers",
+    "until",
+    "is_count",
+    *_PERSON_OPTIONS,
+)
 _FEATURE_OPTIONS = ("features", "excluded", "as_categories", "as_numbers")
 _SPLIT_OPTIONS = ("group", "time", "no_group")
-_EVALUATION_OPTIONS = ("file", "name", "evaluated", "datasets", "sites", "all_sites", "yes", "force")
+_EVALUATION_OPTIONS = ("file", "name", "evaluated", "datasets", "where", "sites", "all_sites", "yes", "force")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,12 +204,15 @@ def _validate_column_options(options: NewOptions, *, has_images: bool) -> None:
     if options.is_tabular_model:
         return
 
-    if _is_any_given(("features", "excluded", "no_group")):
-        raise click.UsageError("--feature, --exclude and --no-group need --label, and no --template")
+    if _is_any_given(("features", "excluded")):
+        raise click.UsageError("--feature and --exclude need --label, and no --template")
+    if options.template == "statistics":
+        return
+
     if is_given("group") and not has_images:
-        raise click.UsageError("--group needs --label and no --template, or --data images:DIR")
-    if options.template != "statistics" and _is_any_given(("time", "as_categories", "as_numbers")):
-        raise click.UsageError("--time, --category and --number need --label, or --template statistics")
+        raise click.UsageError("--group needs --label, --template statistics, or --data images:DIR")
+    if _is_any_given(("time", "as_categories", "as_numbers", "no_group")):
+        raise click.UsageError("--time, --category, --number and --no-group need --label, or --template statistics")
 
 
 def _validate_row_options(options: NewOptions, *, has_images: bool) -> None:
@@ -220,8 +234,10 @@ def _validate_row_options(options: NewOptions, *, has_images: bool) -> None:
 
 
 def _validate_statistics_options(options: NewOptions) -> None:
-    if options.template != "statistics" and _is_any_given(("terms", "event", "references")):
-        raise click.UsageError("--term, --event and --reference need --template statistics")
+    if options.template != "statistics" and _is_any_given(("terms", "event", "references", "first", "last")):
+        raise click.UsageError("--term, --event, --reference, --first and --last need --template statistics")
+    if sum(map(is_given, ("first", "last", "no_group"))) > 1:
+        raise click.UsageError("give only one of --first, --last and --no-group")
     if is_given("event"):
         if options.label is None or is_given("classes"):
             raise click.UsageError("--event needs --label, and no --class")

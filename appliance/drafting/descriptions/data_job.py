@@ -81,6 +81,7 @@ class PublishJob(Job[DescriptionDraft], frozen=True, kw_only=True):
     has_budget: bool
     has_header: bool
     today: str
+    asks: bool = False
 
     @property
     def code(self) -> None:
@@ -94,9 +95,10 @@ class PublishJob(Job[DescriptionDraft], frozen=True, kw_only=True):
     def inputs(self) -> Inputs:
         return Inputs.of_data([self.data])
 
-    def run(self, _: Caller) -> DescriptionDraft:
+    def run(self, caller: Caller) -> DescriptionDraft:
         from appliance.drafting.descriptions.disclosure import describe_table  # noqa: PLC0415 - needs PyArrow
 
+        ask = caller.ask if self.asks else None
         return describe_table(
-            self.data, self.choices, today=self.today, has_budget=self.has_budget, has_header=self.has_header
+            self.data, self.choices, today=self.today, has_budget=self.has_budget, has_header=self.has_header, ask=ask
         )

@@ -24,6 +24,8 @@ from appliance.drafting.columns import (
 )
 from appliance.drafting.descriptions.header import require_header
 from appliance.drafting.descriptions.persons import Persons, find_persons
+from appliance.drafting.person_choice import choose_person
+from appliance.jobs.job import Ask
 from appliance.protocol.data_descriptions import (
     MAX_DESCRIBED_COLUMNS,
     MAX_NAME_CHARS,
@@ -34,6 +36,7 @@ from appliance.protocol.data_descriptions import (
 )
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.identifiers import declared_id, find_identifiers
 from appliance.tables.name_patterns import name_words
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
@@ -48,6 +51,7 @@ _TYPES: dict[Kind, ColumnType] = {
     Kind.TEXT: "text",
 }
 _MAX_NUMERIC_VALUES = 10
+_MIN_GROUP_COVERAGE = 0.95
 _IDENTIFYING_VALUE = re.compile(r"\d{4}|@")
 """Part of a serial number, a year or an e-mail address."""
 _MONTH = (
@@ -84,7 +88,7 @@ class _Omissions:
 
 
 def describe_table(
-    data: Data, choices: ColumnChoices, *, today: str, has_budget: bool, has_header: bool
+    data: Data, choices: ColumnChoices, *, today: str, has_budget: bool, has_header: bool, ask: Ask | None = None
 ) -> DescriptionDraft:
     """Return the description that the operator is asked to confirm. Raises OperatorError."""
     assert data.path is not None  # noqa: S101 - a table source always has a path
@@ -103,23 +107,33 @@ def describe_table(
 
     rows = None if has_budget else round_rows(table.num_rows // data.shards)
     columns = [_describe_name(table, name) for name in names]
+    person = declared_id(table)
     persons = Persons()
     omissions = _Omissions()
     if rows:
         # Excluded columns count too: leaving out the patient's key must not make one patient's value frequent.
         inferred = {name: infer_column(table, name, table.mapping.name_in_study(name)) for name in table.names}
-        persons = find_persons(table, inferred, groups)
+        if groups and not person:
+            named = inferred[groups[0]]
+            # A study that splits by an incomplete column would lose the rows without a value.
+            person = named.name if named.present >= _MIN_GROUP_COVERAGE * table.num_rows else ""
+        else:
+            person = choose_person([table], ask).name
+        persons = find_persons(table, inferred, person, groups)
         for index, name in enumerate(names):
             column = inferred[name]
-            if column.name in persons.keys or column.name in persons.doubtful:
-                columns[index] = replace(columns[index], type="identifier", is_group=column is persons.group)
+            if column.name in persons.identifiers:
+                columns[index] = replace(columns[index], type="identifier")
             else:
                 columns[index] = _describe_content(table, columns[index], column, persons.keys, omissions)
 
+    columns = [replace(column, is_group=column.name == person) for column in columns]
     description = DataDescription(published=today, rows=rows, has_budget=has_budget, columns=tuple(columns))
     unusable = [name for name in wanted if name not in names]
     return DescriptionDraft(
         description=description,
+        person=person,
+        candidates=[name for name in find_identifiers(table) if name != person],
         persons=[*persons.keys],
         doubtful=persons.doubtful,
         unusable=[*unusable, *table.unreadable],

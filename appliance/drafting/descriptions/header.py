@@ -34,7 +34,7 @@ def require_header(table: Table) -> None:
         )
 
 
-def leading_cells(table: Table) -> dict[str, list[str]]:
+def _leading_cells(table: Table) -> dict[str, list[str]]:
     """Return each column's first cells, normalized. Below a title, they include the real header."""
     cells = {}
     for name, column in table.raw_columns(table.names):
@@ -44,7 +44,7 @@ def leading_cells(table: Table) -> dict[str, list[str]]:
     return cells
 
 
-def is_key_name(text: str) -> bool:
+def _is_key_name(text: str) -> bool:
     """Return whether a text names a person's key, and is no plausible value, as "patient" alone is."""
     return is_person_key(text) and _KEY_NAME.fullmatch(name_words(text)) is not None
 
@@ -69,7 +69,7 @@ def _find_doubt(table: Table) -> str | None:
         return f"{table.file.unit} {position} looks like a header"
 
     names = [name for name in named if not is_missing(normalize_value(name))]
-    if not any(name in numeric or is_key_name(name) for name in names):
+    if not any(name in numeric or _is_key_name(name) for name in names):
         return "its named columns hold only text, so their names can't be told from values"
     return None
 
@@ -97,13 +97,13 @@ def _are_mostly_numbers(values: Counter[str]) -> bool:
 
 def _find_second_header(table: Table, counts: _Counts, numeric: list[str]) -> int | None:
     """Return the first leading row that names a person's key, or has only rare words, also above numbers."""
-    cells = leading_cells(table)
+    cells = _leading_cells(table)
     for row in range(min(_LEADING_ROWS, table.num_rows)):
         filled = {name: cells[name][row] for name in counts if not is_missing(cells[name][row])}
         words = {name: cell for name, cell in filled.items() if not _NUMBER_OR_DATE.fullmatch(cell)}
         # A cell that node.toml maps to another value has no count.
         rare = {name: cell for name, cell in words.items() if 0 < counts[name][cell] < MIN_VALUE_ROWS}
-        if any(map(is_key_name, rare.values())):
+        if any(map(_is_key_name, rare.values())):
             return row
         if rare == filled and any(name in rare for name in numeric):
             return row

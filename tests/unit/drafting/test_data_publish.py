@@ -328,9 +328,9 @@ def test_side_column_does_not_erase_the_values(site):
     site.write(**columns, mother_patient_id=["P1", "P2", "P3", "P4"] + [""] * 116)
     assert site.publish()["sex"].values
 
-    site.write(**columns, account=["basic", "gold", "pro"] * 40)
+    site.write(**columns, tariff=["AC10001", "AC10002", "AC10003"] * 40)
     assert "--group" in site.run("publish", "visits").output
-    assert "not counted by account" in site.run("publish", "visits", "--group", "patient_id").output
+    assert "not counted by tariff" in site.run("publish", "visits", "--group", "patient_id").output
     assert site.publish("--group", "patient_id")["sex"].values
 
 

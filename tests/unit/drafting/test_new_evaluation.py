@@ -160,3 +160,28 @@ def test_unfinished_study_or_conflicting_option_writes_nothing(cluster, state, a
     cluster.view.state = state
     assert cluster.new(*arguments).exit_code == status
     assert not Path("exam.toml").exists()
+
+
+@pytest.mark.parametrize(
+    ("condition", "change"),
+    [
+        ("year>=2027", {"year": {"from": 2027}}),
+        ("STAY>=1", {}),
+        ("stay<=9", {"stay": {"from": 2, "to": 9}}),
+        ("stay=3", {"stay": [3]}),
+        ("ward=ICU", {"ward": ["icu"]}),
+        ("ward=other", None),
+        ("stay<=1", None),
+    ],
+)
+def test_where_only_narrows_the_models_cohort(cluster, condition, change):
+    where = {"stay": {"from": 2}, "ward": ["icu", "surgery"]}
+    task = TASK | {"options": TASK["options"] | {"where": where}}
+    assert cluster.draft(task=task).evaluates_cohort_of(cluster.study)
+    if change is None:
+        assert cluster.new("--force", "--where", condition).exit_code == 1
+        return
+
+    study = cluster.draft("--force", "--where", condition, task=task)
+    assert study.task.options["where"] == where | change
+    assert study.evaluates_cohort_of(cluster.study) == (not change)

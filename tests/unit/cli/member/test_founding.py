@@ -81,10 +81,14 @@ def create_corporate(ca: CorporateCA, **options) -> None:
 def test_join_replaces_the_packaged_template_and_keeps_a_copy() -> None:
     found("a", "b")
     shutil.copy(PACKAGED, "a/node.toml")
-    run("a", f"member join {FILE} --data loans=table:x=y.csv --data digits --proxy http://proxy.example:3128")
+    run(
+        "a",
+        f"member join {FILE} --data loans=table:x=y.csv --id client --data digits --proxy http://proxy.example:3128",
+    )
     config = load(Path("a/node.toml"))
     assert (config.peers, config.studies.accept, config.network.proxy) == (("b",), "ask", "http://proxy.example:3128")
     assert (config.data.keys(), config.data["loans"].path) == ({"loans", "digits"}, Path("x=y.csv").absolute())
+    assert config.data["loans"].id == "client"
     assert load_identities(config).own
     assert Path("a/node.toml.former").read_text() == PACKAGED.read_text()
 

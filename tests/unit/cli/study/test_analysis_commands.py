@@ -118,7 +118,7 @@ def test_analyst_says_whether_codes_are_categories_and_which_is_the_reference(mo
     assert drafted(*flags, "--number", "race").numbers == ["race"]
     options = drafted(*flags, "--category", "race", "--reference", "race=3")
     assert (options.categories["race"], options.analyses[0].by) == ([3, 1, 2], "sex")
-    answers = iter(["category", "2", "3"])
+    answers = iter(["none", "category", "2", "3"])
     monkeypatch.setattr("click.prompt", lambda *_, **__: next(answers))
     choices = AnalysisChoices("y", terms=["sex", "race"])
     assert (

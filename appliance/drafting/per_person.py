@@ -1,0 +1,61 @@
+"""Chooses which row of each person a generated analysis keeps."""
+
+from collections.abc import Sequence
+
+from appliance.analysis.statistics.options import PerPerson
+from appliance.common.errors import OperatorError
+from appliance.drafting.analysis_columns import AnalysisChoices, AnalysisColumns
+from appliance.drafting.cohort import Cohort
+from appliance.drafting.columns import MIN_VALUE_ROWS, Kind
+from appliance.drafting.study_text import Target
+from appliance.protocol.versioning import PERSONS_VERSION
+
+_ALL_ROWS = f"All rows are kept and count as persons, so the minimum of {MIN_VALUE_ROWS} protects nobody"
+_UPGRADE = f"needs protocol {PERSONS_VERSION}; upgrade all nodes, and run p2pfl-node member finalize"
+
+
+def choose_per_person(
+    columns: AnalysisColumns, decisive: Sequence[str], cohort: Cohort, choices: AnalysisChoices, target: Target
+) -> PerPerson | None:
+    """Return the rule, or None to keep all rows. Raises OperatorError.
+
+    ``decisive`` names the outcome, the time and the exposure, whose values an arbitrary row must not choose.
+    """
+    person = columns.person
+    if choices.first or choices.last or choices.group:
+        if target.protocol < PERSONS_VERSION:
+            raise OperatorError(f"one row for each person {_UPGRADE}")
+        if not person:
+            raise OperatorError("--first and --last need the person's column: add --group COLUMN")
+    if not person:
+        return None
+    if target.protocol < PERSONS_VERSION:
+        if columns.may_repeat(person):
+            columns.warnings.append(f"a {person} can have several rows. {_ALL_ROWS}. One row for each {_UPGRADE}.")
+        return None
+
+    if order := choices.first or choices.last:
+        return _ordered(columns, "first" if choices.first else "last", order)
+
+    varying = columns.find_varying(decisive, cohort)
+    if not varying:
+        return PerPerson(id=person)
+
+    problem = f"the rows of one {person} differ in {', '.join(varying)}"
+    orders = [column.name for column in columns.remaining_columns([person]) if column.kind in {Kind.DATE, Kind.NUMBER}]
+    if columns.ask is not None and orders:
+        end = columns.ask(f"In this table, {problem}. Keep which?", ("first", "last", "all"), None)
+        if end != "all":
+            return _ordered(columns, end, columns.ask(f"The {end} by which column?", orders, None))
+
+    columns.warnings.append(
+        f"{problem}. {_ALL_ROWS}. To keep one row each, add --first COLUMN or --last COLUMN; to keep all, --no-group."
+    )
+    return None
+
+
+def _ordered(columns: AnalysisColumns, end: str, given: str) -> PerPerson:
+    name = columns.study_name(given)
+    if not columns.holds_numbers(name):
+        raise columns.error(f"--{end}: {name} must hold numbers or dates")
+    return PerPerson(id=columns.person, **{end: name})
