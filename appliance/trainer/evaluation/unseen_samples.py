@@ -73,4 +73,5 @@ def leave_out_trained(labels: NDArray[np.int64], comparison: Comparison, noun: s
     if comparison.doubt:
         yield warning_line(f"these results may include {noun} that trained the model: {comparison.doubt}")
     if len(left_out):
-        yield f"without the {len(left_out)} {noun} that may have trained the model,"
+        verb = "trained" if len(left_out) == comparison.trained.sum() else "may have trained"
+        yield f"without the {len(left_out)} {noun} that {verb} the model,"
