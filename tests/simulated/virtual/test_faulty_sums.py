@@ -14,6 +14,7 @@ from appliance.protocol.model_metadata import Norms
 from appliance.protocol.operator_requests import Finalize, RollBack, SetStudyState
 from appliance.protocol.secagg_messages import MaskedRanges, Ranges, SharesMissing, SharesStored
 from appliance.protocol.settings import Privacy, Rounds, Training
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from tests.simulated.virtual.cluster import TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, set_approval, submit_request
@@ -310,4 +311,4 @@ async def test_upgrade_in_each_phase_of_round_loses_no_round(tmp_path, phase):
         vars(cluster[leader]._dispatcher.handlers.secagg.aggregator).pop("advance", None)
         await wait_for_end(cluster)
         assert [model.updates for model in cluster.lineage] == [0, 4, 4, 4, 4, 4]
-        assert (core.studies.protocol, len(cluster.invariants.leaders), cluster.faults()) == (4, 1, {})
+        assert (core.studies.protocol, len(cluster.invariants.leaders), cluster.faults()) == (PROTOCOL_VERSION, 1, {})

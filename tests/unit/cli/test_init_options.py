@@ -104,7 +104,7 @@ def test_endless_first_studies_are_trials():
     assert trial.rounds.grace_period_s == 5
 
 
-@pytest.mark.parametrize("protocol", [1, 2, 3, 4])
+@pytest.mark.parametrize("protocol", [1, 2, 3, 4, 5])
 def test_ansible_chooses_a_first_study_that_the_initial_protocol_supports(protocol):
     jinja2, yaml = pytest.importorskip("jinja2"), pytest.importorskip("yaml")
     role = Path(__file__).parents[3] / "ansible/roles/p2pfl_node"
