@@ -24,6 +24,7 @@ from appliance.protocol.versioning import required_features
 from appliance.study_setup.study_file import load_study
 from appliance.task_types.image_options import ImageOptions
 from appliance.trainer.evaluation.sample_keys import id_keys
+from appliance.trainer.evaluation.side_rules import Comparison
 from appliance.trainer.export.program import export_program
 from appliance.trainer.images.copies import image_id
 from appliance.trainer.images.network import build_network
@@ -194,7 +195,12 @@ def test_prediction_agrees_with_the_exported_program_on_the_documented_inputs():
     model = trainer.initial_model()
     save(Path("s/=loose.jpg"))
     lines, trained = [], id_keys(map(image_id, sorted(Path("s").glob("*/*"))[:3]))
-    options = {"report": lines.append, "find_trained": lambda keys: (np.isin(keys, trained), "")}
+
+    def find_trained(samples):
+        is_trained = np.isin(samples.contents, trained)
+        return Comparison(trained=is_trained, untrained=~is_trained, validated=~is_trained)
+
+    options = {"report": lines.append, "find_trained": find_trained}
     assert predict_images(study, model, Path("s"), Path("out.csv"), Data("images", Path("s")), **options)[0] == 21
     assert "the 3 images" in lines[0]
     assert "of 17 images" in lines[1]
