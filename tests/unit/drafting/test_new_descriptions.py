@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import sys
 from pathlib import Path
 
 import msgspec
@@ -119,6 +120,7 @@ def published(tmp_path_factory):
 def cluster(published, tmp_path, monkeypatch):
     cluster = Cluster(*published)
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])  # drafting a template adds its directory
     monkeypatch.setattr(StartCheck, "observe", lambda config: StartCheck(config=config, members=MEMBERS, studies=[]))
     monkeypatch.setattr(NodeApi, "datasets", lambda _: cluster.answers())
     return cluster
