@@ -27,7 +27,7 @@ REAPPEARED = "rows that trained the model reappear under other identifiers"
 _UNRECOGNIZED = "earlier rows were edited or removed, so these rows can't be told from edited ones"
 _ALIKE = "some rows equal training rows, and it is unclear whether chance explains that"
 _OTHER_GROUPS = "the model's study split its rows by a column that is not used here"
-_UNCONFIRMED = "the identifiers may have been assigned anew; if they are stable, declare them as id in node.toml"
+_UNCONFIRMED = "the identifiers may have been reassigned; if they are stable, declare them as id in node.toml"
 _EARLIER_RELEASE = "rows were edited or removed, possibly while an earlier release trained on them"
 
 
