@@ -211,6 +211,7 @@ class Raft:
                 self._on_leader_message(sender, message, now)
             case Ping():
                 self._certified.amnesia_detector.on_ping(sender, message)
+                self._roles.ask_for_voter_changes(sender, now)
             case CertifiedConfigChange():
                 self._on_config_change(sender, message, now)
             case AppendEntriesReply() if self._leader_state is not None:
@@ -228,8 +229,7 @@ class Raft:
         """Handle a new connection to a peer. If it is the leader, it is still alive."""
         self._roles.on_peer_connected(peer, now)
         if peer in self._log.membership.learners and self._voters.latest.is_anchored:
-            # A learner's cluster file may not list the leader yet. A voter would get the missing voter changes in reply
-            # to its vote requests, but a learner sends none.
+            # A learner's cluster file may not list the leader yet. One of release 0.5 does not ask for the changes.
             for change in self._voters.history.changes[-MAX_ANCHORED_CHANGES:]:
                 self._send(peer, change)
 

@@ -153,15 +153,15 @@ CONFLICTING_VOTES = _fault_with_advice(
 
 _RESTORED = "this node was restored from a backup, and does not vote until the others have made it a learner."
 _RESTORED_ADVICE = (
-    "That needs protocol 2 or later, and a leader. If the members have moved, join with a new export; if there can be "
-    "no leader, see"
+    "That needs protocol 2 or later, and a leader. If this lasts although other members have a leader, join with a new "
+    "export from one of them. Test the connections with"
 )
 RESTORED = Problem(
     kind="fault-restore",
     message="{node}: " + _RESTORED,
     remedy=f"{_RESTORED_ADVICE}:",
-    command="p2pfl-node member recover --help",
-    line=f"{_RESTORED} {_RESTORED_ADVICE} p2pfl-node member recover --help",
+    command="p2pfl-node check",
+    line=f"{_RESTORED} {_RESTORED_ADVICE} p2pfl-node check",
 )
 _RESTORE_LIMIT = "{node} has reached the limit of {limit} restores, and can't vote"
 RESTORE_LIMIT_OWN_ANCHOR = _fault_with_advice(
