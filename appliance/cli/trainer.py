@@ -173,6 +173,7 @@ def _load_session(
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.loaded_data import LoadedData  # noqa: PLC0415 - as above
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
+    from appliance.trainer.process.unfinished_work import CHECKPOINT_DIR  # noqa: PLC0415 - as above
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:
@@ -198,7 +199,7 @@ def _load_session(
             enabled=config.trainer.personalization,
         )
 
-    checkpoints = folder / "checkpoint"
+    checkpoints = folder / CHECKPOINT_DIR
     return Session(
         study_trainer,
         checkpoint_interval_s,

@@ -23,6 +23,7 @@ from appliance.trainer.personalization.local_model import LocalModel
 from appliance.trainer.personalization.store import LocalModelRecord, LocalModelStore
 from appliance.trainer.personalization.study_loss import Interrupted
 from appliance.trainer.process.trainer_approvals import TrainerApprovals
+from appliance.trainer.process.unfinished_work import CheckpointPruner
 from appliance.trainer.training.local_layer_store import LocalLayerPruner
 
 POLL_INTERVAL_S = 60.0
@@ -55,7 +56,7 @@ class BackgroundTrainer:
         socket: the node's site API socket.
         directory: the trainer's state directory.
         exit_process: exits this process, which is needed to switch studies: a process loads only one study's data.
-        enabled: ``trainer.personalization``. If false, the thread only removes the local models of deleted studies.
+        enabled: ``trainer.personalization``. If false, the thread only removes the files of studies that have ended.
         has_data_changed: returns whether the loaded data is outdated.
     """
 
@@ -72,6 +73,7 @@ class BackgroundTrainer:
         self._local_model: LocalModel | None = None
         self._store = LocalModelStore(self.directory)
         self._layer_pruner = LocalLayerPruner(self.directory)
+        self._checkpoint_pruner = CheckpointPruner(self.directory, DELETION_GRACE_S)
         self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="local-model")
         self._preempted = threading.Event()
         self._future: Future[None] | None = None
@@ -132,6 +134,7 @@ class BackgroundTrainer:
 
         self._prune_deleted_studies(policy.studies)
         self._layer_pruner.prune(policy.studies.values(), system_clock())
+        self._checkpoint_pruner.prune(site, policy, system_clock())
 
         if not self.enabled or not policy.may_train:
             return True

@@ -78,6 +78,14 @@ class SentResults:
             f'stop {name} and start a study with initial = "study:{name}"'
         )
 
+    def has_result(self, order: WorkOrder) -> bool:
+        return _order_key(order) in self._load(order).rows
+
+    def has_new_rows(self, order: WorkOrder) -> bool:
+        """Return whether the study's latest result was computed from other rows."""
+        recorded = self._load(order).rows.values()
+        return next(reversed(recorded), self._rows) != self._rows
+
     def add(self, order: WorkOrder, statistics: SentStatistics) -> None:
         """Record a result durably. Call this before it leaves the trainer."""
         rows = self._load(order).rows

@@ -4,7 +4,6 @@ The sample order is not stored, because it is derived from the seed, round, epoc
 checkpoint therefore produces the same bytes as an uninterrupted one.
 """
 
-import contextlib
 import hashlib
 import math
 import mmap
@@ -25,7 +24,6 @@ from appliance.common.zero_copy import Parts, join
 from appliance.protocol.model_metadata import TensorLayout
 from appliance.system.checksummed import Absent, read_checksummed, write_checksummed
 from appliance.system.files import prepare_directory, remove_durably
-from appliance.system.own_files import find_own_files
 from appliance.trainer.training.optimizers import LocalOptimizer
 from appliance.trainer.training.shared_tensors import Network
 
@@ -171,8 +169,6 @@ def restore_state(state: TrainingState, network: Network, optimizer: LocalOptimi
 
 
 _MAGIC = b"p2pfl-node checkpoint 1\n"
-MAX_PRIVATE_CHECKPOINTS = 16
-_PRIVATE_PREFIX = "private-"
 _LENGTH_BYTES = 4
 
 _Count = Annotated[int, Meta(ge=0, lt=2**62)]
@@ -223,24 +219,9 @@ class CheckpointStore:
     The checksummed file contains the header's length (4 bytes, little-endian), the header as msgpack, and the tensors.
     """
 
-    def __init__(self, directory: Path, private_study: str = "") -> None:
-        """Open the file that all studies share, or the separate file of a study with a privacy budget.
-
-        Args:
-            private_study: the hex digest of a study with a privacy budget, which would spend more of its budget if it
-                had to repeat a round; "" for any other study.
-        """
-        name = _PRIVATE_PREFIX + private_study if private_study else "checkpoint"
+    def __init__(self, directory: Path, name: str = "checkpoint") -> None:
         self._path = directory / name
         prepare_directory(directory)
-
-        # Limit the checkpoints of studies that were deleted, or have ended without this site.
-        with contextlib.suppress(OSError):
-            private_files = find_own_files(directory, _PRIVATE_PREFIX + "[0-9a-f]{64}")
-            others = set(private_files) - {self._path}
-            oldest_first = sorted(others, key=lambda path: path.stat().st_mtime)
-            for path in oldest_first[:-MAX_PRIVATE_CHECKPOINTS]:
-                path.unlink()
 
     def save(self, header: CheckpointHeader, *tensors: bytes | memoryview) -> None:
         """Durably replace the checkpoint. ``tensors`` are the parts of its safetensors bytes; they are not copied."""
@@ -275,7 +256,8 @@ class CheckpointStore:
 
     def delete(self) -> None:
         """Durably delete the checkpoint, if there is one."""
-        remove_durably(self._path)
+        if self._path.exists():
+            remove_durably(self._path)
 
 
 def _decode(content: memoryview) -> Checkpoint:

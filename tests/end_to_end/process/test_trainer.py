@@ -167,7 +167,7 @@ def test_sigterm_saves_checkpoint_and_leaves_no_process(trainer: Trainer) -> Non
     trainer.process.send_signal(signal.SIGTERM)
     assert trainer.process.wait(20) == 0
     assert not Path(f"/proc/{child}").exists()
-    assert (trainer.config.state / "trainer" / "checkpoint" / "checkpoint").exists()
+    assert list(trainer.config.state.glob("trainer/checkpoint/study-*"))
     fraction = assignment.fraction_done
     trainer.start()
     until(lambda: "from its checkpoint" in trainer.output, "training resumes")

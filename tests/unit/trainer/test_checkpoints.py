@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from appliance.common.errors import ApplianceError
 from appliance.common.ids import Monotonic, compute_digest
@@ -17,6 +18,7 @@ from appliance.system.checksummed import Absent
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
 from appliance.trainer.process.study_session import Session
+from appliance.trainer.process.unfinished_work import open_store
 from appliance.trainer.trainer import Trainer
 from appliance.trainer.training.checkpoint import Checkpoint, CheckpointStore
 
@@ -32,10 +34,11 @@ class Site:
         self, directory: Path, settings: Training = SETTINGS, shard: int = 0, *, checkpoint_s: float = 300.0
     ) -> None:
         self.now = 0.0
+        self.own_round = 0
         self.problems: list[str] = []
         self.progress: list[float] = []
         self.study = Study("digits", training=settings)
-        self.store = CheckpointStore(directory / "checkpoint")
+        self.store = open_store(directory / "checkpoint", self.study)
         trainer = Trainer(settings, AnnTask(datasets.load(Data(shards=20, shard=shard), directory)))
         self.base = trainer.initial_model()
         self.session = Session(
@@ -58,7 +61,7 @@ class Site:
                 return ending
             return ""
 
-        order = WorkOrder("train", round_, compute_digest(self.base), self.study)
+        order = WorkOrder("train", round_, compute_digest(self.base), self.study, schedule_round=self.own_round)
         trained = self.session.execute(order, lambda: self.base, report)
         self.weights = b"" if trained is None else trained.weights
         return trained is not None
@@ -126,10 +129,22 @@ def test_paused_training_starts_over_when_checkpoints_are_disabled(tmp_path: Pat
     assert site.weights == uninterrupted
 
 
-def test_stopped_training_leaves_no_checkpoint(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_from_release_0_5", [False, True])
+def test_stopped_training_resumes_after_another_study(tmp_path, uninterrupted, is_from_release_0_5) -> None:
     site = Site(tmp_path)
-    assert not site.train(after=11, ending="stop")
-    assert site.checkpoint is None
+    site.own_round = 1
+    assert not site.train(7, after=11, ending="stop")
+    if is_from_release_0_5:
+        own = site.store.load()
+        header = replace(own.header, training=replace(own.header.training, round=7))
+        CheckpointStore(tmp_path / "checkpoint").save(header, own.tensors)
+        site.store.delete()
+        assert not site.train(7, after=1)
+
+    assert not Site(tmp_path, Training(epochs=2, batch_size=10)).train(7, after=3)
+    assert site.train(8)
+    assert len(site.progress) == BATCHES
+    assert site.weights == uninterrupted
 
 
 @pytest.mark.parametrize("change", ["round", "settings", "shard", "base"])
@@ -150,11 +165,11 @@ def test_corrupt_checkpoint_is_quarantined_and_training_starts_over(
 ) -> None:
     site = Site(tmp_path)
     assert not site.train(after=11)
-    file = tmp_path / "checkpoint" / "checkpoint"
+    file = open_store(tmp_path / "checkpoint", Study("digits", training=SETTINGS))._path
     file.write_bytes(file.read_bytes()[:-1])
     again = Site(tmp_path)
     assert again.train()
-    assert re.search(rf"{re.escape(str(file))} is corrupt.*checkpoint\.unreadable", caplog.text)
+    assert re.search(rf"{re.escape(str(file))} is corrupt.*\.unreadable", caplog.text)
     assert again.progress[0] < 2 / BATCHES
     assert again.weights == uninterrupted
 
@@ -183,6 +198,6 @@ def test_checkpoint_write_failure_is_reported_and_training_continues(tmp_path: P
         resource.setrlimit(resource.RLIMIT_FSIZE, previous)
     reported = [problem for problem in dict.fromkeys(site.problems) if problem]
     assert len(reported) == 1
-    assert str(tmp_path / "checkpoint" / "checkpoint") in reported[0]
+    assert str(open_store(tmp_path / "checkpoint", Study("digits", training=SETTINGS))._path) in reported[0]
     assert site.problems[-1] == "", "the last checkpoint was written"
     assert site.weights == uninterrupted

@@ -1,12 +1,16 @@
 """Code that removes outdated files keeps those that it has not created."""
 
+from types import SimpleNamespace
+
+import msgspec
 import pytest
 
 from appliance.common.errors import OperatorError
 from appliance.drafting.from_bundle import write_copy
 from appliance.protocol.bundle import Bundle
+from appliance.site.work_orders import IdlePolicy, SiteInfo
 from appliance.trainer.personalization.store import LocalModelStore
-from appliance.trainer.training.checkpoint import MAX_PRIVATE_CHECKPOINTS, CheckpointStore
+from appliance.trainer.process.unfinished_work import CheckpointPruner
 from appliance.trainer.training.local_layer_store import DELETION_GRACE_S, LOCAL_LAYERS_DIR, LocalLayerPruner
 
 DIGEST = "a" * 64
@@ -24,12 +28,20 @@ def count_existing(paths):
     return sum(path.exists() for path in paths)
 
 
-def test_checkpoint_store_evicts_only_its_checkpoints(tmp_path):
-    count = MAX_PRIVATE_CHECKPOINTS + 1
-    foreign = create(tmp_path, *(f"private-{number}.pt" for number in range(count)))
-    own = create(tmp_path, *(f"private-{number:064x}" for number in range(count)))
-    CheckpointStore(tmp_path)
-    assert (count_existing(foreign), count_existing(own)) == (count, MAX_PRIVATE_CHECKPOINTS)
+def test_pruner_removes_only_the_checkpoints_of_studies_that_have_ended(tmp_path):
+    names = ["open", "paused", "finished", "refused", "archived"]
+    digests = {name: f"{number:064x}" for number, name in enumerate(names)}
+    own = create(tmp_path / "checkpoint", *(f"study-{digest}" for digest in digests.values()))
+    foreign = create(tmp_path / "checkpoint", "private-1.pt")
+    states = {"open": "open", "paused": "paused", "finished": "finished", "refused": "open"}
+    site = SimpleNamespace(ask=lambda *_: msgspec.json.encode(SiteInfo(studies=states, refused=("refused",))))
+    policy = IdlePolicy(studies={name: f"sha256:{digest}" for name, digest in digests.items()})
+
+    pruner = CheckpointPruner(tmp_path, grace_s=60)
+    pruner.prune(site, policy, now=0)
+    assert [path.exists() for path in own] == [True, True, False, False, True]
+    pruner.prune(site, policy, now=60)
+    assert (count_existing(own), count_existing(foreign)) == (2, 1)
 
 
 def test_pruner_removes_only_local_layers(tmp_path):

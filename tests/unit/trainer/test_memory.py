@@ -15,9 +15,9 @@ from appliance.protocol.settings import Machine, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
 from appliance.trainer.process.study_session import Session
+from appliance.trainer.process.unfinished_work import open_store
 from appliance.trainer.task import Samples, Task
 from appliance.trainer.trainer import Trainer
-from appliance.trainer.training.checkpoint import CheckpointStore
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +69,7 @@ def test_round_with_checkpoints_needs_only_gradients_and_optimizer_state(trainer
     session = Session(trainer, 0.5, tmp_path, iter(range(1000)).__next__)  # a checkpoint is due after every batch
     order = WorkOrder("train", 1, BASE, STUDY)
     assert peak_in_models(lambda: session.execute(order, trainer.network.to_bytes, lambda *_: "")) < 3.5
-    assert (tmp_path / "checkpoint").exists()
+    assert list(tmp_path.glob("study-*"))
 
 
 def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ def test_resumed_round_frees_its_checkpoint(trainer: Trainer, tmp_path: Path) ->
     order, before, held = WorkOrder("train", 1, BASE, STUDY), _memory("VmRSS"), []
     session.execute(order, trainer.network.to_bytes, lambda fraction, _: "pause" if fraction else "")
     anonymous = _memory("RssAnon")
-    checkpoint = CheckpointStore(tmp_path).load()
+    checkpoint = open_store(tmp_path, STUDY).load()
     assert len(checkpoint.tensors) > 3 * MODEL_BYTES
     assert _memory("RssAnon") - anonymous < MODEL_BYTES / 2, "the checkpoint is mapped, not read"
     del checkpoint

@@ -31,7 +31,7 @@ class Site:
         self.base = self.execute("first", None).weights
         self.first = self.execute("train", self.base)
 
-    def execute(self, kind, base, round_=1, **fields):
+    def execute(self, kind, base, round_=1, *, is_taken=True, **fields):
         order = WorkOrder(kind, round_, base and compute_digest(base), self.study, **fields)
         datasets = {"rows": Data("table", self.table)}
         watch = DatasetWatch("rows", lambda: datasets)
@@ -42,7 +42,9 @@ class Site:
         data = LoadedData(self.directory, self.study, trainer, history, watch)
         session = Session(trainer, 0, self.directory / "checkpoint", system_clock, history=history, data=data)
         result = session.execute(order, lambda: base, lambda *_: "")
-        self.report = data.report
+        if not is_taken:
+            session.keep_result(order, result)
+        self.report = session.data_report(order)
         self.trainer = trainer
         return result
 
@@ -58,6 +60,18 @@ def test_repeated_round_fails_until_the_table_is_restored(tmp_path):
     export(site.table, 300)
     assert site.execute("train", site.base) == site.first
     assert site.report.state.changes == 0
+
+
+@pytest.mark.parametrize(("rows", "is_taken"), [(300, False), (310, True)])
+def test_result_that_the_node_may_lack_is_sent_again_after_an_export(tmp_path, rows, is_taken):
+    site = Site(tmp_path)
+    export(site.table, rows)
+    result = site.execute("train", site.first.weights, 2, schedule_round=2, is_taken=is_taken)
+    state = site.report.state
+    export(site.table, 320)
+    assert site.execute("train", site.first.weights, 5, schedule_round=2) == result
+    assert site.report.state == state
+    assert site.execute("train", result.weights, 6, schedule_round=3).samples > result.samples
 
 
 def test_final_evaluation_of_a_repeated_model_sends_the_earlier_statistics(tmp_path):

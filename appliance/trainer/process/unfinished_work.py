@@ -1,0 +1,115 @@
+"""The file in which the trainer keeps a study's unfinished round: a checkpoint, or a result that the node may lack."""
+
+import logging
+from pathlib import Path
+
+import msgspec
+
+from appliance.common.errors import StateError
+from appliance.common.ids import Digest, compute_digest
+from appliance.protocol.data_reports import DataReport
+from appliance.protocol.model_metadata import TRAINING_ROUND
+from appliance.protocol.study import Study
+from appliance.site.client import Site
+from appliance.site.work_orders import IdlePolicy, WorkOrder
+from appliance.system.checksummed import Absent
+from appliance.system.files import remove_durably
+from appliance.system.own_files import find_own_files
+from appliance.trainer.programs.study_state import info_decoder
+from appliance.trainer.training.checkpoint import CheckpointHeader, CheckpointStore, TrainingId
+
+CHECKPOINT_DIR = "checkpoint"
+_FILE_NAME = "(study|private)-[0-9a-f]{64}"
+_RESULT_ORIGIN = compute_digest(b"private result")
+"""The ``TrainingId.origin`` of a file that holds a ``StoredResult``."""
+
+log = logging.getLogger(__name__)
+
+
+class StoredResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The result of a work order. With a privacy budget it has no statistics, because the ledger holds them.
+
+    Attributes:
+        started_at, kind: those of the order.
+        config: ``Trainer.config_digest``.
+        report: the state of the data from which the result was computed.
+    """
+
+    started_at: float
+    config: Digest
+    weights: bytes
+    kind: str = TRAINING_ROUND
+    samples: int = 0
+    counts: bytes = b""
+    withheld_counts: bytes = b""
+    report: DataReport | None = None
+
+
+_result_decoder = msgspec.msgpack.Decoder(StoredResult)
+
+
+def open_store(directory: Path, study: Study) -> CheckpointStore:
+    """Return a study's store. Raises StateError."""
+    prefix = "study" if study.privacy.epsilon is None else "private"  # release 0.5 reads the latter
+    hex_digest = study.digest.removeprefix("sha256:")
+    return CheckpointStore(directory, f"{prefix}-{hex_digest}")
+
+
+def training_id(order: WorkOrder, origin: Digest) -> TrainingId:
+    """Identify a run by its study's own round: the cluster's number changes if another study runs in between."""
+    round_ = order.schedule_round
+    if order.kind == TRAINING_ROUND and not round_:  # the node is of release 0.2
+        round_ = order.round
+    return TrainingId(round=round_, base=order.base or "", origin=origin)
+
+
+def save_result(store: CheckpointStore, order: WorkOrder, result: StoredResult) -> None:
+    """Replace the checkpoint with the round's result. A failure does not stop the work."""
+    header = CheckpointHeader(training=training_id(order, _RESULT_ORIGIN), epoch=0, batches=0)
+    try:
+        store.save(header, msgspec.msgpack.encode(result))
+    except StateError as error:
+        log.warning("can't store the result, so this round may have to be trained again: %s", error)
+
+
+def load_result(store: CheckpointStore, order: WorkOrder) -> StoredResult | None:
+    """Return the stored result of an order's round, which may be from another start of the study. Raises StateError."""
+    checkpoint = store.load()
+    if isinstance(checkpoint, Absent) or checkpoint.header.training != training_id(order, _RESULT_ORIGIN):
+        return None
+
+    result = _result_decoder.decode(checkpoint.tensors)
+    return result if result.kind == order.kind else None
+
+
+class CheckpointPruner:
+    """Deletes the files of the studies that have finished, were deleted, or that this site has refused."""
+
+    def __init__(self, trainer_dir: Path, grace_s: float) -> None:
+        """``grace_s`` is how long a study must be missing from the node's list, which lags after a restore."""
+        self._directory = trainer_dir / CHECKPOINT_DIR
+        self._grace_s = grace_s
+        self._missing_since: dict[Path, float] = {}
+
+    def prune(self, site: Site, policy: IdlePolicy, now: float) -> None:
+        """Raises OperatorError."""
+        paths = find_own_files(self._directory, _FILE_NAME)
+        if not paths:
+            return
+        info = info_decoder.decode(site.ask("GET", "/v1/site"))
+        if info.studies is None or policy.studies is None:
+            return
+
+        names = {digest: name for name, digest in policy.studies.items() if name in info.studies}
+        missing_since = {}
+        for path in paths:
+            _, _, hex_digest = path.name.partition("-")
+            name = names.get(f"sha256:{hex_digest}")
+            if name is None:
+                missing_since[path] = self._missing_since.get(path, now)
+                has_ended = now >= missing_since[path] + self._grace_s
+            else:
+                has_ended = name in info.refused or info.studies[name] == "finished"
+            if has_ended:
+                remove_durably(path)
+        self._missing_since = missing_since
