@@ -37,7 +37,7 @@ from appliance.system.files import fsync_directory, lock_directory, require_spac
 from appliance.trainer.privacy.restore_record import RECORD_NAME
 
 _SHARED_CHECKPOINT = "checkpoint/checkpoint"
-"""The checkpoint of the studies without a privacy budget."""
+"""The checkpoint that studies shared until release 0.5."""
 _OUTSIDE_DIR = "restored-files"
 _STAGING_MARKER = ".p2pfl-node-restore"
 """Marks a staging directory, so that the next restore may remove what an interrupted restore has left."""

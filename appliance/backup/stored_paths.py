@@ -66,7 +66,7 @@ def _machine_state(pattern: str, content: str) -> StoredPath:
 STORED_PATHS = (
     StoredPath("config/approved", "approvals and refusals", Merge()),
     _machine_state("config/published", "published descriptions"),
-    _round_state("state/update", "the pending update, and its residual"),
+    _round_state("state/update", "pending updates, and their residuals"),
     _round_state("state/locks", "a round's secret shares"),
     _round_state("state/tokens.seed", "the seed of a round's tokens"),
     _round_state("state/collected", "the updates that a leader has received"),

@@ -27,7 +27,8 @@ from appliance.federation.runtime.executor import WorkerThread
 from appliance.federation.runtime.job_dependencies import KeyPool, SiteTrainer
 from appliance.federation.runtime.service_interfaces import Mesh, Worker
 from appliance.federation.storage.evaluations import EvaluationStore
-from appliance.federation.storage.models import ModelStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import UpdateStore
 from appliance.node.api.site_server import serve_site_api
 from appliance.protocol.settings import Member
 from appliance.protocol.study import Study

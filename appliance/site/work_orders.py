@@ -54,8 +54,8 @@ class RecordedStudy(Struct, frozen=True, kw_only=True):
 
     Attributes:
         rounds: the number of rounds that the site has trained.
-        last_round: the latest round, counted across all studies, with the site's update or statistics. It is 0 if the
-            number is unknown, and None if the site has contributed to no round.
+        last_round: the earliest round, counted across all studies, in which the site can have computed its latest
+            contribution. It is 0 if the number is unknown, and None if the site has contributed to no round.
     """
 
     name: StudyName
@@ -113,7 +113,7 @@ class WorkOrder(Struct, frozen=True):
         has_trained: whether this site may have trained in an earlier round of the study.
         recorded_studies: the studies that the privacy ledgers must hold. Set in a round of a study that is charged to
             a ledger.
-        last_rounds: by ``start_id``, the latest round to which this site is known to have contributed, for this study
+        last_rounds: by ``start_id``, the round that ``RecordedStudy.last_round`` describes, for this study
             and its origins. A trainer's record that ends earlier comes from a backup.
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.

@@ -32,7 +32,7 @@ from appliance.federation.secagg.decoding import (
     apply_strategy,
     with_column_sums,
 )
-from appliance.federation.storage.models import PendingUpdate
+from appliance.federation.storage.updates import PendingUpdate
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import MAX_SAMPLES, STATISTICS_ROUND, TRAINING_ROUND
 

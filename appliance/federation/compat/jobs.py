@@ -17,7 +17,8 @@ from appliance.federation.secagg.jobs import SecAggJobs, UnmaskingReader
 from appliance.federation.secagg.masked_vector import MaskedInput
 from appliance.federation.secagg.masking import MaskAgreement
 from appliance.federation.secagg.shards import VectorShape
-from appliance.federation.storage.models import ModelStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import TRAINING_ROUND, MaskedSum
 from appliance.protocol.secagg_messages import Cohort, Ranges

@@ -144,7 +144,7 @@ class PauseTraining:
 
 @dataclass(frozen=True, slots=True)
 class DiscardUpdate:
-    """Delete the pending update, whose round is committed. Must complete before a later ``Train`` starts.
+    """Delete a pending update, whose study has committed or ended. Must complete before a later ``Train`` starts.
 
     Attributes:
         key_id: the id of the leader key under which the round's updates were aggregated. The pending update counted if

@@ -126,6 +126,7 @@ class FinishedUpdate:
     """Metadata of this site's finished update on disk.
 
     Attributes:
+        round: the round in which it may count. That follows the round of its training if other studies have committed.
         base: the digest of the global model that training started from.
         epsilon: the privacy budget that the study has spent at this site, including this update.
         report: this site's report on the update, once it is computed. Only if the study shares site metrics.

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from appliance.common.ids import Digest, NodeName, Round, Term
 from appliance.federation.rounds.actions import AggregatorAction, ExchangeAction
-from appliance.federation.rounds.exchange_interfaces import CollectorEvent, SubmitterEvent
+from appliance.federation.rounds.exchange_interfaces import CollectorEvent, FinishedUpdate, SubmitterEvent
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.model_metadata import Encoding
 
@@ -63,7 +63,7 @@ class SendUpdate(ExchangeAction):
         max_delay_s: send after a random delay of up to this long, so that timing reveals little about the sender.
     """
 
-    update_id: bytes
+    update: FinishedUpdate
     token_key: bytes
     encoding: Encoding
     max_delay_s: float

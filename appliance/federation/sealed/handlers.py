@@ -139,16 +139,14 @@ class SealedParticipantHandler(Handler):
         if announcement is None:
             return
 
-        seal = functools.partial(
-            self._jobs.seal_update, action.update_id, announcement, action.token_key, action.encoding
-        )
+        seal = functools.partial(self._jobs.seal_update, action.update, announcement, action.token_key, action.encoding)
         on_sealed = functools.partial(self._on_update_sealed, action)
         self._executor.run_in_pool(seal, on_sealed, self._on_seal_failed)
 
     def _on_update_sealed(self, action: SendUpdate, sealed: EnvelopeMessage | Absent | None) -> None:
         self._executor.clear_fault("envelopes")
         if isinstance(sealed, Absent):
-            self._dispatch(self._core.participant.on_update_lost(action.update_id, sealed.reason, self._clock()))
+            self._dispatch(self._core.participant.on_update_lost(action.update.update_id, sealed.reason, self._clock()))
         else:
             self._sender.send_update(action.max_delay_s, sealed)
 

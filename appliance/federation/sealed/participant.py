@@ -90,7 +90,7 @@ class SealedSubmitter:
             # Limit the random delay to half the remaining time, and leave the rest for the transfer.
             remaining_s = max(0.0, round_.deadline - now)
             send = SendUpdate(
-                update_id=pending.update_id,
+                update=pending,
                 token_key=sealing.token_key,
                 encoding=sealing.encoding,
                 max_delay_s=min(self._window_s, remaining_s / 2),

@@ -2,6 +2,7 @@
 
 import logging
 import threading
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from appliance.aggregation.model_description import read_layout_with_roles
@@ -10,7 +11,8 @@ from appliance.aggregation.update_validation import parse_update
 from appliance.common.errors import RemoteError, StateError
 from appliance.common.ids import StudyName
 from appliance.federation.sealed.compression import encode
-from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import PendingUpdate, Residual, ResidualStore
 from appliance.protocol.messages import LeaderKeyAnnouncement
 from appliance.protocol.model_metadata import Encoding, ModelLayout
 from appliance.system.checksummed import Absent
@@ -93,7 +95,8 @@ class UpdateEncoder:
     def commit_residual(self, update_id: bytes, key_id: bytes) -> None:
         """Handle a committed round: activate the staged residual if this update was accepted under ``key_id``."""
         with self._lock:
-            self._last = None
+            if self._last is not None and self._last.update_id == update_id:
+                self._last = None
             try:
                 problem = self._residuals.resolve_next(update_id, key_id)
             except StateError as error:
@@ -102,18 +105,21 @@ class UpdateEncoder:
                 if problem is not None:
                     log.warning("%s", problem.reason)
 
+    def retain(self, studies: Collection[StudyName]) -> None:
+        """Remove the residuals that other studies have left for their next turn. Raises StateError."""
+        with self._lock:
+            self._residuals.retain(studies)
+
     def _load_residual(self, study: StudyName, layout: ModelLayout) -> Arrays | None:
         """Return the study's active residual; None if there is none, or it is unusable."""
         try:
-            stored = self._residuals.get()
+            stored = self._residuals.activate(study)
             if isinstance(stored, Absent):
                 if stored.damaged:
                     log.warning("%s", stored.reason)
                 return None
 
             try:
-                if stored.study != study:
-                    raise RemoteError("it belongs to another study")
                 return parse_update(stored.weights, layout)
             except RemoteError as error:
                 log.info("discarding the unusable compression residual: %s", error.reason)

@@ -27,7 +27,8 @@ from appliance.federation.secagg.masking import KEY_BYTES, MaskAgreement, Masks
 from appliance.federation.secagg.ranges import range_ring
 from appliance.federation.secagg.shards import VectorShape
 from appliance.federation.secagg.share_store import CohortSecrets
-from appliance.federation.storage.models import ModelStore, PendingUpdate, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import PendingUpdate, UpdateStore
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.protocol.messages import EnvelopeMessage, LeaderKeyAnnouncement, encode
 from appliance.protocol.model_metadata import TRAINING_ROUND, MaskedSum, SiteReport
@@ -132,13 +133,13 @@ class SecAggJobs:
         return encoder.vector(site, reports, ranges, sites, random=self._random, with_evaluation=is_first_cohort)
 
     def _pending_update(self, plan: RoundPlan) -> OpenedUpdate | Absent:
-        opened = self._updates.open()
+        opened = self._updates.open(plan.study.name)
         if isinstance(opened, Absent):
             return opened
 
         record, weights = opened
-        is_same_round = record.study == plan.study.name and record.round == plan.round
-        if not is_same_round or record.base != plan.base:
+        is_after_head = plan.head is None or record.round > plan.head.round
+        if not is_after_head or record.round > plan.round or record.base != plan.base:
             raise ApplianceError("the finished update belongs to another round")
         return OpenedUpdate(record=record, weights=weights)
 

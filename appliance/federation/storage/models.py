@@ -1,4 +1,4 @@
-"""Durable stores for content-addressed models, the pending update and its compression residual."""
+"""The durable store of content-addressed models."""
 
 import logging
 import math
@@ -9,18 +9,12 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import TypeVar
 
-import msgspec
-from msgspec import Struct
-
 from appliance.common.clock import system_clock
 from appliance.common.errors import ApplianceError
-from appliance.common.ids import Digest, Identifier, Round, StudyName, compute_digest
-from appliance.common.zero_copy import EMPTY_VIEW, BytesLike, encode_parts, hash_buffer
+from appliance.common.ids import Digest, compute_digest
+from appliance.common.zero_copy import BytesLike, hash_buffer
 from appliance.federation.storage.verified_copies import VerifiedCopies
-from appliance.protocol.messages import UpdateId
-from appliance.protocol.model_metadata import Epsilon, SampleCount
-from appliance.protocol.transcript import Question
-from appliance.system.checksummed import CHECK_DISK, Absent, read_checksummed, read_or_default, write_checksummed
+from appliance.system.checksummed import CHECK_DISK, Absent
 from appliance.system.file_buffer import FileBuffer
 from appliance.system.files import (
     fsync_directory,
@@ -28,7 +22,6 @@ from appliance.system.files import (
     read_if_exists,
     remove,
     remove_durably,
-    replace_durably,
     require_space,
     state_error,
     write_atomically,
@@ -228,185 +221,3 @@ def _require(model: T | Absent, description: str) -> T:
     if isinstance(model, Absent):
         raise ApplianceError(f"{description} is missing: {model.reason}")
     return model
-
-
-class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
-    """A trained update, retained until its round is committed so that it can be resent to a new leader.
-
-    Attributes:
-        update_id: 16 random bytes, by which the aggregator recognizes a resent update and counts it only once.
-        study, round, base: the study and round that it is for, and the model that training started from.
-        samples: the number of training samples.
-        counts: the base model's evaluation statistics on the local validation set (``appliance.aggregation.counts``).
-        epsilon: the privacy budget that the study has spent at this site.
-        weights: safetensors bytes or, in an analysis, a ``Contribution``.
-        question: in an analysis, the question that the contribution answers.
-    """
-
-    update_id: UpdateId
-    study: StudyName
-    round: Round
-    base: Digest
-    samples: SampleCount
-    counts: bytes
-    epsilon: Epsilon = 0.0
-    weights: memoryview = EMPTY_VIEW
-    question: Question | msgspec.UnsetType = msgspec.UNSET
-
-
-class _Record(Struct, frozen=True, forbid_unknown_fields=True):
-    """The on-disk form of a pending update. The weights are in a separate file."""
-
-    update: PendingUpdate
-    weights: Digest
-
-
-_record_decoder = msgspec.msgpack.Decoder(_Record)
-
-
-class _WeightStore(ModelStore):
-    """A store for an update's weights that never syncs its directory.
-
-    Weights count only once a record in the same directory names them, and writing that record syncs the directory.
-    """
-
-    def _sync_directory(self) -> None:
-        pass
-
-
-class UpdateStore:
-    """Durably stores at most one pending update in its own directory, which is created if missing. Raises StateError.
-
-    Attributes:
-        weights: the store to which the trainer's weights are written, before ``save`` makes them the pending update.
-    """
-
-    _MAGIC = b"p2pfl-node kept update 2\n"
-
-    def __init__(self, directory: Path) -> None:
-        self._path = directory / "update"
-        self.weights: ModelStore = _WeightStore(directory, keeps_copies=True)
-
-    def save(self, update: PendingUpdate, weights: Digest) -> None:
-        """Replace the pending update, durably. Its weights must already be stored; they are not read."""
-        without_weights = msgspec.structs.replace(update, weights=EMPTY_VIEW)
-        record = _Record(update=without_weights, weights=weights)
-        write_checksummed(self._path, self._MAGIC, msgspec.msgpack.encode(record))
-        self._remove_weights(keep=weights)
-
-    def get(self) -> PendingUpdate | Absent:
-        """Return the pending update, with memory-mapped weights. An unreadable update is quarantined."""
-        opened = self.open()
-        if isinstance(opened, Absent):
-            return opened
-
-        update, weights_file = opened
-        return msgspec.structs.replace(update, weights=weights_file.view())
-
-    def open(self) -> tuple[PendingUpdate, FileBuffer] | Absent:
-        """Return the pending update without its weights, and their file. An unreadable update is quarantined."""
-        record = self._read_record()
-        if record is None:
-            return Absent("there is no pending update")
-        if isinstance(record, Absent):
-            return record
-
-        weights = self.weights.open(record.weights)
-        if isinstance(weights, Absent):
-            remove_durably(self._path)
-            return Absent(reason=weights.reason, damaged=True)
-        return record.update, weights
-
-    def _read_record(self) -> _Record | Absent | None:
-        """Return the pending update's record; ``Absent`` if it is unreadable, and None if there is no record."""
-        weight_files = self._path.parent.glob(f"*{_SUFFIX}")
-        return read_checksummed(self._path, self._MAGIC, _record_decoder.decode, related=weight_files)
-
-    def discard(self, update_id: bytes, *, keep: Digest = "") -> None:
-        """Remove the pending update durably, unless another update has replaced it. The weights ``keep`` stay."""
-        record = self._read_record()
-        if isinstance(record, _Record) and record.update.update_id == update_id:
-            remove(self._path)
-            self._remove_weights(keep)
-            fsync_directory(self._path.parent)
-
-    def discard_weights(self, digest: Digest) -> None:
-        """Delete weights that the trainer has written, unless the pending update has weights with the same digest.
-
-        That happens with empty weights, which all have one digest.
-        """
-        record = read_checksummed(self._path, self._MAGIC, _record_decoder.decode)
-        is_in_use = isinstance(record, _Record) and record.weights == digest
-        if not is_in_use:
-            self.weights.mark_for_deletion({digest})
-            self.weights.delete_marked()
-
-    def _remove_weights(self, keep: Digest = "") -> None:
-        self.weights.mark_for_deletion(self.weights.digests() - {keep})
-        self.weights.delete_marked()
-
-
-class Residual(Struct, frozen=True, forbid_unknown_fields=True):
-    """The compression error accumulated up to this update, for error feedback (``sealed.compression``).
-
-    Attributes:
-        update_id, study: identify the update.
-        key_id: identifies the aggregator's key under which the update was accepted.
-        weights: safetensors bytes, float32, with the model's layout.
-    """
-
-    update_id: UpdateId
-    study: StudyName
-    key_id: Identifier
-    weights: memoryview
-
-
-_residual_decoder = msgspec.msgpack.Decoder(Residual)
-
-
-class ResidualStore:
-    """Durably stores the residual of the last aggregated update, and the tentative residual of the next update.
-
-    The files share the directory of an ``UpdateStore``, which is created if missing. Raises StateError.
-    """
-
-    _MAGIC = b"p2pfl-node residual 1\n"
-
-    def __init__(self, directory: Path) -> None:
-        self._path = directory / "residual"
-        self._next = directory / "residual.next"
-        prepare_directory(directory)
-        for path in (self._path, self._next):  # quarantine unreadable files before they are overwritten
-            read_or_default(None, path, self._MAGIC, _residual_decoder.decode)
-
-    def get(self) -> Residual | Absent:
-        """Return the residual of the last aggregated update. An unreadable residual is quarantined."""
-        residual = read_checksummed(self._path, self._MAGIC, _residual_decoder.decode)
-        if residual is None:
-            return Absent("no residual is stored")
-        return residual
-
-    def put_next(self, residual: Residual) -> None:
-        """Replace the tentative residual, durably. ``resolve_next`` later promotes or discards it."""
-        write_checksummed(self._next, self._MAGIC, *encode_parts(residual))
-
-    def resolve_next(self, update_id: bytes, key_id: bytes) -> Absent | None:
-        """Promote the tentative residual if its update was accepted under the key of the round just committed.
-
-        Otherwise discard it: the update was not aggregated, or its outcome is unknown. Idempotent. Returns the reason
-        if the tentative residual was unreadable.
-        """
-        tentative = read_checksummed(self._next, self._MAGIC, _residual_decoder.decode)
-        if tentative is None or isinstance(tentative, Absent):
-            return tentative
-
-        was_aggregated = tentative.update_id == update_id and tentative.key_id == key_id
-        if was_aggregated:
-            replace_durably(self._next, self._path)
-        else:
-            remove_durably(self._next)
-        return None
-
-    def clear(self) -> None:
-        """Remove the residual that ``get`` returns, if any, durably."""
-        remove_durably(self._path)

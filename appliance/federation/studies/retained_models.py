@@ -20,12 +20,17 @@ def retained_models(studies: Studies, policy: Models) -> frozenset[Digest]:
     return frozenset(digests)
 
 
+def waiting_initial_models(studies: Studies) -> tuple[Digest, ...]:
+    """Return the initial models of the studies that have not begun. At first, only the starting node has them."""
+    return tuple(state.initial.digest for state in studies.unfinished() if state.lineage.head is None)
+
+
 def ranked_models(studies: Studies, policy: Models, *, with_finished: bool = True) -> list[Digest]:
-    """Return the digests of the committed models to retain: each study's best and newest model, then the rest."""
+    """Return the digests of the models to retain: initial models, each study's best and newest, then the rest."""
     states = list(studies.by_name.values()) if with_finished else studies.unfinished()
     lineages = [state.lineage for state in reversed(states) if state.lineage.head is not None]
 
-    digests = []
+    digests = list(waiting_initial_models(studies))
     for lineage in lineages:
         if lineage.best is not None:
             best, _ = lineage.best

@@ -16,7 +16,8 @@ from appliance.common.text_sanitizing import escape_lines
 from appliance.consent.privacy_limit import find_budget_conflict
 from appliance.federation.runtime.job_dependencies import StudyCode
 from appliance.federation.storage.evaluations import EvaluationStore
-from appliance.federation.storage.models import ModelStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import UpdateStore
 from appliance.local.simulation.site import SiteSetup, Submission
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.api.work_queue import WorkQueue

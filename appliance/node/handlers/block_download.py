@@ -91,6 +91,14 @@ class ModelDownload:
     def has_source(self) -> bool:
         return bool(self._claimed_sizes)
 
+    async def find_source(self) -> None:
+        """Wait until a peer claims to have the model, without downloading it."""
+        try:
+            await self._wait_for_size(source=None)
+        finally:
+            for task in self._tasks:
+                task.cancel()
+
     async def run(self) -> None:
         """Download the model, and store it durably. Raises StateError.
 

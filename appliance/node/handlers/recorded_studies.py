@@ -61,7 +61,7 @@ def find_recorded_studies(
         record = _summarize(state, site, members, history)
         if masked_sum is not None and state is studies.by_name.get(masked_sum.study):
             if site in masked_sum.members:
-                record = replace(record, last_round=masked_sum.round)
+                record = replace(record, last_round=_first_attempt(state, masked_sum.round))
         records.append(record)
     return tuple(records)
 
@@ -96,8 +96,14 @@ def _summarize(state: StudyState, site: NodeName, members: frozenset[NodeName], 
     return RecordedStudy.of_study(state.study, rounds=rounds, last_round=last_round)
 
 
+def _first_attempt(state: StudyState, round_: Round) -> Round:
+    """Return the earliest round in which a site can have computed the update that a study has summed in ``round_``."""
+    earlier = (entry.round for entry in reversed(state.lineage.entries) if entry.round < round_)
+    return next(earlier, round_ - 1) + 1
+
+
 def _find_last_round(state: StudyState, site: NodeName, past: PastMembers) -> Round | None:
-    """Return the latest round to which a site has contributed; ``_UNKNOWN_ROUND`` if unsure, None if it has not."""
+    """Return the round that a site's records must reach; ``_UNKNOWN_ROUND`` if unsure, None without a contribution."""
     may_have_contributed = False
     for entry in reversed(state.lineage.entries):
         if not entry.updates or site in entry.absent:
@@ -105,7 +111,7 @@ def _find_last_round(state: StudyState, site: NodeName, past: PastMembers) -> Ro
 
         outcome = round_outcomes(state, entry, past).get(site)
         if outcome == "present":
-            return entry.round
+            return _first_attempt(state, entry.round)
         has_anonymous_absence = entry.members > entry.updates + len(entry.absent)
         if outcome == "unknown" and has_anonymous_absence:
             may_have_contributed = True

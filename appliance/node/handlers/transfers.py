@@ -32,7 +32,7 @@ class TransferHandlers(Handler):
     ) -> None:
         super().__init__(context)
         self.shards = shards
-        self.downloader = ModelDownloader(context, is_expected=is_expected)
+        self.downloader = ModelDownloader(context, is_expected=is_expected, max_model_bytes=max_model_bytes)
         self.reporter = TransferReporter(context)
         self._max_model_bytes = max_model_bytes
         self._round_grace_period_s = 0.0
@@ -50,7 +50,8 @@ class TransferHandlers(Handler):
         self.reporter.on_report(peer, message)
 
     def on_studies_changed(self) -> None:
-        """Adapt the size limit for messages and downloads to the studies' models."""
+        """Adapt the size limit for messages and downloads to the studies' models, and copy new initial models."""
+        self.downloader.on_studies_changed()
         needed = DEFAULT_MESSAGE_BYTES + MAX_MODEL_GROWTH * self._core.largest_model_bytes
         self._mesh.transfers.puller.max_bytes = self._max_model_bytes or needed
 

@@ -177,7 +177,7 @@ def _build_core(config: Config) -> NodeCore:
         consensus=config.consensus,
         key_rounds=config.envelopes.key_rounds,
         term=0,
-        pending_update=None,
+        pending_updates=(),
         stored=frozenset(),
         now=Monotonic(0.0),
     )

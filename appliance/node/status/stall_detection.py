@@ -45,6 +45,10 @@ class StallTimer:
         self._idle_s = 0.0
         """The part of ``_trainable_s`` that an interval explains. The next round may be that of another study."""
 
+    def skip_to(self, now: Monotonic) -> None:
+        """Leave the time since the last observation uncounted."""
+        self._observed_at = now
+
     def observe(self, status: Status, rounds: Rounds, now: Monotonic) -> float:
         """Update the timer, and return the seconds by which it exceeds ``rounds.interval_s + rounds.deadline_s``."""
         elapsed_s = now - self._observed_at

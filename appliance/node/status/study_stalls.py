@@ -61,6 +61,10 @@ class StudyStallDetector:
         self._waits: dict[StudyName, _Wait] = {}
         self.stalls: dict[StudyName, StallView] = {}
 
+    def skip_to(self, now: Monotonic) -> None:
+        """Leave the time since the last observation uncounted."""
+        self._observed_at = now
+
     def observe(self, status: Status, settings: Mapping[StudyName, Rounds], now: Monotonic) -> None:
         """Advance the timers by the time since the last observation, and update ``stalls``."""
         elapsed_s = now - self._observed_at

@@ -19,7 +19,8 @@ from appliance.common.zero_copy import encode_parts
 from appliance.config.config import load
 from appliance.evidence import store
 from appliance.federation.secagg import share_store
-from appliance.federation.storage import evaluations, models
+from appliance.federation.storage import evaluations
+from appliance.federation.storage import updates as update_stores
 from appliance.federation.studies.state import StudyState
 from appliance.federation.studies.state_machine import Studies
 from appliance.protocol.log_entries import decode_entry_payload
@@ -128,12 +129,12 @@ def test_stored_evaluations_shares_and_updates_round_trip(stored: Path, release:
         content = read_payload(state / "locks/locks", share_store.ShareStore._MAGIC)
         assert round_trips(content, msgspec.msgpack.encode(share_store._decoder.decode(content)), release)
         if (state / "update/residual").exists():
-            content = read_payload(state / "update/residual", models.ResidualStore._MAGIC)
-            assert b"".join(encode_parts(models._residual_decoder.decode(content))) == content
+            content = read_payload(state / "update/residual", update_stores.ResidualStore._MAGIC)
+            assert b"".join(encode_parts(update_stores._residual_decoder.decode(content))) == content
             residuals += 1
         if (state / "update/update").exists():
-            content = read_payload(state / "update/update", models.UpdateStore._MAGIC)
-            assert msgspec.msgpack.encode(models._record_decoder.decode(content)) == content
+            content = read_payload(state / "update/update", update_stores.UpdateStore._MAGIC)
+            assert msgspec.msgpack.encode(update_stores._record_decoder.decode(content)) == content
             updates += 1
     assert residuals, "the archive has no residual"
     assert updates, "the archive has no pending update"

@@ -14,7 +14,7 @@ from appliance.common.errors import StateError
 from appliance.common.ids import Monotonic
 from appliance.federation.exchanges import create_collector, create_submitters
 from appliance.federation.rounds.core import NodeCore
-from appliance.federation.storage.models import PendingUpdate, Residual, ResidualStore, UpdateStore
+from appliance.federation.storage.updates import Residual, ResidualStore, UpdateStore
 from appliance.protocol.model_metadata import GlobalModel
 from appliance.protocol.settings import Consensus
 from appliance.protocol.study import InitialModel, Study
@@ -34,12 +34,12 @@ def kept_update(content: bytes, scratch: Path) -> None:
     store = UpdateStore(directory)
     weights = store.weights.put(b"weights")
     (directory / "update").write_bytes(file_content)
-    loaded = store.get()
-    if not isinstance(loaded, PendingUpdate):
+    loaded = store.load()
+    if not loaded:
         assert not (directory / "update").exists(), "an unreadable file must be moved away"
         return
-    store.save(loaded, weights)
-    reloaded = store.get()
+    store.save(loaded[0], weights)
+    reloaded = store.load()
     assert msgspec.msgpack.encode(reloaded) == msgspec.msgpack.encode(loaded)
 
 
@@ -110,7 +110,7 @@ def _new_core() -> NodeCore:
         consensus=Consensus(),
         key_rounds=100,
         term=0,
-        pending_update=None,
+        pending_updates=(),
         stored=frozenset(),
         now=_NOW,
     )

@@ -37,7 +37,7 @@ from appliance.common.ids import compute_digest
 from appliance.config.cluster_file import ClusterFile, MemberFile, encode_file
 from appliance.federation.sealed.blind_tokens import TokenClient
 from appliance.federation.sealed.compression import encode as encode_update
-from appliance.federation.storage.models import PendingUpdate, Residual
+from appliance.federation.storage.updates import PendingUpdate, Residual
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.membership.identities import verify_cluster_file
 from appliance.protocol.members import MemberRecord

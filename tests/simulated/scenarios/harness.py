@@ -154,7 +154,11 @@ class Harness:
     def participant(self, pending: FinishedUpdate | None, stored: set[Digest]) -> Participant:
         """Return a participant that starts from the given persistent state."""
         participant = Participant(
-            pending, stored, self.now, transfer=self.transfer, submitters=create_submitters(self.transfer)
+            [pending] if pending else [],
+            stored,
+            self.now,
+            transfer=self.transfer,
+            submitters=create_submitters(self.transfer),
         )
         participant.set_study(self.study)
         return participant

@@ -102,8 +102,8 @@ def _format_participant_action(action: actions.Action, name: NameLookup) -> str:
             return "pauses training"
         case sealed.RequestToken(leader, _, round_, token_key):
             return f"requests its token of round {round_} with {name(token_key)} from {leader}"
-        case sealed.SendUpdate(update_id, _, encoding, _):
-            return f"delivers {name(update_id)}{_format_encoding(encoding)}"
+        case sealed.SendUpdate(update, _, encoding, _):
+            return f"delivers {name(update.update_id)}{_format_encoding(encoding)}"
         case actions.DiscardUpdate(update_id, _):
             return f"discards {name(update_id)}"
         case _:

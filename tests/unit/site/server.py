@@ -12,7 +12,8 @@ import msgspec
 from appliance.common.clock import Clock, system_clock
 from appliance.federation.rounds.participant_state import TrainerStatus
 from appliance.federation.storage.evaluations import EvaluationStore
-from appliance.federation.storage.models import ModelStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import UpdateStore
 from appliance.node.api.site_server import serve_site_api
 from appliance.node.api.work_queue import WorkQueue
 from appliance.site.client import SOCKET

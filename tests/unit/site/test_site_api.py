@@ -17,7 +17,7 @@ from appliance.aggregation.counts import Counts
 from appliance.aggregation.serialization import STATE_PREFIX
 from appliance.common.errors import NodeGoneError, OperatorError, PrivacyError
 from appliance.common.ids import Digest, Monotonic, Round
-from appliance.federation.storage.models import PendingUpdate
+from appliance.federation.storage.updates import PendingUpdate
 from appliance.protocol.study import Study
 from appliance.site import Site, connection
 from appliance.site.client import RoundOverError, Work
@@ -78,7 +78,7 @@ def test_training_order_results_in_pending_update(node: Node, site: Site) -> Non
     )
     assert result.epsilon == 2.5
     node.updates.save(PendingUpdate(bytes(16), "three", 7, base, result.samples, result.counts), result.digest)
-    pending = node.updates.get()
+    pending = node.updates.get("three")
     assert isinstance(pending, PendingUpdate)
     assert safetensors.numpy.load(bytes(pending.weights))["bias"].tolist() == [1, 1, 1]
     assert node.trainer_status().absence is None

@@ -13,7 +13,8 @@ from appliance.common.errors import OperatorError, StateError
 from appliance.common.ids import compute_digest
 from appliance.consent.approvals import APPROVALS_DIR, Approvals
 from appliance.federation.secagg.share_store import CohortSecrets, ShareStore
-from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.protocol.study import Study
 from tests.memberships import make_membership
 from tests.unit.system.failing_disk import FailingDisk, failing_disk
@@ -84,7 +85,7 @@ def test_discarded_update_and_deleted_models_stay_deleted(disk: FailingDisk) -> 
         (_save_vote, lambda folder: _read_log(folder)[0].voted_for),
         (_save_snapshot, lambda folder: _read_log(folder)[2]),
         (lambda folder: ModelStore(folder).put(LARGE), lambda folder: ModelStore(folder).get(compute_digest(LARGE))),
-        (_save_update, lambda folder: UpdateStore(folder).get()),
+        (_save_update, lambda folder: UpdateStore(folder).get("digits")),
         (
             lambda folder: ResidualStore(folder).put_next(Residual(bytes(16), "digits", bytes(32), memoryview(LARGE))),
             lambda folder: ResidualStore(folder)._next.read_bytes(),

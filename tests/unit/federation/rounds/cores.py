@@ -57,7 +57,7 @@ def new_core(
         consensus=Consensus(period_s=period_s),
         key_rounds=100,
         term=term,
-        pending_update=None,
+        pending_updates=(),
         stored=stored,
         now=START,
         is_joining=is_joining,

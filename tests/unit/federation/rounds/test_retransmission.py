@@ -23,7 +23,9 @@ def new_participant(pending: FinishedUpdate | None, stored: frozenset[Digest], t
     transfer = TransferActivity("node1")
     transfer.max_delay_s = 100.0
     transfer.observe("node1", Monotonic(transfer_s))
-    participant = Participant(pending, stored, NOW, transfer=transfer, submitters=create_submitters(transfer))
+    participant = Participant(
+        [pending] if pending else [], stored, NOW, transfer=transfer, submitters=create_submitters(transfer)
+    )
     participant.set_study(Study("digits"))
     return participant
 

@@ -1,10 +1,8 @@
-"""Study scheduling, automatic approval, and prefetching of initial models."""
+"""Study scheduling and automatic approval."""
 
 from appliance.common.ids import Monotonic, StudyName
-from appliance.common.timing import TransferActivity
 from appliance.federation.rounds.actions import SubmitRequest
 from appliance.federation.rounds.automatic_requests import AutoApprover
-from appliance.federation.rounds.model_prefetch import PREFETCH_INTERVAL_S, ModelPrefetcher
 from appliance.federation.rounds.study_scheduler import DEFER_S, StudyScheduler
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.federation.studies.state_machine import Studies
@@ -100,7 +98,7 @@ def test_blocked_studies_are_retried_in_rotation() -> None:
     assert "".join(leader.stall(second) for second in range(0, 600, 100)) == "bcabca"
 
 
-# --- automatic approval and prefetching -------------------------------------------------------------------------------
+# --- automatic approval -----------------------------------------------------------------------------------------------
 
 
 def _commit(studies: Studies, request: SubmitRequest) -> None:
@@ -141,27 +139,3 @@ def test_auto_approver_skips_a_refusal_that_only_the_site_has_recorded() -> None
     refused = log.studies.by_name["a"].digest
     [request] = AutoApprover("node1").poll(log.studies, NOW, lambda digest: digest == refused)
     assert request.change.study == "b"
-
-
-def test_prefetcher_rotates_through_initial_models_of_queued_studies() -> None:
-    log, prefetcher, scheduler = Log(), ModelPrefetcher(TransferActivity()), StudyScheduler(MEMBERS, task_type)
-    for name in ("now", "next", "later"):
-        log.start(name, "node1")
-    log.start("unwanted")
-    current = scheduler.next_plan(log.studies, None, NOW)
-    assert current is not None
-    initial_digests = {name: state.initial.digest for name, state in log.studies.by_name.items()}
-
-    def select(*stored: StudyName) -> StudyName | None:
-        state = prefetcher.select(scheduler.runnable(log.studies), {initial_digests[name] for name in stored}, current)
-        return None if state is None else state.study.name
-
-    assert [select(), select()] == ["next", "later"], "an unavailable model doesn't block the others"
-    assert select("next") == "later"
-    assert select("next", "later") is None, "the current model is fetched anyway, and the last study lacks approvals"
-
-
-def test_prefetch_is_due_once_per_round_and_again_after_interval() -> None:
-    prefetcher = ModelPrefetcher(TransferActivity())
-    times = [(3, 0.0), (3, 1.0), (4, 2.0), (4, 3.0), (4, 2.0 + PREFETCH_INTERVAL_S)]
-    assert [prefetcher.is_due(round_, Monotonic(NOW + at)) for round_, at in times] == [True, False, True, False, True]

@@ -16,8 +16,8 @@ from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.runtime.job_dependencies import KeyPool
 from appliance.federation.sealed.actions import UpdateDecrypted
 from appliance.federation.sealed.participant_jobs import OpenedReceipt
-from appliance.federation.storage import models
-from appliance.federation.storage.models import PendingUpdate, Residual
+from appliance.federation.storage import updates
+from appliance.federation.storage.updates import PendingUpdate, Residual
 from appliance.protocol.messages import EnvelopeMessage
 from appliance.protocol.model_metadata import Encoding, TensorLayout
 from appliance.protocol.settings import Aggregation, Delivery
@@ -69,7 +69,7 @@ def pending_update(pair: Pair) -> FinishedUpdate:
 def test_compressed_update_is_decoded_and_residual_is_stored(int8: Pair) -> None:
     update = pending_update(int8)
     arrays = send_update(int8, update)
-    stored = int8.updates.get()
+    stored = int8.updates.get(int8.study.name)
     assert isinstance(stored, PendingUpdate)
     exact = parse(stored.weights, int8.layout)
     assert all(0 < np.abs(arrays[name] - exact[name]).max() <= 1.01 / 254 for name in exact)
@@ -109,7 +109,7 @@ def test_update_that_was_not_aggregated_leaves_no_residual(int8: Pair, accepted:
     int8.open_reply(int8.leader.sealed.seal_receipt(decrypted.handle, accepted=accepted, reason=""))
     int8.participant.discard_update(update.update_id, int8.announcement.key_id if key_id is None else key_id)
     assert stored_residual(int8) is None
-    assert isinstance(int8.updates.get(), Absent)
+    assert isinstance(int8.updates.get(int8.study.name), Absent)
 
 
 def test_new_leader_receives_same_quantized_values(int8: Pair) -> None:
@@ -165,14 +165,16 @@ def test_crash_at_any_write_leaves_old_or_new_residual(
     with monkeypatch.context() as patched:
         for module, name in (
             (checksummed, "write_atomically"),
-            (models, "replace_durably"),
-            (models, "remove"),
+            (updates, "replace_durably"),
+            (updates, "remove"),
         ):
             patched.setattr(module, name, crashing(getattr(files, name)))
         with pytest.raises(KeyboardInterrupt):
             finish_round()
     int8.participant = int8.new_participant_jobs()
-    assert isinstance(int8.updates.get(), PendingUpdate), "so the core discards it again when the commit is replayed"
+    assert isinstance(int8.updates.get(int8.study.name), PendingUpdate), (
+        "so the core discards it again when the commit is replayed"
+    )
     for _ in range(2):
         int8.participant.discard_update(update.update_id, int8.announcement.key_id)
         residual = stored_residual(int8)
@@ -236,7 +238,7 @@ def test_update_is_sent_when_residual_cannot_be_stored(
 
 def test_update_in_wrong_encoding_is_rejected_with_reason_in_receipt(int8: Pair) -> None:
     update = pending_update(int8)
-    sealed = int8.sealed.seal_update(update.update_id, int8.announcement, int8.token_key, "float16")
+    sealed = int8.sealed.seal_update(update, int8.announcement, int8.token_key, "float16")
     assert isinstance(sealed, EnvelopeMessage)
     decrypted = int8.leader.decrypt(sealed.envelope)
     assert isinstance(decrypted, UpdateDecrypted)
@@ -254,7 +256,7 @@ def test_compression_fails_without_base_model(int8: Pair) -> None:
     int8.models.mark_for_deletion({int8.base})
     int8.models.delete_marked()
     with pytest.raises(ApplianceError, match="base model is missing"):
-        int8.sealed.seal_update(update.update_id, int8.announcement, int8.token_key, "int8")
+        int8.sealed.seal_update(update, int8.announcement, int8.token_key, "int8")
     int8.study = msgspec.structs.replace(int8.study, delivery=Delivery())
     int8.start_round()
     send_update(int8, update)
@@ -278,7 +280,7 @@ def test_envelope_length_depends_only_on_encoding(tmp_path: Path, keys: KeyPool,
         modified_base(pair, lambda array: array * np.float32(-1e30)),
     ):
         stored = pair.save_update(update, 10**12)
-        sealed = pair.sealed.seal_update(stored.update_id, pair.announcement, pair.token_key, encoding)
+        sealed = pair.sealed.seal_update(stored, pair.announcement, pair.token_key, encoding)
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1
@@ -291,7 +293,7 @@ def test_delta_excludes_optimizer_state_of_base_model(tmp_path: Path, keys: KeyP
     pair.fetch_base()
     pair.start_round()
     update = pending_update(pair)
-    stored = pair.updates.get()
+    stored = pair.updates.get(pair.study.name)
     assert isinstance(stored, PendingUpdate)
     exact = parse(stored.weights, pair.layout)
     arrays = send_update(pair, update)

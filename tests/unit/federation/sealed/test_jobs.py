@@ -29,9 +29,10 @@ from appliance.federation.sealed.participant_jobs import OpenedReceipt, SealedPa
 from appliance.federation.sealed.update_compression import UpdateEncoder
 from appliance.federation.storage.data_reports import DataReportStore
 from appliance.federation.storage.evaluations import EvaluationStore
-from appliance.federation.storage.models import ModelStore, PendingUpdate, ResidualStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
 from appliance.federation.storage.site_statistics import ColumnSumsStore
 from appliance.federation.storage.study_archive import StudyArchive
+from appliance.federation.storage.updates import PendingUpdate, ResidualStore, UpdateStore
 from appliance.node.handlers.aggregator_jobs import AggregatorJobs
 from appliance.node.handlers.overlap_reports import OverlapStore
 from appliance.node.handlers.participant_jobs import ParticipantJobs
@@ -163,7 +164,7 @@ class Pair:
         return seal_model(self.leader_models, request.digest, reply_to, self.announcement.term, 0)
 
     def deliver(self, update: FinishedUpdate) -> UpdateDecrypted:
-        sealed = self.sealed.seal_update(update.update_id, self.announcement, self.token_key, self.encoding)
+        sealed = self.sealed.seal_update(update, self.announcement, self.token_key, self.encoding)
         assert isinstance(sealed, EnvelopeMessage)
         decrypted = self.leader.decrypt(sealed.envelope)
         assert isinstance(decrypted, UpdateDecrypted)
@@ -207,15 +208,15 @@ def test_full_round_from_model_fetch_to_stored_proposal(pair: Pair) -> None:
     proposed = pair.leader.sealed.aggregate().digest
     body = pair.leader.sealed.seal_proposed(proposed)
     assert pair.sealed.store_proposed(body, receipt.receipt.round_key, proposed) == proposed
-    pending = pair.updates.get()
+    pending = pair.updates.get(pair.study.name)
     assert isinstance(pending, PendingUpdate)
     assert pair.models.get(proposed) == with_base_metadata(pair, bytes(pending.weights)), (
         "the average of one update is that update"
     )
     pair.participant.discard_update(b"another one's id", b"")
-    assert isinstance(pair.updates.get(), PendingUpdate)
+    assert isinstance(pair.updates.get(pair.study.name), PendingUpdate)
     pair.participant.discard_update(finished.update_id, b"")
-    assert not isinstance(pair.updates.get(), PendingUpdate)
+    assert not isinstance(pair.updates.get(pair.study.name), PendingUpdate)
 
 
 def test_invalid_updates_are_rejected_and_valid_one_is_aggregated(pair: Pair) -> None:
@@ -244,7 +245,7 @@ def test_update_from_ended_term_is_not_aggregated(pair: Pair) -> None:
     good = pair.models.get(pair.base)
     assert isinstance(good, bytes)
     pair.start_round()
-    sealed = pair.sealed.seal_update(pair.save_update(good).update_id, pair.announcement, pair.token_key, "float32")
+    sealed = pair.sealed.seal_update(pair.save_update(good), pair.announcement, pair.token_key, "float32")
     decrypted = pair.deliver(pair.save_update(good))
     assert isinstance(sealed, EnvelopeMessage)
     pair.leader.end_term()
@@ -410,7 +411,7 @@ def test_update_with_token_from_other_round_is_rejected(pair: Pair) -> None:
     decrypted = pair.deliver(pending)
     assert decrypted.token == b""
     assert "signature is not valid" in decrypted.rejection
-    assert pair.sealed.seal_update(pending.update_id, pair.announcement, b"another token key", "float32") is None
+    assert pair.sealed.seal_update(pending, pair.announcement, b"another token key", "float32") is None
     pair.leader.end_term()
     with pytest.raises(RemoteError, match="no round is open"):
         pair.leader.sealed.sign_token("node1", bytes(256))
@@ -487,7 +488,7 @@ def test_evaluation_round_envelopes_have_equal_length(pair: Pair) -> None:
     ):
         pair.counts = counts
         pending = pair.save_update(empty_model, samples)
-        sealed = pair.sealed.seal_update(pending.update_id, pair.announcement, pair.token_key, "float32")
+        sealed = pair.sealed.seal_update(pending, pair.announcement, pair.token_key, "float32")
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

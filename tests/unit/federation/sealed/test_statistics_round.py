@@ -65,7 +65,7 @@ def test_statistics_round_envelopes_have_equal_length(pair: Pair) -> None:
     ):
         pair.counts = counts.encode()
         pending = pair.save_update(serialize({}, ()), samples)
-        sealed = pair.sealed.seal_update(pending.update_id, pair.announcement, pair.token_key, "float32")
+        sealed = pair.sealed.seal_update(pending, pair.announcement, pair.token_key, "float32")
         assert isinstance(sealed, EnvelopeMessage)
         lengths.add(len(sealed.envelope))
     assert len(lengths) == 1

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pytest
 from msgspec.structs import replace
@@ -107,10 +108,10 @@ def test_masked_update_is_uniform_without_self_mask(tmp_path: Path, protocol: in
         assert abs(ones / (values.size * 32) - 0.5) < 0.002
 
 
-def test_site_does_not_mask_update_from_other_round(tmp_path: Path, protocol: int) -> None:
+def test_site_does_not_mask_update_that_predates_the_last_commit_of_its_study(tmp_path: Path, protocol: int) -> None:
     sites, trained = Sites(tmp_path, 3, protocol=protocol), updates(3)
     sites.train(trained, {})
-    sites.plan = sites.plan_with(round=ROUND + 1)
+    sites.plan = sites.plan_with(round=ROUND + 1, head=msgspec.structs.replace(sites.plan.head, round=ROUND))
     with pytest.raises(ApplianceError, match="another round"):
         sites.mask_and_sum(sorted(trained))
 

@@ -11,7 +11,8 @@ from appliance.common.errors import StateError
 from appliance.common.ids import compute_digest
 from appliance.common.zero_copy import CHUNK_BYTES
 from appliance.federation.storage import verified_copies
-from appliance.federation.storage.models import ModelStore, PendingUpdate, Residual, ResidualStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import PendingUpdate, Residual, ResidualStore, UpdateStore
 from appliance.system.checksummed import Absent, write_checksummed
 
 UPDATE = PendingUpdate(
@@ -138,60 +139,60 @@ def test_latest_pending_update_survives_restart(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     save_update(store, msgspec.structs.replace(UPDATE, round=6))
     save_update(store, UPDATE)
-    assert UpdateStore(tmp_path).get() == UPDATE
+    assert UpdateStore(tmp_path).get(UPDATE.study) == UPDATE
 
 
 def test_discarding_an_earlier_update_keeps_the_pending_one(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
     save_update(store, UPDATE)
     store.discard(b"e" * 16)
-    assert store.get() == UPDATE
+    assert store.get(UPDATE.study) == UPDATE
 
 
 def test_no_pending_update_initially_or_after_discarding_it(tmp_path: Path) -> None:
     store = UpdateStore(tmp_path)
-    assert store.get() == Absent("there is no pending update")
+    assert store.get(UPDATE.study) == Absent("there is no pending update")
     save_update(store, UPDATE)
     store.discard(UPDATE.update_id)
     store.discard(UPDATE.update_id)
-    assert store.get() == Absent("there is no pending update")
+    assert store.get(UPDATE.study) == Absent("there is no pending update")
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("offset", [0, 24, 25, 56, 57, 100, -1])
-def test_update_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int) -> None:
+def test_update_with_flipped_bit_is_quarantined(tmp_path: Path, offset: int, caplog) -> None:
     store = UpdateStore(tmp_path)
     save_update(store, UPDATE)
     file = tmp_path / "update"
     content = bytearray(file.read_bytes())
     content[offset] ^= 1
     file.write_bytes(content)
-    _assert_reported_corrupt_once(store, file)
+    _assert_reported_corrupt_once(store, file, caplog)
 
 
 @pytest.mark.parametrize("length", [0, 1, 25, 57, 100])
-def test_truncated_update_is_quarantined(tmp_path: Path, length: int) -> None:
+def test_truncated_update_is_quarantined(tmp_path: Path, length: int, caplog) -> None:
     store = UpdateStore(tmp_path)
     save_update(store, UPDATE)
     file = tmp_path / "update"
     file.write_bytes(file.read_bytes()[:length])
-    _assert_reported_corrupt_once(store, file)
+    _assert_reported_corrupt_once(store, file, caplog)
 
 
-def test_update_with_valid_checksum_but_invalid_schema_is_quarantined(tmp_path: Path) -> None:
+def test_update_with_valid_checksum_but_invalid_schema_is_quarantined(tmp_path: Path, caplog) -> None:
     store = UpdateStore(tmp_path)
     save_update(store, msgspec.structs.replace(UPDATE, update_id=b"short"))
     file = tmp_path / "update"
-    _assert_reported_corrupt_once(store, file)
+    _assert_reported_corrupt_once(store, file, caplog)
 
 
 @pytest.mark.parametrize("content", [b"", b"other weights"])
-def test_corrupt_weights_invalidate_pending_update(tmp_path: Path, content: bytes) -> None:
+def test_corrupt_weights_invalidate_pending_update(tmp_path: Path, content: bytes, caplog) -> None:
     store = UpdateStore(tmp_path)
     save_update(store, UPDATE)
     (file,) = tmp_path.glob("*.safetensors")
     file.write_bytes(content)
-    _assert_reported_corrupt_once(store, file)
+    _assert_reported_corrupt_once(store, file, caplog)
 
 
 def test_update_from_other_version_is_quarantined_with_its_weights(tmp_path: Path) -> None:
@@ -199,7 +200,7 @@ def test_update_from_other_version_is_quarantined_with_its_weights(tmp_path: Pat
     store = UpdateStore(tmp_path)
     save_update(store, UPDATE)
     write_checksummed(tmp_path / "update", b"p2pfl-node kept update 3\n", b"unknown format")
-    assert isinstance(store.get(), Absent)
+    assert isinstance(store.get(UPDATE.study), Absent)
     save_update(store, msgspec.structs.replace(UPDATE, round=8, weights=memoryview(b"others")))
     store.discard(UPDATE.update_id)
     weights = UPDATE.weights
@@ -217,14 +218,41 @@ def test_uncommitted_weights_leave_no_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def _assert_reported_corrupt_once(store: UpdateStore, file: Path) -> None:
-    absent = store.get()
+def _assert_reported_corrupt_once(store: UpdateStore, file: Path, caplog) -> None:
+    absent = store.get(UPDATE.study)
     assert isinstance(absent, Absent)
-    assert absent.damaged
-    assert str(file) in absent.reason
+    assert str(file) in caplog.text
     assert not file.exists()
-    assert not (store._path).exists()
-    assert store.get() == Absent("there is no pending update")
+    assert not file.with_name("update").exists()
+    assert store.get(UPDATE.study) == Absent("there is no pending update")
+
+
+def test_each_study_keeps_its_update_even_if_that_of_another_is_corrupt(tmp_path: Path) -> None:
+    store = UpdateStore(tmp_path)
+    same_weights = msgspec.structs.replace(UPDATE, study="second", update_id=b"2" * 16)
+    other = msgspec.structs.replace(UPDATE, study="third", update_id=b"3" * 16, weights=memoryview(b"others"))
+    for update in (UPDATE, same_weights, other):
+        save_update(store, update)
+    store.discard(same_weights.update_id)
+    assert store.get(UPDATE.study) == UPDATE
+
+    (tmp_path / "update").write_bytes(b"corrupt")
+    assert [update.study for update in UpdateStore(tmp_path).load()] == ["third"]
+    assert store.get("third") == other
+
+
+def test_each_unfinished_study_keeps_its_residual(tmp_path: Path) -> None:
+    store = ResidualStore(tmp_path)
+    other = msgspec.structs.replace(RESIDUAL, study="other")
+    for residual in (RESIDUAL, other):
+        assert isinstance(store.activate(residual.study), Absent)
+        store.put_next(residual)
+        store.resolve_next(b"a third study's", b"")
+        store.resolve_next(residual.update_id, residual.key_id)
+    store.retain([RESIDUAL.study, "other"])
+    assert store.activate(RESIDUAL.study) == RESIDUAL
+    store.retain([RESIDUAL.study])
+    assert isinstance(store.activate("other"), Absent)
 
 
 def test_put_cancels_pending_deletion(tmp_path: Path) -> None:
@@ -257,9 +285,7 @@ def test_residual_takes_effect_only_after_its_update_is_aggregated(tmp_path: Pat
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(
-    ("update_id", "key_id"), [(b"j" * 16, RESIDUAL.key_id), (RESIDUAL.update_id, b"l" * 32), (RESIDUAL.update_id, b"")]
-)
+@pytest.mark.parametrize(("update_id", "key_id"), [(RESIDUAL.update_id, b"l" * 32), (RESIDUAL.update_id, b"")])
 def test_residual_of_unaggregated_update_is_discarded(tmp_path: Path, update_id: bytes, key_id: bytes) -> None:
     store = ResidualStore(tmp_path)
     store.put_next(RESIDUAL)

@@ -1,0 +1,282 @@
+"""Durable stores for each study's pending update and compression residual."""
+
+import itertools
+import logging
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+
+from appliance.common.ids import Digest, Identifier, Round, StudyName
+from appliance.common.zero_copy import EMPTY_VIEW, encode_parts
+from appliance.federation.storage.models import ModelStore
+from appliance.protocol.messages import UpdateId
+from appliance.protocol.model_metadata import Epsilon, SampleCount
+from appliance.protocol.transcript import Question
+from appliance.system.checksummed import Absent, read_checksummed, read_or_default, write_checksummed
+from appliance.system.file_buffer import FileBuffer
+from appliance.system.files import (
+    fsync_directory,
+    prepare_directory,
+    quarantine,
+    remove,
+    remove_durably,
+    replace_durably,
+)
+from appliance.system.own_files import find_own_files
+
+log = logging.getLogger(__name__)
+
+
+class PendingUpdate(Struct, frozen=True, forbid_unknown_fields=True):
+    """A trained update, retained until its study commits or ends, so that it can be sent again.
+
+    Attributes:
+        update_id: 16 random bytes, by which the aggregator recognizes a resent update and counts it only once.
+        study, round, base: the study, the round in which it was trained, and the model that training started from.
+        samples: the number of training samples.
+        counts: the base model's evaluation statistics on the local validation set (``appliance.aggregation.counts``).
+        epsilon: the privacy budget that the study has spent at this site.
+        weights: safetensors bytes or, in an analysis, a ``Contribution``.
+        question: in an analysis, the question that the contribution answers.
+    """
+
+    update_id: UpdateId
+    study: StudyName
+    round: Round
+    base: Digest
+    samples: SampleCount
+    counts: bytes
+    epsilon: Epsilon = 0.0
+    weights: memoryview = EMPTY_VIEW
+    question: Question | msgspec.UnsetType = msgspec.UNSET
+
+
+class _Record(Struct, frozen=True, forbid_unknown_fields=True):
+    """The on-disk form of a pending update. The weights are in a separate file."""
+
+    update: PendingUpdate
+    weights: Digest
+
+
+_record_decoder = msgspec.msgpack.Decoder(_Record)
+
+
+class _WeightStore(ModelStore):
+    """A store for an update's weights that never syncs its directory.
+
+    Weights count only once a record in the same directory names them, and writing that record syncs the directory.
+    """
+
+    def _sync_directory(self) -> None:
+        pass
+
+
+class UpdateStore:
+    """Durably stores at most one pending update for each study. The directory is created if missing. Raises StateError.
+
+    A record takes the first free name of ``update``, ``update.1`` and so on. Release 0.5 knows only the first.
+
+    Attributes:
+        weights: the store to which the trainer's weights are written, before ``save`` makes them a pending update.
+    """
+
+    _MAGIC = b"p2pfl-node kept update 2\n"
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self.weights: ModelStore = _WeightStore(directory, keeps_copies=True)
+
+    def save(self, update: PendingUpdate, weights: Digest) -> None:
+        """Replace its study's pending update, durably. The weights must already be stored; they are not read."""
+        records = self._read_records()
+        path = _find_path(records, update.study) or self._free_path(records)
+        without_weights = msgspec.structs.replace(update, weights=EMPTY_VIEW)
+        records[path] = _Record(update=without_weights, weights=weights)
+        write_checksummed(path, self._MAGIC, msgspec.msgpack.encode(records[path]))
+        self._remove_unused(self.weights.digests(), records)
+
+    def _free_path(self, used: Collection[Path]) -> Path:
+        numbered = (f"update.{number}" for number in itertools.count(1))
+        paths = (self._directory / name for name in itertools.chain(["update"], numbered))
+        return next(path for path in paths if path not in used)
+
+    def load(self) -> list[PendingUpdate]:
+        """Return all pending updates, without their weights. A damaged update is logged and left out."""
+        records = self._read_records()
+        updates = []
+        for path, record in records.items():
+            if path != _find_path(records, record.update.study):  # release 0.5 has trained since
+                remove_durably(path)
+            elif isinstance(weights := self._open_weights(path, record), Absent):
+                log.warning("%s", weights.reason)
+            else:
+                updates.append(record.update)
+        return updates
+
+    def get(self, study: StudyName) -> PendingUpdate | Absent:
+        """Return a study's pending update, with memory-mapped weights."""
+        opened = self.open(study)
+        if isinstance(opened, Absent):
+            return opened
+
+        update, weights_file = opened
+        return msgspec.structs.replace(update, weights=weights_file.view())
+
+    def open(self, study: StudyName) -> tuple[PendingUpdate, FileBuffer] | Absent:
+        """Return a study's pending update without its weights, and their file."""
+        records = self._read_records()
+        path = _find_path(records, study)
+        if path is None:
+            return Absent("there is no pending update")
+
+        weights = self._open_weights(path, records[path])
+        if isinstance(weights, Absent):
+            return weights
+        return records[path].update, weights
+
+    def _open_weights(self, path: Path, record: _Record) -> FileBuffer | Absent:
+        weights = self.weights.open(record.weights)
+        if isinstance(weights, Absent):
+            remove_durably(path)
+            return Absent(reason=weights.reason, damaged=True)
+        return weights
+
+    def _read_records(self) -> dict[Path, _Record]:
+        """Return the readable records. The others are logged, and quarantined with the weights that they may name."""
+        records = {}
+        has_unreadable = False
+        for path in sorted(find_own_files(self._directory, r"update(\.\d+)?")):
+            record = read_checksummed(path, self._MAGIC, _record_decoder.decode)
+            if isinstance(record, Absent):
+                log.warning("%s", record.reason)
+                has_unreadable = True
+            elif record is not None:
+                records[path] = record
+
+        if has_unreadable:
+            for digest in _unused(self.weights.digests(), records):
+                quarantine(self.weights.path(digest))
+        return records
+
+    def discard(self, update_id: bytes, *, keep: Digest = "") -> None:
+        """Remove a pending update durably, unless another update has replaced it. The weights ``keep`` stay."""
+        records = self._read_records()
+        for path, record in list(records.items()):
+            if record.update.update_id == update_id:
+                remove(path)
+                del records[path]
+                self._remove_unused({record.weights} - {keep}, records)
+                fsync_directory(self._directory)
+
+    def discard_weights(self, digest: Digest) -> None:
+        """Delete weights that the trainer has written, unless a pending update has weights with the same digest.
+
+        That happens with empty weights, which all have one digest.
+        """
+        self._remove_unused({digest}, self._read_records())
+
+    def _remove_unused(self, digests: Iterable[Digest], records: dict[Path, _Record]) -> None:
+        self.weights.mark_for_deletion(_unused(digests, records))
+        self.weights.delete_marked()
+
+
+def _find_path(records: dict[Path, _Record], study: StudyName) -> Path | None:
+    return next((path for path, record in records.items() if record.update.study == study), None)
+
+
+def _unused(digests: Iterable[Digest], records: dict[Path, _Record]) -> set[Digest]:
+    return set(digests) - {record.weights for record in records.values()}
+
+
+class Residual(Struct, frozen=True, forbid_unknown_fields=True):
+    """The compression error accumulated up to this update, for error feedback (``sealed.compression``).
+
+    Attributes:
+        update_id, study: identify the update.
+        key_id: identifies the aggregator's key under which the update was accepted.
+        weights: safetensors bytes, float32, with the model's layout.
+    """
+
+    update_id: UpdateId
+    study: StudyName
+    key_id: Identifier
+    weights: memoryview
+
+
+_residual_decoder = msgspec.msgpack.Decoder(Residual)
+
+
+class ResidualStore:
+    """Durably stores the residual of the last aggregated update, and the tentative residual of the next update.
+
+    The files share the directory of an ``UpdateStore``, which is created if missing. The residuals of the studies
+    that wait for their turn are in ``residual-STUDY``. Raises StateError.
+    """
+
+    _MAGIC = b"p2pfl-node residual 1\n"
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "residual"
+        self._next = directory / "residual.next"
+        prepare_directory(directory)
+        for path in (self._path, self._next):  # quarantine unreadable files before they are overwritten
+            read_or_default(None, path, self._MAGIC, _residual_decoder.decode)
+
+    def get(self) -> Residual | Absent:
+        """Return the residual of the last aggregated update. An unreadable residual is quarantined."""
+        residual = read_checksummed(self._path, self._MAGIC, _residual_decoder.decode)
+        if residual is None:
+            return Absent("no residual is stored")
+        return residual
+
+    def activate(self, study: StudyName) -> Residual | Absent:
+        """Make a study's residual the one that ``get`` returns and ``resolve_next`` replaces, and return it."""
+        active = self.get()
+        if isinstance(active, Residual):
+            if active.study == study:
+                return active
+            replace_durably(self._path, self._waiting_path(active.study))
+        elif active.damaged:
+            log.warning("%s", active.reason)
+
+        if self._waiting_path(study).exists():
+            replace_durably(self._waiting_path(study), self._path)
+        return self.get()
+
+    def retain(self, studies: Collection[StudyName]) -> None:
+        """Remove the waiting residuals of all other studies."""
+        retained = {self._waiting_path(study) for study in studies}
+        for path in find_own_files(self._path.parent, "residual-.+"):
+            if path not in retained:
+                remove(path)
+
+    def _waiting_path(self, study: StudyName) -> Path:
+        return self._path.with_name(f"residual-{study}")
+
+    def put_next(self, residual: Residual) -> None:
+        """Replace the tentative residual, durably. ``resolve_next`` later promotes or discards it."""
+        write_checksummed(self._next, self._MAGIC, *encode_parts(residual))
+
+    def resolve_next(self, update_id: bytes, key_id: bytes) -> Absent | None:
+        """Promote the tentative residual if its update was accepted under the key of the round just committed.
+
+        Otherwise discard it: the update was not aggregated, or its outcome is unknown. Idempotent. Returns the reason
+        if the tentative residual was unreadable.
+        """
+        tentative = read_checksummed(self._next, self._MAGIC, _residual_decoder.decode)
+        if tentative is None or isinstance(tentative, Absent):
+            return tentative
+
+        if tentative.update_id != update_id:  # it may be that of another study, whose round is open
+            return None
+        if tentative.key_id == key_id:
+            replace_durably(self._next, self._path)
+        else:
+            remove_durably(self._next)
+        return None
+
+    def clear(self) -> None:
+        """Remove the residual that ``get`` returns, if any, durably."""
+        remove_durably(self._path)
