@@ -266,11 +266,8 @@ nightly: $(FUZZER) setup-flower
 	$(BIN)/python -m tests.simulated.raft.chaos --seeds 100000 --processes 2
 	for each in "--size 4" "--size 5" "--size 7 --byzantine 2" "--size 8 --byzantine 2" "--size 10 --byzantine 3"; do \
 		$(BIN)/python -m tests.simulated.raft.byzantine --seeds 4000 --processes 2 $$each || exit 1; done
-	$(BIN)/python -m tests.simulated.virtual.chaos --histories 5000
-	$(BIN)/python -m tests.simulated.virtual.concurrent_studies --histories 1000
+	$(BIN)/python -m tests.simulated.virtual.random_history --histories 5000
 	$(BIN)/python -m tests.simulated.virtual.byzantine --histories 2000
-	$(BIN)/python -m tests.simulated.virtual.liveness --histories 2000
-	$(BIN)/python -m tests.simulated.virtual.outages --histories 1000
 	P2PFL_EVERY_WRITE=1 $(BIN)/pytest -n 2 --dist worksteal --timeout 3600 tests/simulated/virtual/test_every_write.py
 	$(BIN)/pytest -n 2 --dist worksteal --hypothesis-profile nightly --timeout 1200 -m "not nightly" tests/unit
 	$(BIN)/python -m tests.security.fuzz --all --seconds 600 --at-once 2

@@ -27,7 +27,6 @@ from appliance.node.node import RunningNode
 from appliance.node.wiring import running_node
 from appliance.protocol.model_metadata import GlobalModel, MaskedSum
 from appliance.protocol.settings import Consensus, Rounds, TaskSettings
-from appliance.protocol.study import Study
 from appliance.system.sd_notify import Notifier
 from appliance.trainer.loading.task_code import code_digest
 from tests.simulated.virtual.disk import Disk, Disks
@@ -76,7 +75,8 @@ class Cluster:
         batches: the mini-batches per epoch, for nodes that do not use ``BATCHES``.
         state_dirs: the state directory with which each node starts next.
         log: the log lines of all nodes.
-        planned_studies: the studies that a chaos history may start.
+        spare: the nodes that have not joined, and start only by name.
+        failed_writers: the nodes that have had a full disk, or a crash during a write.
         pending_requests: operator requests submitted in the background.
         bugs: unexpected exceptions and invariant violations. The test fails with the first.
     """
@@ -112,12 +112,13 @@ class Cluster:
         self.skew: dict[NodeName, timedelta] = {}
         self.processes: dict[NodeName, VirtualProcess] = {}
         self.log: list[LogLine] = []
-        self.planned_studies: tuple[Study, ...] = ()
+        self.spare: set[NodeName] = set()
+        self.failed_writers: set[NodeName] = set()
         self.pending_requests: list[asyncio.Task[None]] = []
         self.bugs: list[BaseException] = []
         self.disks = Disks()
         self.full_disks: set[NodeName] = set()
-        self.observer = Observer(training_s, self.bugs)
+        self.observer = Observer(training_s, self.bugs, self.failed_writers)
         self.invariants = Invariants(self)
         self._clock_origin = _next_monday(), loop.time()
         self._copies = 0
@@ -127,7 +128,7 @@ class Cluster:
 
     def start(self, *names: NodeName) -> None:
         """Start these nodes, or all that are down."""
-        for name in names or [name for name in self.configs if name not in self.processes]:
+        for name in names or [name for name in self.configs if name not in self.processes.keys() | self.spare]:
             assert name not in self.processes
             config = msgspec.structs.replace(self.configs[name], state=self.state_dirs[name])
             process = self.processes[name] = VirtualProcess(

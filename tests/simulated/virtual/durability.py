@@ -18,7 +18,8 @@ from appliance.cluster.raft.messages import (
     SignedVote,
 )
 from appliance.common.ids import NodeName
-from appliance.federation.storage.models import ModelStore, UpdateStore
+from appliance.federation.storage.models import ModelStore
+from appliance.federation.storage.updates import UpdateStore
 from appliance.node.node import RunningNode
 from appliance.system.checksummed import Absent
 from tests.memberships import make_membership
@@ -64,9 +65,9 @@ class DurabilityChecker:
         core = self._node._core
         missing = core.stored - ModelStore(state / "models").digests()
         assert not missing, f"{self._name} reported models {missing} as stored, but they are missing"
-        pending, stored = core.participant.pending_update, UpdateStore(state / "update").get()
-        is_stored = pending is None or (not isinstance(stored, Absent) and stored.round >= pending.round)
-        assert is_stored, f"{self._name} lost its finished update for round {pending and pending.round}"
+        for study, pending in core.participant.updates.by_study.items():
+            stored = UpdateStore(state / "update").get(study)
+            assert not isinstance(stored, Absent), f"{self._name} lost its finished update for round {pending.round}"
         self._check_log(state / "consensus")
 
     def _check_log(self, directory: Path) -> None:

@@ -19,7 +19,7 @@ from tests.simulated.virtual.cluster import Cluster, running
 from tests.simulated.virtual.loop import START_TIME, run_on_virtual_time
 
 LINK_BYTES_PER_S = (100e3, 300e3, 1e6)
-MIN_HISTORIES_FOR_COVERAGE = 100
+MIN_HISTORIES_FOR_COVERAGE = 500
 """A run of at least this many histories fails if none of them has exercised one of the expected features."""
 
 
@@ -33,7 +33,7 @@ class HistoryResult:
         outcome: the category under which the summary counts it.
         trace: the events and all log lines of the nodes, with timestamps. Identical in each replay.
         failure: the error; empty on success.
-        features: what it has exercised. The summary counts the histories with each feature.
+        features: how often it has exercised each action or feature.
     """
 
     module: str
@@ -44,7 +44,7 @@ class HistoryResult:
     virtual_s: float = 0.0
     trace: tuple[str, ...] = ()
     failure: str = ""
-    features: set[str] = field(default_factory=set)
+    features: Counter[str] = field(default_factory=Counter)
 
     def __str__(self) -> str:
         """Format the history, its trace and the replay command."""
@@ -134,8 +134,8 @@ def main(
             print(f"{outcomes.total()} of {len(seeds)} run, {outcomes['FAILED']} failed", file=sys.stderr, flush=True)
     failed = outcomes["FAILED"]
     print(*(f"{count:6} {outcome}" for outcome, count in outcomes.most_common()), sep="\n")
-    for feature in features:
-        print(f"{coverage[feature]:6} with {feature}")
+    for feature in dict.fromkeys([*features, *coverage]):
+        print(f"{coverage[feature]:6} {feature}")
     print(f"{len(seeds) - failed} histories passed, {failed} failed; {rounds} rounds in {virtual_s:.0f} virtual s")
     print(f"{(_processor_s() - startup_s) / len(seeds):.2f} processor seconds per history")
     missing = [feature for feature in features if not coverage[feature]]

@@ -55,6 +55,7 @@ class Invariants:
         self.commits = CommitChecker(cluster)
         self.disks_are_intact = True
         self.lost_models: set[tuple[NodeName, Digest]] = set()
+        self.snapshot_receivers: set[NodeName] = set()
         self._majorities: dict[StudyKey, int] = {}
         self._majority_at_sum: dict[bytes, int] = {}
         """By cohort id: members may join before a masked sum is unmasked, and its quorum is not checked again."""
@@ -127,6 +128,8 @@ class Invariants:
             if _hash(state) not in self._state_hashes:
                 text = f"invariant 2: {name} restored a snapshot that was never committed"
                 self._cluster.bugs.append(AssertionError(text))
+            if core.leader is not None:
+                self.snapshot_receivers.add(name)
             return restore(state, now)
 
         self.commits.watch(node)

@@ -21,7 +21,7 @@ from appliance.federation.rounds.exchange_interfaces import FinishedUpdate
 from appliance.federation.sealed.actions import UpdateDecrypted
 from appliance.federation.secagg.jobs import UnmaskedSum
 from appliance.federation.secagg.masking import MaskAgreement
-from appliance.federation.storage.models import PendingUpdate
+from appliance.federation.storage.updates import PendingUpdate
 from appliance.federation.studies.round_plan import RoundPlan
 from appliance.node.node import RunningNode
 from appliance.protocol.messages import EnvelopeMessage, RoundAnnouncement
@@ -77,24 +77,27 @@ class Observer:
     Attributes:
         training_s: draws the duration of a training run.
         bugs: collects invariant violations.
+        checks_resumption: whether an interrupted run must resume, except at the ``failed_writers``.
         failure_rate: the fraction of training runs that fail.
         trained: all training runs that started.
         authors: the author of each finished update.
         aggregated: the inputs of each aggregated model, by round and digest: training may reproduce an earlier model.
         refusals: the reasons for rejected updates.
-        finished: each node's latest finished training run, which it must not repeat.
+        finished: each node's latest finished run of each study, by its base's round and digest. It is not repeated.
         approvals: the approved studies of each site, except for sites that accept all studies.
         sums: the cohort whose sum was unmasked, by round and base model.
     """
 
     training_s: Callable[[Random, NodeName], float]
     bugs: list[BaseException]
+    failed_writers: set[NodeName]
+    checks_resumption: bool = False
     failure_rate: float = 0.0
     trained: list[tuple[NodeName, Round, Digest]] = field(default_factory=list)
     authors: dict[bytes, NodeName] = field(default_factory=dict)
     aggregated: dict[tuple[Round, Digest], ModelInputs] = field(default_factory=dict)
     refusals: list[tuple[NodeName, str]] = field(default_factory=list)
-    finished: dict[NodeName, tuple[StudyName, Round, Digest]] = field(default_factory=dict)
+    finished: dict[NodeName, dict[StudyName, tuple[Round, Digest]]] = field(default_factory=dict)
     approvals: set[tuple[NodeName, Digest]] = field(default_factory=set)
     deliveries: list[Delivered] = field(default_factory=list)
     sums: dict[tuple[Round, Digest], bytes] = field(default_factory=dict)
@@ -126,14 +129,20 @@ class Observer:
         train, seal, save, do = jobs.train, node._services.sealed_jobs.seal_update, jobs._updates.save, trainer._do
         accepts_all = node._config.studies.accept == "all"
         store = jobs.store_update
+        has_ended = node._core._has_ended_here
         batch_s = 0.0
+        job = None
+        interrupted_at: dict[object, float] = {}
+        resumes_after = 0.0
 
         def watched_train(assignment: Assignment, *arguments: Any) -> Any:
-            nonlocal batch_s
+            nonlocal batch_s, job
             order = assignment.order
             assert order.base is not None
-            job = order.study.name, order.round, order.base
-            is_new = self.finished.get(name) != job
+            state = node._core.studies.by_name.get(order.study.name)
+            earlier = [entry.round for entry in state.lineage.entries if entry.round < order.round] if state else []
+            job = max(earlier, default=order.round), order.base
+            is_new = self.finished.get(name, {}).get(order.study.name) != job
             self._expect(is_new, f"invariant 5: {name} repeats a finished training run: {job}")
             self.trained.append((name, order.round, order.base))
             batch_s = self.training_s(random, name) / (trainer.batches * order.study.training.epochs)
@@ -143,20 +152,38 @@ class Observer:
 
         def watched_store(*arguments: Any) -> FinishedUpdate:
             finished = store(*arguments)
-            self.finished[name] = finished.study, finished.round, finished.base
+            self.finished.setdefault(name, {})[finished.study] = job
             return finished
 
+        def watched_end(study: StudyName) -> bool:
+            state = node._core.studies.by_name.get(study)
+            if state is not None and state.approvals.get(name) is False:
+                self.finished.get(name, {}).pop(study, None)
+            return has_ended(study)
+
         def watched_do(session: Session, assignment: Assignment) -> Any:
+            nonlocal resumes_after
             study = assignment.order.study
             may_use_data = accepts_all or (name, study.digest) in self.approvals
             self._expect(may_use_data, f"invariant 11: {name} works for {study.name}, which it has not approved")
-            return do(session, assignment)
+            resumes_after = 0.0
+            if not self.checks_resumption or assignment.order.kind != "train" or study.task.has_trees:
+                return do(session, assignment)
+
+            run = job, session.trainer.config_digest
+            resumes_after = interrupted_at.pop(run, 0.0)
+            result = do(session, assignment)
+            if result is None and assignment.fraction_done < 1:
+                interrupted_at[run] = assignment.fraction_done or resumes_after
+            return result
 
         def watched_save(update: PendingUpdate, weights: Digest) -> None:
             self.authors[update.update_id] = name  # record it now: the node may crash before it reports the update
             save(update, weights)
 
         def after_batch(assignment: Assignment) -> None:
+            is_repeated = 0 < assignment.fraction_done <= resumes_after and name not in self.failed_writers
+            self._expect(not is_repeated, f"{name} repeats the mini-batches of an interrupted run")
             virtual_sleep(batch_s)
             is_due = assignment.is_done or _within_training_hours(node, MAX_PAUSE_DELAY_S + batch_s)
             self._expect(is_due or assignment.order.kind == "first", f"{name} trains outside its hours")
@@ -168,6 +195,7 @@ class Observer:
             return sealed
 
         trainer.after_batch = after_batch
+        _override(node._core, _has_ended_here=watched_end)
         _override(trainer, _do=watched_do)
         _override(jobs._updates, save=watched_save)
         _override(jobs, train=watched_train, store_update=watched_store)
@@ -180,8 +208,8 @@ class Observer:
         encode = encoder.encode
 
         def watched(update: Any, encoding: Encoding, announcement: Any) -> Any:
-            before = self._residual_updates(name, node)
             content = encode(update, encoding, announcement)
+            before = self._residual_updates(name, node)
             sealed = encoder._last
             if encoding != "float32" and sealed is not None:
                 lost = _digest(serialize(sealed.residual, sealed.layout))
@@ -280,7 +308,7 @@ class Observer:
         def watched_mask(
             agreement: MaskAgreement, plan: RoundPlan, ranges: Ranges | None = None
         ) -> memoryview | Absent:
-            record = node._services.participant_jobs._updates.get()
+            record = node._services.participant_jobs._updates.get(plan.study.name)
             masked = mask(agreement, plan, ranges)
             if isinstance(record, PendingUpdate):
                 self._masked.setdefault(agreement.cohort_id, {})[name] = record.update_id

@@ -38,6 +38,12 @@ def require_approval(cluster: Cluster, *names: NodeName) -> None:
         cluster.configure([name], studies=msgspec.structs.replace(cluster.configs[name].studies, accept="ask"))
 
 
+def _node(cluster: Cluster, name: NodeName):
+    if name not in cluster.up:
+        raise OperatorError(f"{name} is not running")
+    return cluster[name]
+
+
 async def _run_at_node(cluster: Cluster, name: NodeName, request: Coroutine[object, object, None]) -> None:
     """Run a request in a node's context. Raises OperatorError if it fails or the node exits meanwhile."""
     process = cluster.processes[name]
@@ -52,7 +58,7 @@ async def _run_at_node(cluster: Cluster, name: NodeName, request: Coroutine[obje
 
 async def submit_request(cluster: Cluster, name: NodeName, request: Request) -> None:
     """Submit a request for the leader at any node. Raises OperatorError."""
-    await _run_at_node(cluster, name, cluster[name].submit_request(request))
+    await _run_at_node(cluster, name, _node(cluster, name).submit_request(request))
 
 
 def controlling_site(cluster: Cluster, study: StudyName, random: Random) -> NodeName:
@@ -91,12 +97,12 @@ def submit_in_background(cluster: Cluster, description: str, request: Coroutine[
 async def start(cluster: Cluster, name: NodeName, study: Study, initial: Digest | None = None) -> None:
     """Start a study at a site, which implies that site's approval. Raises OperatorError."""
     _allow(cluster, name, study)
-    await _run_at_node(cluster, name, cluster[name].start_study(study, initial))
+    await _run_at_node(cluster, name, _node(cluster, name).start_study(study, initial))
 
 
 async def propose(cluster: Cluster, name: NodeName, study: Study) -> None:
     """Propose a study at a site, without approving it. Raises OperatorError."""
-    await _run_at_node(cluster, name, cluster[name].propose_study(study, None, None, "its analyst"))
+    await _run_at_node(cluster, name, _node(cluster, name).propose_study(study, None, None, "its analyst"))
 
 
 async def read_evidence(cluster: Cluster, name: NodeName, study: StudyName) -> bytes:
@@ -105,7 +111,7 @@ async def read_evidence(cluster: Cluster, name: NodeName, study: StudyName) -> b
 
 async def set_approval(cluster: Cluster, name: NodeName, study: StudyName, *, approves: bool) -> None:
     """Approve or refuse a study at a site. Raises OperatorError."""
-    definition = next((each.study for each in cluster[name].studies() if each.study.name == study), None)
+    definition = next((each.study for each in _node(cluster, name).studies() if each.study.name == study), None)
     if definition is None:
         raise OperatorError(f"there is no study {study}")
     (_allow if approves else _forbid)(cluster, name, definition)

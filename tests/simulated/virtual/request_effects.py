@@ -9,7 +9,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import RequestId
 from appliance.federation.studies.state_machine import Studies
 from appliance.node.node import RunningNode
-from appliance.protocol.operator_requests import AddMember, RemoveMember, Request
+from appliance.protocol.operator_requests import AddMember, Finalize, RemoveMember, Request
 from tests.simulated.virtual.node_process import VirtualProcess
 
 Outcome = Literal["done", "refused", "unknown"]
@@ -65,8 +65,8 @@ class RequestEffects:
         twice = {id_: count for id_, count in self.changes.items() if count > 1}
         assert not twice, f"done more than once: {twice}"
         for id_, (request, outcome, text) in self.replies.items():
-            if isinstance(request, AddMember | RemoveMember):
-                continue  # membership changes carry no request id
+            if isinstance(request, AddMember | RemoveMember | Finalize):
+                continue  # their entries carry no request id
             assert outcome != "done" or id_ in self.done, f"reported as done, but not applied: {request}"
             assert outcome != "refused" or id_ not in self.done, (
                 f"reported as rejected ({text}), but applied: {request}"

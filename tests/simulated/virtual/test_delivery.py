@@ -5,7 +5,7 @@ from typing import Literal
 
 import pytest
 
-from appliance.federation.storage.models import Residual, ResidualStore
+from appliance.federation.storage.updates import Residual, ResidualStore
 from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import Delivery, Envelopes, Rounds
 from tests.simulated.virtual.cluster import running

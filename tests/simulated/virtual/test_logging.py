@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from appliance.common.errors import StateError
 from appliance.common.ids import Digest, NodeName
 from appliance.federation.rounds.participant_state import ParticipantPhase
-from appliance.federation.storage.models import PendingUpdate, UpdateStore
+from appliance.federation.storage.updates import PendingUpdate, UpdateStore
 from appliance.protocol.settings import Rounds
 from tests.simulated.virtual.cluster import SLOW_HEARTBEATS, Cluster, running
 from tests.simulated.virtual.loop import on_virtual_time

@@ -10,7 +10,7 @@ from appliance.protocol.settings import Consensus, Delivery, Privacy, Rounds
 from tests.simulated.virtual.cluster import LARGE_TOY, running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import submit_request
-from tests.simulated.virtual.outages import crash, cut_off, restart, restart_trainer, run_history
+from tests.simulated.virtual.outages import crash, cut_off, restart, restart_trainer
 
 EXCHANGES = pytest.mark.parametrize("exchange", ["sum", "sealed"])
 TRAINING_S, GRACE_S = 4.0, 24.0
@@ -137,10 +137,3 @@ async def test_rounds_finish_on_a_flapping_link_with_few_more_bytes(tmp_path, ex
         flapping = asyncio.create_task(flap(cluster, min(cluster.configs.keys() - {cluster.leader})))
         assert await bytes_of_two_rounds() < 1.5 * steady
         flapping.cancel()
-
-
-@pytest.mark.ci_cases("3")
-@pytest.mark.parametrize("seed", range(6))
-def test_returning_sites_are_in_their_rounds_and_studies_that_can_run_do(seed):
-    result = run_history(seed)
-    assert not result.failure, str(result)

@@ -10,7 +10,7 @@ from tests.simulated.virtual import test_analyses as analyses
 from tests.simulated.virtual.cluster import running
 from tests.simulated.virtual.loop import on_virtual_time
 from tests.simulated.virtual.operators import remove_member, start, submit_request
-from tests.simulated.virtual.restores import is_demoted, is_restoring, put_back_analysis_records, restore
+from tests.simulated.virtual.restores import is_demoted, is_restoring, restore
 from tests.simulated.virtual.test_recovery import recover, rejoin
 
 SUM = {"nodes": 4, "privacy": Privacy("sum"), "training_s": lambda *_: 3.0}
@@ -114,7 +114,7 @@ async def test_analysis_waits_for_demoted_site(tmp_path, protocol):
 @pytest.mark.release
 @pytest.mark.parametrize("restores", [1, 2])
 @on_virtual_time
-async def test_analysis_that_began_after_the_backup_continues_once_its_record_is_put_back(tmp_path, restores):
+async def test_analysis_that_began_after_the_backup_continues(tmp_path, restores):
     async with analyses.with_tables(tmp_path) as cluster:
         await analyses.wait_until_finished(cluster, "toy")
         site = max(cluster.configs.keys() - {cluster.leader})
@@ -124,10 +124,6 @@ async def test_analysis_that_began_after_the_backup_continues_once_its_record_is
         for _ in range(restores):
             await restore(cluster, site, backup)
             await cluster.until(lambda: not is_restoring(cluster, site))
-        await cluster.run(30)
-        assert analyses.sums(cluster) < 3
-        assert_waits_for(cluster, site, "analysis-waiting", "study stop")
-        put_back_analysis_records(cluster)
         await analyses.assert_exact(cluster)
 
 

@@ -323,7 +323,7 @@ async def test_update_lost_before_masking_is_retrained(tmp_path: Path) -> None:
 def _lose_update(cluster: Cluster, name: NodeName) -> Absent:
     """Delete a node's pending update, as a disk fault would."""
     updates = cluster[name]._services.participant_jobs._updates
-    if not isinstance(pending := updates.get(), Absent):
+    for pending in updates.load():
         updates.discard(pending.update_id)
     cluster.allow_file_loss()
     return Absent("it was damaged", damaged=True)

@@ -1,20 +1,20 @@
-"""The faults and repairs from which ``chaos`` draws. ``clear_all_faults`` undoes all faults."""
+"""The faults and repairs of a random history. ``clear_all_faults`` undoes all faults."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from random import Random
 
 from appliance.common.ids import Monotonic, NodeName
 from appliance.federation.rounds.aggregator_state import AggregatorPhase
-from appliance.protocol.operator_requests import AddMember, RollBack
+from appliance.protocol.operator_requests import AddMember
 from tests.simulated.virtual.cluster import Cluster
-from tests.simulated.virtual.operators import remove_member, submit_in_background, submit_request
+from tests.simulated.virtual.operators import submit_in_background, submit_request
 
-ChaosAction = Callable[[Cluster, Random], Awaitable[str]]
+Fault = Callable[[Cluster, Random], Awaitable[str]]
 """Performs one action and returns its description. Does nothing if there is no suitable target."""
 
 NOTHING = "nothing"
-REJOIN_TIMEOUT_S = 30.0
 
 
 def _pick_node(cluster: Cluster, random: Random) -> NodeName | None:
@@ -45,6 +45,7 @@ async def _kill_at_write(cluster: Cluster, random: Random) -> str:
     if name is None:
         return NOTHING
     disk, writes = cluster.processes[name].disk, random.randint(1, 60)
+    cluster.failed_writers.add(name)
     disk.crash_at = disk.writes + writes
     return f"{name} will crash at write {disk.crash_at}"
 
@@ -58,7 +59,7 @@ async def _stop(cluster: Cluster, random: Random) -> str:
 
 
 async def _restart(cluster: Cluster, random: Random) -> str:
-    down = [name for name in sorted(cluster.configs) if name not in cluster.processes]
+    down = [name for name in sorted(cluster.configs.keys() - cluster.spare) if name not in cluster.processes]
     if not down:
         return NOTHING
     names = down if random.random() < 0.5 else [random.choice(down)]
@@ -112,6 +113,7 @@ async def _fill_disk(cluster: Cluster, random: Random) -> str:
     if name is None:
         return NOTHING
     cluster.full_disks.add(name)
+    cluster.failed_writers.add(name)
     return f"the disk of {name} is full"
 
 
@@ -142,8 +144,12 @@ async def _resign(cluster: Cluster, random: Random) -> str:
 
 async def _declare_sum_invalid(cluster: Cluster, random: Random) -> str:
     """Act as a Byzantine leader: unmask a sum alone, declare it invalid, and repeat the round without one site."""
-    leader = cluster.leader
-    if leader is None or cluster[leader]._core.aggregator.phase is not AggregatorPhase.UNMASKING:
+    for _ in range(400):  # unmasking takes only a moment
+        leader = cluster.leader
+        if leader is not None and cluster[leader]._core.aggregator.phase is AggregatorPhase.UNMASKING:
+            break
+        await asyncio.sleep(0.005)
+    else:
         return NOTHING
     core, dispatcher = cluster[leader]._core, cluster[leader]._dispatcher
     now = Monotonic(cluster.loop.time())
@@ -154,27 +160,27 @@ async def _declare_sum_invalid(cluster: Cluster, random: Random) -> str:
     return f"{leader} declares its round's sum invalid"
 
 
-async def _roll_back(cluster: Cluster, random: Random) -> str:
-    name, version = _pick_node(cluster, random), random.randrange(len(cluster.lineage) or 1)
+async def _stop_trainer(cluster: Cluster, random: Random) -> str:
+    name = _pick_node(cluster, random)
     if name is None:
         return NOTHING
-    return submit_in_background(
-        cluster, f"{name} requests a rollback to version {version}", submit_request(cluster, name, RollBack(version))
-    )
+    trainer = cluster[name]._services.trainer
+    trainer.gone = True
+    trainer.restart()
+    return f"the trainer of {name} is stopped"
 
 
-async def _remove_member(cluster: Cluster, random: Random) -> str:
+async def _cut_power(cluster: Cluster, random: Random) -> str:
+    for name in sorted(cluster.processes):
+        cluster.kill(name)
+    cluster.start()
+    return "all nodes are killed, and start again"
+
+
+async def add_members(cluster: Cluster, random: Random) -> str:
+    """Add a removed member again, under a shared CA."""
     leader = cluster.leader
-    if leader is None or len(cluster.up) < len(cluster.configs) or len(cluster[leader].members().voters) < 4:
-        return NOTHING
-    name = random.choice(sorted(cluster[leader].members().voters))
-    requester = random.choice(sorted(cluster.up))
-    return submit_in_background(cluster, f"{requester} asks to remove {name}", remove_member(cluster, name, requester))
-
-
-async def _add_members(cluster: Cluster, random: Random) -> str:
-    leader = cluster.leader
-    if leader is None:
+    if leader is None or cluster.configs[leader].cluster.file is not None:
         return NOTHING
     view = cluster[leader].members()
     missing = sorted(cluster.configs.keys() - view.voters.keys() - view.learners.keys())
@@ -185,7 +191,7 @@ async def _add_members(cluster: Cluster, random: Random) -> str:
     return submit_in_background(cluster, f"{leader} asks to add {missing[0]}", submit_request(cluster, leader, request))
 
 
-FAULTS: dict[str, ChaosAction] = {
+FAULTS: dict[str, Fault] = {
     "kill": _kill,
     "kill at a write": _kill_at_write,
     "stop": _stop,
@@ -202,18 +208,17 @@ FAULTS: dict[str, ChaosAction] = {
     "set a clock": _skew_clock,
     "set a clock by years": _skew_clock_by_years,
     "resign": _resign,
-    "roll back": _roll_back,
+    "stop a trainer": _stop_trainer,
     "deny a sum": _declare_sum_invalid,
-    "remove a member": _remove_member,
-    "add members": _add_members,
+    "power cut": _cut_power,
 }
 
-REPAIRS = frozenset({"restart", "heal", "free the disks", "add members"})
+REPAIRS = frozenset({"restart", "heal", "free the disks"})
 """The entries of ``FAULTS`` that undo a fault."""
 
 
 async def clear_all_faults(cluster: Cluster) -> None:
-    """Undo all faults, wait for all operator requests, and wait until every node is a voter."""
+    """Undo all faults, and wait for all operator requests."""
     cluster.network.heal()
     cluster.network.delay_s = (0.001, 0.003)
     cluster.full_disks.clear()
@@ -221,17 +226,9 @@ async def clear_all_faults(cluster: Cluster) -> None:
     cluster.observer.failure_rate = 0.0
     for process in cluster.processes.values():
         process.disk.crash_at = None
+    for node in cluster.up.values():
+        node._services.trainer.gone = False
     cluster.start()
     await cluster.until(lambda: all(task.done() for task in cluster.pending_requests))
-    random = Random(0)
-    end = cluster.loop.time() + REJOIN_TIMEOUT_S
-    while cluster.loop.time() < end:
-        await cluster.run(0.5)  # before the first check too: a removal may be in flight
-        leader = cluster.leader
-        if leader is not None and cluster[leader].members().voters.keys() == cluster.configs.keys():
-            if all(leader in node.members().voters for node in cluster.up.values()):
-                return
-            # A node that missed the leader's addition to the cluster ignores that leader.
-            cluster[leader].resign()
-        await _add_members(cluster, random)
-    raise AssertionError(f"not every node is a voter {REJOIN_TIMEOUT_S:g} s after the faults were cleared")
+    for task in cluster.pending_requests:
+        task.result()

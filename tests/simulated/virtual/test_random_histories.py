@@ -1,4 +1,4 @@
-"""A few histories with concurrent studies. ``python -m tests.simulated.virtual.concurrent_studies`` runs any number."""
+"""A few random histories. ``python -m tests.simulated.virtual.random_history`` runs any number."""
 
 import pytest
 from msgspec.structs import replace
@@ -7,28 +7,20 @@ from appliance.protocol.model_metadata import GlobalModel, MaskedSum
 from appliance.protocol.settings import Delivery, Privacy
 from tests.simulated.virtual.byzantine import Adversary
 from tests.simulated.virtual.cluster import Cluster
-from tests.simulated.virtual.concurrent_studies import run_history
 from tests.simulated.virtual.histories import HistoryResult, play
-from tests.simulated.virtual.result_forger import UNKNOWN_DIGEST
+from tests.simulated.virtual.random_history.generator import run_history
+from tests.simulated.virtual.random_history.result_forger import UNKNOWN_DIGEST
 
-SEED_WITH_ALL_FEATURES = 262
 
-
-def test_studies_end_despite_faults_restore_and_byzantine_leader() -> None:
-    result = run_history(SEED_WITH_ALL_FEATURES)
+@pytest.mark.parametrize("seed", [2, 4, 8])
+def test_studies_finish_once_the_faults_end(seed: int) -> None:
+    result = run_history(seed)
     assert not result.failure, str(result)
-    assert result.features >= {
-        "several open studies",
-        "trees",
-        "a compressed sum",
-        "a sharded sum",
-        "a Byzantine leader",
-    }
 
 
 @pytest.mark.release
 def test_same_seed_replays_identically() -> None:
-    assert run_history(SEED_WITH_ALL_FEATURES) == run_history(SEED_WITH_ALL_FEATURES)
+    assert run_history(2) == run_history(2)
 
 
 @pytest.mark.parametrize(("exchange", "kind"), [("sealed", GlobalModel), ("sum", MaskedSum)])
