@@ -22,7 +22,12 @@ class LoadingAllowance:
     def on_announced(self, study: StudyName, unfinished: Collection[StudyName]) -> None:
         """Record that the trainers work for a study, and so have unloaded all others."""
         rounds = {name: self._loading_rounds.get(name, 0) for name in unfinished}
-        for name in rounds.keys() - {study}:
+        unloaded = rounds.keys() - {study}
+        has_new_study = bool(rounds.keys() - self._loading_rounds.keys())
+        if has_new_study:  # a trainer has created its initial model
+            unloaded |= rounds.keys() & self._loading_rounds.keys()
+
+        for name in unloaded:
             # A site that has finished an interrupted round loads only for the round after it.
             needed = 2 if name == self._in_round else 1
             rounds[name] = max(rounds[name], needed)

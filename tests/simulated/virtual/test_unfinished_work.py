@@ -149,6 +149,34 @@ async def test_round_after_another_study_waits_for_a_load_up_to_a_limit(tmp_path
         assert not cluster.find_logs("commits no model")
 
 
+@pytest.mark.release
+@on_virtual_time
+async def test_site_that_missed_a_first_round_takes_part_in_two_daily_studies(tmp_path):
+    async with consortium(tmp_path) as (cluster, _):
+        cluster["node3"]._services.trainer.load_s = 12
+        for seed, name in enumerate("ab"):
+            daily = study(name, last=3, deadline_s=8.0, interval_s=60.0)
+            await start(cluster, "node0", replace(daily, training=Training(seed=seed)))
+            await cluster.run(40)
+        await cluster.until(lambda: is_finished(cluster, "a", "b"), 300)
+        for name in "ab":
+            assert [entry.updates for entry in states(cluster)[name].lineage.entries[-3:]] == [4, 4, 4]
+
+
+@pytest.mark.release
+@on_virtual_time
+async def test_site_that_starts_another_study_misses_no_round(tmp_path):
+    async with consortium(tmp_path, asking=NODES[:3]) as (cluster, _):
+        await start(cluster, "node0", study("model", deadline_s=8.0, interval_s=20.0))
+        for site in NODES[1:3]:
+            await set_approval(cluster, site, "model", approves=True)
+        await cluster.until(lambda: states(cluster)["model"].trained_rounds == 1, 60)
+        cluster["node3"]._services.trainer.load_s = 12
+        await start(cluster, "node3", study("unapproved", "network"))
+        await cluster.until(lambda: states(cluster)["model"].trained_rounds == 2, 60)
+        assert states(cluster)["model"].lineage.head.updates == 4
+
+
 @on_virtual_time
 async def test_study_begins_although_the_node_that_started_it_has_died(tmp_path):
     async with consortium(tmp_path, asking=NODES) as (cluster, _):
