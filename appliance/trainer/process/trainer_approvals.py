@@ -58,8 +58,12 @@ class TrainerApprovals:
 
     def require(self, study: Study) -> None:
         """Require that a study is approved, or is an admitted variant whose approval still holds."""
+        digest = study.digest
+        if self._approvals.covers(digest, has_bundle=bool(study.task.bundle)):
+            return
+
         original = None
-        if not self._is_decided(study):
+        if not self._approvals.is_refused(digest):
             original = self._find_original(study)
 
         if original is None:
