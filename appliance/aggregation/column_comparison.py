@@ -7,8 +7,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.serialization import Array
+from appliance.common.small_counts import MIN_ROWS
 
 MAX_Z_SCORE = 3.0
 _WIDE_SPREAD_RATIO = 10.0

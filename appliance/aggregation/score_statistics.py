@@ -7,10 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.score_histograms import bin_probabilities
+from appliance.common.small_counts import MIN_BIN_SAMPLES
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS, ScoreStatistics
-
-MIN_BIN_SAMPLES = 20
-"""No bin of a calibration plot has fewer samples."""
 
 Histogram = NDArray[np.int64]
 

@@ -14,9 +14,10 @@ from appliance.cli.shared.options import config_argument, config_option
 from appliance.cli.shared.rendering import console, table
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
+from appliance.common.small_counts import MIN_DESCRIBED_ROWS
 from appliance.common.wrapping import wrap
 from appliance.config.config import load
-from appliance.protocol.data_descriptions import MIN_DESCRIBED_ROWS, DataDescription, DescribedColumn
+from appliance.protocol.data_descriptions import DataDescription, DescribedColumn
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.datasets import DescriptionState, SiteDatasets
 

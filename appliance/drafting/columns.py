@@ -9,14 +9,13 @@ from enum import StrEnum
 
 import numpy as np
 
+from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.tables.column_summary import ColumnSummary
 from appliance.tables.name_patterns import CLINICAL_CODE_NAME, KEY_NAME, PERSON_NAME, name_words
 from appliance.tables.row_identity import is_export_date, is_row_number
 from appliance.tables.table import Table
 from appliance.tables.value_matching import code_value, is_missing, normalize_value, normalizer
 
-MIN_VALUE_ROWS = 10
-"""A rarer value is never copied into a study as a category, because it could identify a person."""
 MAX_LISTED_VALUES = 20
 _MIN_LISTED_SHARE = 0.8
 _MAX_VALUE_CHARS = 60

@@ -10,7 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
-from appliance.drafting.columns import MIN_VALUE_ROWS, sort_values, value_counts
+from appliance.common.small_counts import MIN_VALUE_ROWS
+from appliance.drafting.columns import sort_values, value_counts
 from appliance.drafting.draft import short_path
 from appliance.tables.column_summary import ColumnSummary
 from appliance.tables.table import Table

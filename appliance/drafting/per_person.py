@@ -4,9 +4,10 @@ from collections.abc import Sequence
 
 from appliance.analysis.statistics.options import PerPerson
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.drafting.analysis_columns import AnalysisChoices, AnalysisColumns
 from appliance.drafting.cohort import Cohort
-from appliance.drafting.columns import MIN_VALUE_ROWS, Kind
+from appliance.drafting.columns import Kind
 from appliance.drafting.study_text import Target
 from appliance.protocol.versioning import PERSONS_VERSION
 

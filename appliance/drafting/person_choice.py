@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from appliance.drafting.columns import MIN_VALUE_ROWS
+from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.jobs.job import Ask
 from appliance.tables.identifiers import count_persons, count_values, declared_id, find_identifiers, suggest_identifiers
 from appliance.tables.table import Table

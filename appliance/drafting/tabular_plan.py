@@ -8,9 +8,10 @@ import msgspec
 
 from appliance.aggregation.column_statistics import MAX_COLUMNS
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.config.template import Value
 from appliance.drafting.cohort import Cohort
-from appliance.drafting.columns import FEATURE_KINDS, MIN_VALUE_ROWS, Column, Kind
+from appliance.drafting.columns import FEATURE_KINDS, Column, Kind
 from appliance.drafting.feature_choice import FeatureChoices
 from appliance.drafting.label import Label
 from appliance.drafting.split_choice import SplitChoices, SplitDraft

@@ -18,8 +18,6 @@ MAX_UNITS = 8
 MAX_DATASETS = 64
 MAX_DESCRIPTIONS_BYTES = 120 * 1024
 """All descriptions of a site, which travel in one small message."""
-MIN_DESCRIBED_ROWS = 20
-"""Nothing is derived from the rows of a smaller table."""
 
 ColumnType = Literal["number", "date", "category", "identifier", "text", "unknown"]
 _Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME_CHARS)]

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from appliance.aggregation.column_counts import empty_column_report
 from appliance.common.errors import OperatorError, StateError
+from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.common.wrapping import format_warning
 from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
 from appliance.jobs.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
@@ -21,7 +22,6 @@ from appliance.readiness.run_warnings import describe_removed
 from appliance.site.work_orders import origins_at
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.registry import task_type
-from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.evaluation.sample_history import SampleHistory
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.privacy.ledger import PrivacyAccount, copy_ledgers

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.column_statistics import MIN_ROWS
 from appliance.common.data_problems import DataError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data

@@ -11,8 +11,8 @@ import numpy as np
 
 from appliance.aggregation.serialization import Array
 from appliance.aggregation.trees.forest import DENSE_CELLS, MAX_BINS, Floats, Forest, Integers
+from appliance.common.small_counts import MIN_BIN_ROWS
 
-MIN_BIN_ROWS = 10
 # The grid's number of steps on each side of a mean. Every cell gets noise, so a small table has few steps.
 _MIN_STEPS = 32
 _MAX_STEPS = 256

@@ -27,12 +27,13 @@ from appliance.analysis.statistics.methods import (
 )
 from appliance.analysis.statistics.model_tests import overdispersion_warnings
 from appliance.analysis.statistics.option_parsing import parse_options
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.plans import finish_table
 from appliance.analysis.statistics.shares import missing_findings
 from appliance.analysis.statistics.site_differences import CAUTION, Coverage, compare_sites, count_sites
 from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
 from appliance.analysis.versions import VERSION
+from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.expectations import describe_expectations
 
 

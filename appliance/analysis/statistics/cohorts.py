@@ -15,12 +15,12 @@ from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import describe_conditions
 from appliance.analysis.statistics.differencing import Plan, RowSet, count_overlaps
 from appliance.analysis.statistics.methods import Cox, Glm, Method, Regression, Summary
-from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.plans import plan_table
 from appliance.analysis.statistics.remainders import PlannedTable, protect_remainders
 from appliance.analysis.statistics.site_differences import comparison_sets
 from appliance.analysis.statistics.subgroups import list_sites, plan_sites, plan_subgroups
 from appliance.analysis.statistics.withholding import GroupedPlan, Groups
+from appliance.common.small_counts import MIN_ROWS
 
 _MAX_NAMED = 4
 

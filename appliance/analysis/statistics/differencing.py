@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import Sums
 from appliance.analysis.result import ResultTable
 from appliance.analysis.statistics.columns import Columns
-from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.common.small_counts import MIN_ROWS
 
 _CHUNK_BYTES = 2**11
 _MAX_SWEEPS = 50

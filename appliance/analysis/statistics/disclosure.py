@@ -15,9 +15,10 @@ from appliance.analysis.statistics.methods import (
     columns_by_key,
     outcome_column,
 )
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.version_1 import describe_cohort
 from appliance.analysis.versions import DIAGNOSTICS_VERSION, WITHHOLDING_VERSION
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import RANGE_RISK
 

@@ -10,10 +10,11 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import Sums
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson, outcome_column
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.shares import value_findings
 from appliance.analysis.statistics.suppression import MERGE, is_few
 from appliance.analysis.versions import WITHHOLDING_VERSION
+from appliance.common.small_counts import MIN_ROWS
 
 _CHUNK_ROWS = 2**14
 _CODINGS = (0, 1), (1, 2)

@@ -40,9 +40,10 @@ from appliance.analysis.statistics.newton import (
     maximize,
     multiply,
 )
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.suppression import HIDDEN
 from appliance.analysis.versions import DIAGNOSTICS_VERSION, TIED_TIMES_VERSION, WITHHOLDING_VERSION
+from appliance.common.small_counts import MIN_ROWS
 
 _LOG_2 = 0.6931471805599453
 _LARGE_MEAN_COUNT = 2

@@ -17,8 +17,9 @@ from appliance.analysis.interface import MISSING, AnalysisError, SiteRows, Sums
 from appliance.analysis.statistics.columns import MAX_MAGNITUDE, Columns
 from appliance.analysis.statistics.differencing import SITE_COMPARISON, RowSet, column_families
 from appliance.analysis.statistics.methods import Count, Cox, Glm, Summary, Survival
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.suppression import is_few
+from appliance.common.small_counts import MIN_ROWS
 
 CAUTION = "Repeating the study after correcting only a few rows would reveal those rows to the members."
 _UNIT_RATIO = 4

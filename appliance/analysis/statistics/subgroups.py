@@ -17,7 +17,7 @@ from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan
 from appliance.analysis.statistics.methods import Cox, Glm, Linear, Regression, columns_by_key, outcome_column
 from appliance.analysis.statistics.model_counts import ModelCounts, count_model_rows, find_count_error
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.regression import RegressionPlan, describe_model, plan_regression
 from appliance.analysis.statistics.withholding import (
     TOO_FEW_FOR_MODEL,
@@ -27,6 +27,7 @@ from appliance.analysis.statistics.withholding import (
     repetition_warning,
 )
 from appliance.analysis.versions import WITHHOLDING_VERSION
+from appliance.common.small_counts import MIN_ROWS
 
 HETEROGENEITY = "heterogeneity"
 _SLOTS = 2**12

@@ -13,10 +13,11 @@ from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import format_value
 from appliance.analysis.statistics.differencing import GROUP_MEAN, OVERALL_MEAN, Plan, RowSet, column_families
 from appliance.analysis.statistics.methods import Count, Summary
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.quartiles import quartiles
 from appliance.analysis.statistics.shares import category_findings, missing_findings, value_findings
 from appliance.analysis.statistics.suppression import HIDDEN, Shown, is_few, show_count, suppress_margin, suppress_table
+from appliance.common.small_counts import MIN_ROWS
 
 _STATISTICS = ("mean", "sd", "q1", "median", "q3")
 _COLUMNS = ("variable", "level", "group", "count", "missing", "percent", *_STATISTICS)

@@ -4,7 +4,7 @@ import heapq
 import itertools
 from collections.abc import Sequence
 
-from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.common.small_counts import MIN_ROWS
 
 SMALL = f"<{MIN_ROWS}"
 HIDDEN = "hidden"

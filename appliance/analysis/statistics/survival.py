@@ -14,11 +14,11 @@ from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan, RowSet
 from appliance.analysis.statistics.methods import Survival
 from appliance.analysis.statistics.newton import SingularError, dot, invert, multiply
-from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.shares import value_findings
 from appliance.analysis.statistics.suppression import HIDDEN, MERGE, SMALL, Shown, show_count
 from appliance.analysis.statistics.withholding import TOO_FEW_ROWS, GroupedPlan, Groups, repetition_warning
 from appliance.analysis.versions import WITHHOLDING_VERSION
+from appliance.common.small_counts import MIN_ROWS
 
 _COLUMNS = ("group", "time", "at_risk", "events", "censored", "survival", "std_error")
 _MAX_TICK_INTERVALS = 6

@@ -14,9 +14,10 @@ from appliance.analysis.interface import AnalysisError, Sums, together
 from appliance.analysis.result import ResultTable
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.methods import Count, Cox, Glm, Logistic, Method, Summary, outcome_column
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.plans import finish_table, plan_table
 from appliance.analysis.statistics.suppression import HIDDEN, is_few, show_count
+from appliance.common.small_counts import MIN_ROWS
 
 
 def model_columns(options: Options) -> list[str]:

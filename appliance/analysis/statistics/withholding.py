@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan, RowSet
-from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.common.small_counts import MIN_ROWS
 
 # The reasons are published, so they name no count, and no value of another column.
 TOO_FEW_ROWS = "too few rows"

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_DESCRIBED_ROWS, MIN_VALUE_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.consent.publications import ColumnChoices, DescriptionDraft
 from appliance.drafting.columns import (
-    MIN_VALUE_ROWS,
     Column,
     Kind,
     has_identifier_name,
@@ -29,7 +29,6 @@ from appliance.jobs.job import Ask
 from appliance.protocol.data_descriptions import (
     MAX_DESCRIBED_COLUMNS,
     MAX_NAME_CHARS,
-    MIN_DESCRIBED_ROWS,
     ColumnType,
     DataDescription,
     DescribedColumn,

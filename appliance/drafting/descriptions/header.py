@@ -7,8 +7,8 @@ from collections.abc import Mapping
 import numpy as np
 
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.drafting.columns import MIN_VALUE_ROWS
 from appliance.protocol.data_descriptions import MAX_VALUE_CHARS
 from appliance.tables.column_types import as_text
 from appliance.tables.name_patterns import is_person_key, name_words

@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.drafting.columns import MIN_VALUE_ROWS, Column, Kind
+from appliance.common.small_counts import MIN_VALUE_ROWS
+from appliance.drafting.columns import Column, Kind
 from appliance.tables.column_types import as_text
 from appliance.tables.identifiers import (
     are_spelled_like_keys,

@@ -13,8 +13,8 @@ from msgspec import Struct
 
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.errors import RemoteError
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.protocol.metrics import EXACT_ACCURACY, NO_ACCURACY, REPORTED_PROPORTIONS, without_internal_metrics
 from appliance.protocol.model_metadata import MAX_METRICS, MetricName, SampleCount
 from appliance.site.work_orders import WorkOrder

@@ -4,11 +4,12 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from appliance.aggregation.column_comparison import compare_columns, is_outlying
-from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums
+from appliance.aggregation.column_statistics import ColumnSums
 from appliance.aggregation.serialization import Array
 from appliance.aggregation.share_comparison import ADVICE
 from appliance.common.fault_registry import Fault
 from appliance.common.problems.faults import SUSPECT_DATA
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.node.status.data_checks import HIGH_RECALL, LOW_RECALL
 from appliance.protocol.study import Study

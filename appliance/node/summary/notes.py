@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.absence_reasons import format_names
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.federation.studies.ancestry import may_have_selected
 from appliance.federation.studies.state import StudyState
 from appliance.node.summary.performance import HANLEY_MCNEIL, find_outcome

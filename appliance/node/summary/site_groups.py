@@ -14,8 +14,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from appliance.aggregation.score_statistics import calibration_edges
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.ids import NodeName
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.node.summary.confusion import Confusion, find_confusion
 from appliance.node.summary.estimates import build_estimate
 from appliance.node.summary.intervals import auroc_interval

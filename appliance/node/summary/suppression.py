@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from msgspec import UNSET
 
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.ids import NodeName
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.node.summary.confusion import find_confusion
 from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.summary import Role

@@ -4,10 +4,11 @@ from collections.abc import Iterable, Iterator
 
 from appliance.analysis.statistics.disclosure import describe_risks, describe_totals, describe_where
 from appliance.analysis.statistics.option_parsing import parse_options
-from appliance.analysis.statistics.options import MIN_ROWS, Options
+from appliance.analysis.statistics.options import Options
 from appliance.analysis.versions import VERSION, find_version
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.settings import TaskSettings
 from appliance.sdk.review.cohort import find_cohort
 from appliance.sdk.views.review import Topic

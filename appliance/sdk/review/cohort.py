@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 
 from appliance.analysis.statistics import option_parsing
 from appliance.analysis.statistics.disclosure import describe_where
-from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.views.review import Topic

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
 from appliance.common.ids import NodeName
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.protocol.model_metadata import MAX_CALIBRATION_BINS
 from appliance.protocol.study import Study
 from appliance.sdk.views.review import Topic

@@ -36,9 +36,6 @@ from appliance.trainer.training.sample_checks import SampleChecker
 from appliance.trainer.training.sample_isolation import OUT_OF_MEMORY, ModuleSnapshot, read_batches
 from appliance.trainer.training.sample_screening import SampleScreening
 
-MIN_VALIDATION_SAMPLES = 10
-"""A site with fewer validation samples reports no statistics, because they could identify an individual sample."""
-
 _MAX_BATCH_SIZE = 500
 """Samples per forward pass, which gives 4 MB of activations. Larger batches need more memory and are no faster."""
 _BATCH_SIZE_FACTOR = 8

@@ -16,6 +16,7 @@ from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.data_problems import DataError, Overlap
 from appliance.common.errors import StateError
 from appliance.common.ids import start_id
+from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.protocol.data_reports import EvaluatedRows
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
@@ -24,7 +25,6 @@ from appliance.site.work_orders import UNKNOWN_ORIGIN, WorkOrder
 from appliance.trainer.datasets.file_snapshot import FileSnapshot
 from appliance.trainer.datasets.rearrangement import rearrange
 from appliance.trainer.evaluation.data_revision import DataRevision
-from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.evaluation.key_arrays import decode_keys, encode_keys
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask, for_validation_only, identify_samples
 from appliance.trainer.evaluation.recorded_sides import differs_from, extend_record

@@ -12,7 +12,7 @@ from typing import Any, TypedDict
 from appliance.trainer.flower.plan import Message, Plan, Records, metric_items, scalar_metrics, stored_metric_name
 
 MIN_SHARED_EXAMPLES = 10
-"""Equals ``site_reports.MIN_SHARED_SAMPLES``, which the app's interpreter can't import."""
+"""Equals ``small_counts.MIN_SHARED_SAMPLES``, which the app's interpreter can't import."""
 UNKNOWN_WEIGHT = 1
 """Stands for a training weight that is not shared. With NaN, the strategy could not compute the model."""
 _MAX_LISTED_NAMES = 12

@@ -17,11 +17,11 @@ from appliance.aggregation.serialization import Array
 from appliance.common.clock import Clock
 from appliance.common.errors import ApplianceError, OperatorError, StateError
 from appliance.common.ids import Digest, compute_digest
+from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.protocol.model_metadata import Gain
 from appliance.protocol.study import Study
 from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.sample_datasets import Samples
-from appliance.trainer.evaluation.evaluator import MIN_VALIDATION_SAMPLES
 from appliance.trainer.personalization.cross_fitting import OutOfFoldLogits, sample_indices
 from appliance.trainer.personalization.ensemble import load_local_network
 from appliance.trainer.personalization.federation_gain import NO_ENSEMBLE, compare_classifiers, compare_without_ensemble

@@ -14,8 +14,9 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import MISSING, Category
 from appliance.analysis.statistics.columns import read_all_rows
 from appliance.analysis.statistics.conditions import format_value
-from appliance.analysis.statistics.options import MIN_ROWS, Options, PerPerson
+from appliance.analysis.statistics.options import Options, PerPerson
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.expectations import Expectation
 from appliance.protocol.settings import Data

@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.analysis.statistics.disclosure import describe_where
-from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.analysis.statistics.suppression import is_few
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.errors import SmallCohortError
 from appliance.tables.identifiers import PersonKeys, count_persons, declared_id

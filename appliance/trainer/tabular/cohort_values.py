@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Mapping
 
-from appliance.analysis.statistics.options import MIN_ROWS
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import truncate_value
 from appliance.tables.report_lines import WarningLine, warning_line

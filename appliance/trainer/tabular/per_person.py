@@ -7,8 +7,9 @@ from numpy.typing import NDArray
 
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.methods import columns_by_key
-from appliance.analysis.statistics.options import MIN_ROWS, PerPerson
+from appliance.analysis.statistics.options import PerPerson
 from appliance.common.data_problems import DataError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.cell_hashes import Hashes, splitmix64
 from appliance.tables.identifiers import declared_id, suggest_identifiers

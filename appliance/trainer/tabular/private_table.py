@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MAX_INVALID_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.column_types import as_text, is_blank, is_text
@@ -27,10 +28,6 @@ from appliance.tables.text_encoding import encoding_error, is_ambiguous_in_cp125
 from appliance.tables.total_rows import Mask
 from appliance.tables.value_matching import normalize_value
 from appliance.task_types.tabular_options import Options
-
-MAX_INVALID_ROWS = 10
-"""The number of rows with the same problem that training tolerates. Other sites notice a rejected file, so one more row
-in a valid file must not get it rejected. More rows suggest a wrong setting, on which no budget must be spent."""
 
 
 class PrivateTable(Table):

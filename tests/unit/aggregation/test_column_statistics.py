@@ -7,9 +7,10 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from numpy.typing import NDArray
 
-from appliance.aggregation.column_statistics import MIN_ROWS, ColumnSums, columns_to_report, with_statistics
+from appliance.aggregation.column_statistics import ColumnSums, columns_to_report, with_statistics
 from appliance.aggregation.serialization import serialize
 from appliance.common.errors import RemoteError
+from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.model_metadata import TensorLayout
 
 Site = NDArray[np.float32]

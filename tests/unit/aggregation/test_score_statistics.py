@@ -6,8 +6,8 @@ import pytest
 from msgspec import UNSET
 from scipy.special import expit
 
-from appliance.aggregation.score_statistics import MIN_BIN_SAMPLES
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES, build_report, is_permitted
+from appliance.aggregation.site_reports import build_report, is_permitted
+from appliance.common.small_counts import MIN_BIN_SAMPLES, MIN_SHARED_SAMPLES
 from appliance.protocol.model_metadata import Norms, ScoreStatistics
 from appliance.protocol.settings import Privacy
 from bench.intervals import count, delong, draw, estimate

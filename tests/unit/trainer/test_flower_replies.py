@@ -6,7 +6,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from appliance.aggregation.site_reports import MIN_SHARED_SAMPLES
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.drafting.from_flower import _index_notes, _watched_metric
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.node.handlers.server_apps import _evaluation_reports, _reported_values

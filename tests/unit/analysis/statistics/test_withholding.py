@@ -8,7 +8,7 @@ from appliance.analysis.display.plots import render
 from appliance.analysis.display.tables import display_tables
 from appliance.analysis.statistics import cohorts
 from appliance.analysis.statistics.inference import with_inference
-from appliance.analysis.statistics.options import MIN_ROWS
+from appliance.common.small_counts import MIN_ROWS
 from tests.unit.analysis.statistics.diagnostic_tables import in_thirds
 from tests.unit.analysis.statistics.sites import CURVES, DECLARED, OUTCOMES, analyze, model, patients
 

@@ -14,6 +14,7 @@ from click.testing import CliRunner
 
 from appliance.cli.main import main
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MAX_INVALID_ROWS
 from appliance.protocol.settings import Data, Machine, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.tables.column_mapping import ColumnMapping
@@ -21,7 +22,6 @@ from appliance.tables.read_mode import ReadMode
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.process.study_session import create_trainer
 from appliance.trainer.tabular.dataset import read_dataset, validation_mask
-from appliance.trainer.tabular.private_table import MAX_INVALID_ROWS
 from appliance.trainer.tabular.task import tabular
 from tests.unit.trainer.tabular.test_predict import run
 
