@@ -63,6 +63,7 @@ class AnalysisColumns(ABC):
     Attributes:
         origin: the table or the dataset, for messages.
         person: the identifier, which ``identify`` sets; empty if each row counts.
+        counts_other: whether the study counts unlisted values as "other", except in the columns ``strict``.
         derived, expect: the content of these keys of ``task.options``.
     """
 
@@ -73,6 +74,8 @@ class AnalysisColumns(ABC):
         self.person = ""
         self.report: list[tuple[str, str]] = []
         self.warnings: list[str] = []
+        self.counts_other = False
+        self.strict: set[str] = set()
         self.derived: dict[str, Value] = {}
         self.expect: dict[str, Value] = {}
 
@@ -128,6 +131,17 @@ class AnalysisColumns(ABC):
     def draft(self, text: str) -> Draft:
         """Return the draft of a study file's text, with the report and the warnings."""
 
+    def needs_all_values(self, name: str) -> bool:
+        return not self.counts_other or name in self.strict
+
+    def is_usable(self, column: Column) -> bool:
+        """Return whether a column is a number, or a category that lists enough of its values."""
+        if column.kind != Kind.CATEGORY:
+            return column.kind == Kind.NUMBER
+        if self.needs_all_values(column.name):
+            return 0 < len(column.values) == column.distinct
+        return bool(column.values)
+
     def default_reference(self, column: Column) -> str:
         return column.values[0]
 
@@ -182,8 +196,6 @@ class AnalysisColumns(ABC):
                 categories.append(name)
             elif has_regression:
                 ambiguous.append(name)
-            elif are_all_common:  # no estimate depends on the kind, so a rare value is not copied without need
-                categories.append(name)
         return categories + ask_categories(ambiguous, self.ask)
 
     def put_references_first(self, terms: Sequence[Column], choices: AnalysisChoices) -> list[Column]:
@@ -299,10 +311,3 @@ class AnalysisColumns(ABC):
 
 def _move_first(values: Sequence[str], first: str) -> list[str]:
     return sorted(values, key=lambda value: value != first)  # False sorts first, and the other values keep their order
-
-
-def is_usable(column: Column) -> bool:
-    """Return whether a column is a number, or a category that lists all of its values."""
-    if column.kind == Kind.CATEGORY:
-        return 0 < len(column.values) == column.distinct
-    return column.kind == Kind.NUMBER

@@ -67,7 +67,8 @@ class _DescribedColumns(AnalysisColumns):
         return column.as_kind(Kind.NUMBER)
 
     def remaining_columns(self, named: Sequence[str]) -> list[Column]:
-        return [_default_term(column) for column in self._columns if column.name not in named]
+        others = [column for column in self._columns if column.name not in named]
+        return [_default_term(column, needs_all_values=self.needs_all_values(column.name)) for column in others]
 
     def label(self, name: str, choices: AnalysisChoices) -> Label:
         return described_label(self._columns.require(name), choices.classes, is_regression=choices.is_regression)
@@ -92,7 +93,8 @@ class _DescribedColumns(AnalysisColumns):
         pooled = self._columns.find(name)
         if not pooled.category.values:
             raise OperatorError(f"an analysis must list the values of {name}, which are not described; leave it out")
-        if sites := pooled.incomplete_sites:
+        sites = pooled.incomplete_sites
+        if sites and self.needs_all_values(name):
             self.warnings.append(
                 f"not all values of {name} are described at {format_names(sites)}. A site with a value that the "
                 f"study does not list can't run it; leave the column out, or have such values mapped there."
@@ -133,7 +135,8 @@ class _DescribedColumns(AnalysisColumns):
         numbers = [column.name for column in used if column.kind == Kind.NUMBER]
         self.expect, unit_warnings = self._columns.expectations(numbers)
         self.warnings += unit_warnings
-        if categories := [column.name for column in used if column.kind == Kind.CATEGORY]:
+        strict = [column for column in used if self.needs_all_values(column.name)]
+        if categories := [column.name for column in strict if column.kind == Kind.CATEGORY]:
             self.warnings.append(
                 f"the study lists only the frequent values of {format_names(categories)}. A site that has another "
                 "value must map it in node.toml, and is told so at its approval."
@@ -154,7 +157,7 @@ class _DescribedColumns(AnalysisColumns):
         return Draft(text=note + text, report=self.report, warnings=[*dict.fromkeys(self.warnings)])
 
 
-def _default_term(column: PooledColumn) -> Column:
+def _default_term(column: PooledColumn, *, needs_all_values: bool) -> Column:
     """Return a column that the user has not named. It is usable only if every described site can read it."""
     kind = column.common_kind()
     if column.lacking:
@@ -163,6 +166,6 @@ def _default_term(column: PooledColumn) -> Column:
         kind = Kind.CONFLICTING
     elif column.has_one_value:
         kind = Kind.UNIFORM
-    elif kind == Kind.CATEGORY and column.incomplete_sites:
+    elif kind == Kind.CATEGORY and column.incomplete_sites and needs_all_values:
         return Column(name=column.name, kind=kind)
     return column.as_kind(kind)

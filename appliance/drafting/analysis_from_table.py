@@ -12,7 +12,7 @@ from appliance.analysis.statistics.option_parsing import MAX_VALUES
 from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.config.template import format_value
-from appliance.drafting.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns, is_usable
+from appliance.drafting.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns
 from appliance.drafting.cohort import Cohort
 from appliance.drafting.columns import MAX_LISTED_VALUES, Column, Kind, infer_column, sort_values, value_counts
 from appliance.drafting.draft import Draft, short_path
@@ -27,8 +27,6 @@ from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.person_rows import NO_PERSON, has_repeats, number_persons, varies_within
 from appliance.tables.table import Table
-from appliance.tables.value_matching import normalize_value
-from appliance.trainer.tabular.analysis_rows import DOUBTFUL_MARKERS
 from appliance.trainer.tabular.cohort import match_conditions
 
 _MIN_ROWS_PER_CODE = 3
@@ -57,7 +55,7 @@ class PluginDraftJob(DraftJob, frozen=True):
 
 
 class _Columns(AnalysisColumns):
-    """Infers the columns of a table for an analysis, in which a category must list all of its values."""
+    """Infers the columns of a table for an analysis."""
 
     def __init__(self, data: Data, target: Target, ask: Ask | None = None) -> None:
         super().__init__(str(data.path), target, ask)
@@ -77,7 +75,7 @@ class _Columns(AnalysisColumns):
         return dataclasses.replace(column, values=self._counter.frequent_values(column.name, column.values))
 
     def review(self, used: Sequence[Column], cohort: Cohort) -> None:
-        """Check the conditions, and warn of values such as "None", which count as missing unless they are listed."""
+        """Check the conditions, and warn of spellings that count as one value."""
         for name in cohort.where:
             file_name = self.table.column_name_in_file(name)
             cohort.require_suitable(name, self.infer(file_name).kind, is_id=self.table.mapping.is_id(name))
@@ -87,23 +85,14 @@ class _Columns(AnalysisColumns):
 
         categories = {column.name: column.values for column in used if column.kind == Kind.CATEGORY}
         for name, listed in categories.items():
-            values, _ = self.table.categorical_column(name, listed)
             self.warnings += [f"{name} {text} in the study." for text in self.table.merged_spellings(name, listed)]
-
-            normalized = {normalize_value(value) for value in listed}
-            doubtful = DOUBTFUL_MARKERS.intersection(values) - normalized
-            for value in sorted(doubtful):
-                self.warnings.append(
-                    f"{name} has the value {value!r}, which is read as missing. If it is a category, add it to the "
-                    f"values of {name} in the study."
-                )
 
     def term(self, name: str) -> Column:
         """Return a column that the user has named, whatever its name suggests. Raises OperatorError."""
         file_name = self.table.column_name_in_file(name)
         column = self.infer(file_name)
         is_numeric = self.table.summary(file_name).minimum is not None
-        if is_usable(column):
+        if self.is_usable(column):
             return column
         if is_numeric and column.kind != Kind.CATEGORY:
             self.warnings.append(f"{column.name} is used as a number, although it looks different ({column.kind}).")

@@ -14,7 +14,7 @@ from appliance.tables.column_summary import ColumnSummary
 from appliance.tables.name_patterns import CLINICAL_CODE_NAME, KEY_NAME, PERSON_NAME, name_words
 from appliance.tables.row_identity import is_export_date, is_row_number
 from appliance.tables.table import Table
-from appliance.tables.value_matching import code_value, is_missing, normalize_value, normalizer
+from appliance.tables.value_matching import code_value, normalize_value, normalizer, present_values
 
 MAX_LISTED_VALUES = 20
 _MIN_LISTED_SHARE = 0.8
@@ -24,15 +24,12 @@ _MAX_ROWS_PER_IDENTIFIER = 20
 _NEARLY_ALL = 0.95
 _MIN_WORDS_OF_TEXT = 4
 _LONG_INTEGER = 10**7
-_MIN_LARGEST_ICD9 = 100
-_ICD9_LIMIT = 1000
 _MIN_LETTER_CODES = 3
 """Fewer distinct values such as V57 among numbers may be typing errors."""
 
 _SERIAL_NUMBER_OR_EMAIL = re.compile(r"\d{4}|@")
 _GENOTYPE = re.compile(r"(([a-z])/?\2 ?)+", re.IGNORECASE)
 _CODE_NAME = re.compile(r"(.* )?(id|code( ?\d+)?|zip|zipcode|postcode|plz)|.* cd")
-_AMBIGUOUS_CODE_NAME = re.compile(r"icd|(diag|dx|cpt)[ \d]*")
 _LETTER_CODE = re.compile(r"[A-Z]{1,3}\d[A-Z\d.]*|\d{3,}[A-Z]")
 
 
@@ -57,6 +54,7 @@ class Kind(StrEnum):
     UNTRAINED = "not at any training site"
     BAD_NAME = "no unique name"
     OVERFLOW = "over the size limit"
+    SPLIT_TIME = "the time of the split"
     EXCLUDED = "by choice"
 
 
@@ -192,7 +190,9 @@ def value_counts(table: Table, file_name: str, *, as_text: bool = False) -> Coun
     With ``as_text``, codes that are equal as numbers stay apart, such as the diagnoses 250.1 and 250.10.
     """
     by_frequency = table.raw_value_counts(file_name).most_common()
-    cell_counts = {cell: count for cell, count in by_frequency if not is_missing(normalize_value(cell))}
+    normalized = {cell: normalize_value(cell) for cell, _ in by_frequency}
+    present = present_values(normalized.values())
+    cell_counts = {cell: count for cell, count in by_frequency if normalized[cell] in present}
     cased = [] if table.mapping.is_legacy else _case_sensitive_cells(cell_counts)
     normalize = normalizer(cased)
 
@@ -246,27 +246,12 @@ def _is_named_as_key(name: str, distinct: int) -> bool:
     return distinct > MAX_LISTED_VALUES and KEY_NAME.fullmatch(name_words(name)) is not None
 
 
-def _has_clinical_codes(words: str, summary: ColumnSummary) -> bool:
-    """Tell numeric codes from measurements with the same abbreviation, such as a diagonal or a displacement."""
-    values = summary.values
-    if not CLINICAL_CODE_NAME.fullmatch(words) or values.min() < 0 or values.max() <= 1:
-        return False
-    if not _AMBIGUOUS_CODE_NAME.fullmatch(words) or (values == np.round(values)).all():
-        return True
-
-    has_two_decimals = np.allclose(values, np.round(values, 2), rtol=1e-6)
-    return bool(has_two_decimals and _MIN_LARGEST_ICD9 <= values.max() < _ICD9_LIMIT)
-
-
 def _numeric_kind(table: Table, file_name: str, name: str, summary: ColumnSummary) -> Kind:
     if summary.is_days:
         return Kind.DATE
 
     words = name_words(name)
     values = summary.values
-    if _has_clinical_codes(words, summary):
-        return Kind.CATEGORY
-
     are_integers = np.isfinite(values).all() and (values == np.round(values)).all()
     if not are_integers:
         return Kind.NUMBER

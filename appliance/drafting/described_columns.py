@@ -15,7 +15,7 @@ from appliance.drafting.cohort import Cohort
 from appliance.drafting.columns import Column, Kind
 from appliance.drafting.described_sites import DescribedSites
 from appliance.protocol.data_descriptions import DescribedColumn
-from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
+from appliance.tables.value_matching import ABSENCE_WORDS, is_missing, listed_keys, normalize_value
 
 _KINDS = {
     "number": Kind.NUMBER,
@@ -201,6 +201,7 @@ def _with_usable_values(column: DescribedColumn) -> DescribedColumn:
     values = {}
     if column.type in {"number", "category"} and not column.units:
         for key, value in zip(listed_keys(column.values), column.values, strict=True):
-            if not is_missing(normalize_value(value)):
+            normalized = normalize_value(value)
+            if normalized in ABSENCE_WORDS or not is_missing(normalized):
                 values[key] = value
     return msgspec.structs.replace(column, values=tuple(values.values()))

@@ -4,12 +4,12 @@ from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.drafting.columns import FEATURE_KINDS, Column, Kind, has_identifier_name
 from appliance.drafting.described_columns import PooledColumn, PooledColumns
-from appliance.drafting.split_choice import SplitChoices, SplitDraft, split_keys
+from appliance.drafting.split_choice import SplitChoices, SplitDraft, split_keys, survival_hint
 
 _RISK = "If a person has several rows, the metrics are then too optimistic"
 
 
-def described_split(columns: PooledColumns, choices: SplitChoices) -> SplitDraft:
+def described_split(columns: PooledColumns, choices: SplitChoices, label: str) -> SplitDraft:
     """Draft the split. Raises OperatorError."""
     group, warnings = _choose_group(columns, choices)
     time = None
@@ -18,6 +18,7 @@ def described_split(columns: PooledColumns, choices: SplitChoices) -> SplitDraft
         if not column.may_hold_numbers:
             raise OperatorError(f"--time needs dates or numbers ({column.name}: {column.describe_types()})")
         time = column.name
+        warnings += survival_hint(Column(name=time, kind=column.common_kind()), label)
 
     keys = split_keys(group, time, _shared_columns(columns))
     if "columns" not in keys and (group is None or group.is_optional):

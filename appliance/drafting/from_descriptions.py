@@ -51,13 +51,13 @@ class DescribedTableJob(DraftJob, frozen=True):
         pooled = PooledColumns(self.sites)
         source = _DescribedFeatures(pooled)
         label = described_label(pooled.require(choices.label), choices.classes, is_regression=choices.is_regression)
-        split = described_split(pooled, choices.split)
+        split = described_split(pooled, choices.split, label.name)
         cohort = Cohort.parse(choices.where, source.study_name)
         cohort.require_varying(label.name, label.classes)
         pooled.review_cohort(cohort)
 
         columns = [self._infer(column) for column in pooled]
-        columns = choose_features(source, split.mark_group(columns), label.name, choices.features)
+        columns = choose_features(source, split.mark_columns(columns), label.name, choices.features)
         columns = fit_columns(columns, label, split, choices)
         if not select_kinds(columns, *FEATURE_KINDS):
             raise OperatorError(

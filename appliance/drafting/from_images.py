@@ -181,6 +181,16 @@ def _order_classes(counts: Counter[str]) -> tuple[list[str], list[str]]:
     return classes, class_order_warnings("the images", classes)
 
 
+def _case_warnings(classes: Sequence[str]) -> list[str]:
+    spellings = Counter(name.strip().casefold() for name in classes)
+    similar = [name for name in classes if spellings[name.strip().casefold()] > 1]
+    if not similar:
+        return []
+    return [
+        f"the classes {format_examples(similar)} differ only in case. To merge them, name each class once with --class."
+    ]
+
+
 def _infer_group(data: Data, listing: Listing) -> str | None:
     """Return the patients' column of a table of labels, or else an expression that finds them in its paths."""
     if listing.group_column:
@@ -233,6 +243,7 @@ def _find_images(sites: Sequence[Data], choices: ImageChoices) -> _Images:
     if not choices.classes:
         classes, class_warnings = _order_classes(total_counts)
         warnings += class_warnings
+        warnings += _case_warnings(classes)
 
     if group:
         report.append(("patients", format_examples([group])))

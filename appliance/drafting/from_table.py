@@ -80,7 +80,7 @@ def draft_from_table(
             cohort.require_suitable(column.name, column.kind, is_id=mapping.is_id(column.name))
 
     split = draft_split(tables, columns, label_name, choices.split, target, ask=ask)
-    columns = choose_features(source, split.mark_group(columns), label_name, choices.features)
+    columns = choose_features(source, split.mark_columns(columns), label_name, choices.features)
     columns = _without_rare_values(columns, tables, str(split.keys.get("group", "")))
     columns = fit_columns(columns, label, split, choices)
 

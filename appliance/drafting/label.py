@@ -261,14 +261,15 @@ def _polarity(word: str) -> int:
 def require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> None:
     listed = CodeList(listed_keys(classes))
     normalize = normalizer(classes)
-    unlisted = [value for value in counts if listed.find(normalize(value)) is None]
+    labels = [value for value in counts if not is_missing(normalize_value(value))]
+    unlisted = [value for value in labels if listed.find(normalize(value)) is None]
     if unlisted:
         shown = ", ".join(unlisted)[:_MAX_SHOWN_CHARS]
         raise OperatorError(f"{name} also has the values {shown}; give --class once for each class")
 
 
 def _missing_label_warnings(table: Table, file_name: str, classes: Sequence[str]) -> list[str]:
-    listed = set(map(normalize_value, classes))
+    listed = set(map(normalize_value, classes or value_counts(table, file_name)))
     missing = Counter[str]()
     for cell, count in table.raw_value_counts(file_name).items():
         value = normalize_value(cell)

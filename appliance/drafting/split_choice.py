@@ -1,6 +1,7 @@
 """Chooses a generated study's ``split``. It depends on the tables, and never on the features, label or model."""
 
 import re
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -61,12 +62,14 @@ class SplitDraft:
     def description(self) -> str:
         return _describe(self.keys)
 
-    def mark_group(self, columns: Sequence[Column]) -> list[Column]:
-        """Return the columns, with the group as an identifier: no value of it both trains and validates."""
+    def mark_columns(self, columns: Sequence[Column]) -> list[Column]:
+        """Mark the group and the time as no features, because no value of them both trains and validates."""
         marked = [*columns]
         for index, column in enumerate(columns):
             if column.name == self.keys.get("group"):
                 marked[index] = replace(column, kind=Kind.IDENTIFIER, values=[])
+            elif column.name == self.keys.get("time"):
+                marked[index] = replace(column, kind=Kind.SPLIT_TIME, values=[])
         return marked
 
     def render(self) -> str:
@@ -130,6 +133,7 @@ def draft_split(
         column = find_column(TableFeatures(tables), columns, choices.time, option="--time", label=label)
         _validate_time(tables, column)
         time = column.name
+        warnings += survival_hint(column, label)
 
     shared = _shared_columns(tables, columns) if target.has_protocol_4 else []
     keys = split_keys(group, time, shared)
@@ -143,6 +147,18 @@ def draft_split(
     for table in tables:
         warnings += copy_warnings(table)
     return SplitDraft(keys=keys, warnings=warnings, report=person.report)
+
+
+def survival_hint(time: Column, label: str) -> list[str]:
+    """Return a warning if the column of --time may be a follow-up time."""
+    if time.kind == Kind.DATE:
+        return []
+
+    options = shlex.join(["--template", "statistics", "--label", label, "--time", time.name])
+    return [
+        f"{time.name} has no dates, and its highest values validate. If it is a follow-up time, this model ignores "
+        f"censoring; for a survival model, run: p2pfl-node study new NAME {options}"
+    ]
 
 
 def _find_obstacle(group: Column, target: Target) -> str:

@@ -1,7 +1,7 @@
 """Drafts the built-in statistics, whether their columns come from a table or from descriptions."""
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -9,7 +9,7 @@ import msgspec
 from appliance.analysis.statistics.options import PerPerson
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
-from appliance.drafting.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns, is_usable
+from appliance.drafting.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns
 from appliance.drafting.cohort import Cohort, parse_integers
 from appliance.drafting.columns import (
     Column,
@@ -19,6 +19,7 @@ from appliance.drafting.draft import Draft
 from appliance.drafting.per_person import choose_per_person
 from appliance.drafting.study_text import Target, comment, pair, render_analysis, render_table
 from appliance.drafting.tabular_plan import format_columns
+from appliance.protocol.versioning import UNLISTED_VALUES_VERSION
 
 _MAX_COLUMNS = 40
 """The number of columns that are used if the user names none."""
@@ -37,6 +38,9 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
     """Draft a count, or a summary table with the models that the label allows. Raises OperatorError."""
     columns.identify(choices)
     cohort = Cohort.parse(choices.where, columns.study_name)
+    is_summary = not choices.label and not choices.is_count
+    columns.counts_other = is_summary and target.protocol >= UNLISTED_VALUES_VERSION
+    columns.strict = {*cohort.where, *map(columns.study_name, choices.terms[:1])}  # the first term divides the summary
     outcome = columns.outcome(choices.label, choices) if choices.label else None
     if outcome:
         cohort.require_varying(outcome.name, outcome.values)
@@ -96,7 +100,7 @@ def _choose_terms(
 
     others = columns.remaining_columns([*named, columns.person])
 
-    usable = [column for column in others if is_usable(column) and not cohort.has_one_value(column.name)]
+    usable = [column for column in others if columns.is_usable(column) and not cohort.has_one_value(column.name)]
     left_out = []
     if choices.is_count and not terms:
         if cohort.where:
@@ -107,7 +111,7 @@ def _choose_terms(
             return usable[:1], []
     if not terms:
         terms = usable[:_MAX_COLUMNS]
-        left_out = list(_describe_left_out(others))
+        left_out = list(_describe_left_out(others, columns.is_usable))
     if not terms and not choices.time:
         raise OperatorError("; ".join([f"{columns.origin} has no usable column; name one with --term", *left_out]))
     return columns.categorize_codes(terms, choices), left_out
@@ -179,7 +183,7 @@ def _report(
         yield "", "to choose them, use --term"
 
 
-def _describe_left_out(columns: Sequence[Column]) -> Iterator[str]:
+def _describe_left_out(columns: Sequence[Column], is_usable: Callable[[Column], bool]) -> Iterator[str]:
     """Yield the names of the columns that are not used by default, in one text for each reason."""
     for kind in Kind:
         unusable = [column for column in columns if column.kind == kind and not is_usable(column)]
@@ -246,6 +250,8 @@ def _render_task(
         parts.append(pair("where", cohort.where, "selects the rows of all analyses"))
     elif numbers:
         parts.append(pair("where", {numbers[0]: {"from": 0}}, "selects the rows of all analyses", is_active=False))
+    if columns.counts_other:
+        parts.append(pair("unlisted", "other", "a summary counts the values that are not listed below"))
     if per_person:
         parts += [
             comment(f"Each site keeps {per_person.describe()}."),
@@ -255,7 +261,7 @@ def _render_task(
 
     categories = [column for column in used if column.kind == Kind.CATEGORY]
     if categories:
-        note = "The first value is the reference. Add those of other sites: a value that is not listed is an error."
+        note = "The first value is the reference. Add those of other sites: models, by and where need every value."
         parts += ["\n", comment(note), "[task.options.categories]\n"]
         parts += [pair(column.name, parse_integers(column.values)) for column in categories]
 

@@ -52,6 +52,19 @@ def is_missing(value: str) -> bool:
     return value in _NORMALIZED_MISSING_MARKERS
 
 
+ABSENCE_WORDS = frozenset(("none", "nil"))
+"""Among other words, these markers are a category, as in "seatbelt: none"."""
+
+
+def present_values(values: Collection[str]) -> set[str]:
+    """Return the normalized values of a column that drafts and descriptions don't take for missing."""
+    present = {value for value in values if not is_missing(value)}
+    words = ABSENCE_WORDS.intersection(values)
+    if words and any(isinstance(code_value(value), str) for value in present):
+        present |= words
+    return present
+
+
 _NUMBER = re.compile(r"[+-]?(?=[.,]?\d)(0|[1-9]\d*)?([.,]\d*(e[+-]?\d{1,3})?|e[+-]\d{1,3})?", re.ASCII)
 """Excludes 007 and 1e2, which may be codes of their own."""
 _THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")

@@ -2,7 +2,12 @@
 
 from appliance.analysis.statistics.option_parsing import parse_options, version_2_keys
 from appliance.protocol.study import Study
-from appliance.protocol.versioning import ANALYSIS_2_VERSION, DATASET_RULES_VERSION, PERSONS_VERSION
+from appliance.protocol.versioning import (
+    ANALYSIS_2_VERSION,
+    DATASET_RULES_VERSION,
+    PERSONS_VERSION,
+    UNLISTED_VALUES_VERSION,
+)
 from appliance.task_types.analysis import Analysis
 from appliance.task_types.study_keys import KeyRules, option_keys
 
@@ -24,10 +29,14 @@ class Statistics(Analysis):
             features["task.options.expect"] = DATASET_RULES_VERSION
         if "per_person" in self.task.options:
             features["task.options.per_person"] = PERSONS_VERSION
+        if "unlisted" in self.task.options:
+            features["task.options.unlisted"] = UNLISTED_VALUES_VERSION
         if parse_options(self.task.options).where_only:
             features["task.options.where on a column outside numbers and categories"] = DATASET_RULES_VERSION
         return features
 
     def key_rules(self) -> KeyRules:
-        options = option_keys("analyses", "numbers", "categories", "where", "derived", "labels", "expect", "per_person")
+        options = option_keys(
+            "analyses", "numbers", "categories", "where", "derived", "labels", "expect", "per_person", "unlisted"
+        )
         return super().key_rules() | options

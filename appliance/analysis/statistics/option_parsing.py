@@ -5,7 +5,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 from msgspec import Meta, field
@@ -32,7 +32,7 @@ from appliance.analysis.statistics.methods import (
     columns_by_key,
     table_names,
 )
-from appliance.analysis.statistics.options import Options, PerPerson
+from appliance.analysis.statistics.options import OTHER, Options, PerPerson
 from appliance.analysis.versions import VERSION
 from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
@@ -60,6 +60,7 @@ class _Content(Section, frozen=True):
     labels: dict[str, Any] = field(default_factory=dict)
     expect: dict[str, Expectation] = field(default_factory=dict)
     per_person: PerPerson | None = None
+    unlisted: Literal["error", "other"] = "error"
 
 
 def parse_options(options: Mapping[str, object], version: int = VERSION) -> Options:
@@ -85,7 +86,27 @@ def parse_options(options: Mapping[str, object], version: int = VERSION) -> Opti
 
     parsed = _add_derived(declared, content.derived)
     _require_none(_errors(parsed))
-    return parsed
+    return _add_other_levels(parsed) if content.unlisted == OTHER else parsed
+
+
+def _add_other_levels(options: Options) -> Options:
+    """Give a level for unlisted values to the categories that only summaries describe."""
+    strict = set(options.where)
+    for derived in options.derived.values():
+        strict.update(derived.sources)
+    for analysis in options.analyses:
+        strict.update(options.required_columns(analysis), columns_by_key(analysis).values())
+
+    categories = dict(options.categories)
+    other_codes = {}
+    for column, values in options.declared_categories.items():
+        if column not in strict:
+            names = [format_value(value).strip().casefold() for value in values]
+            if OTHER not in names:
+                names.append(OTHER)
+                categories[column] = [*values, OTHER]
+            other_codes[column] = names.index(OTHER)
+    return replace(options, categories=categories, other_codes=other_codes)
 
 
 def parse_columns(

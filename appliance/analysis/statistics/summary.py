@@ -203,6 +203,8 @@ def _category_rows(
 
     rows = []
     for code, level in enumerate(options.levels(name)):
+        if code == options.other_codes.get(name) and not any(shown[code]):
+            continue
         for group, group_name in groups.items():
             count = shown[code][group]
             group_size = shown[_ALL][group]

@@ -73,6 +73,7 @@ def load_rows(task: TaskSettings, data: Data, version: int = VERSION) -> "TableR
         expect=options.expect,
         labels=options.captions,
         where_only=options.where_only,
+        other_codes=options.other_codes,
     )
     if options.per_person:
         rows.keep_one_per_person(options.per_person, options)

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from appliance.analysis.interface import MISSING, Category
 from appliance.analysis.statistics.columns import read_all_rows
 from appliance.analysis.statistics.conditions import format_value
-from appliance.analysis.statistics.options import Options, PerPerson
+from appliance.analysis.statistics.options import OTHER, Options, PerPerson
 from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
@@ -30,7 +30,7 @@ from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
 from appliance.tables.table import Table
 from appliance.tables.table_file import TableFile
-from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.tables.value_matching import ABSENCE_WORDS, is_missing, listed_keys, present_values
 from appliance.trainer.datasets.file_snapshot import take_snapshot
 from appliance.trainer.datasets.shards import partition
 from appliance.trainer.tabular import per_person
@@ -41,7 +41,7 @@ from appliance.trainer.tabular.cohort_values import (
     report_warning,
 )
 
-DOUBTFUL_MARKERS = frozenset(("none", "nil", "-"))
+_DOUBTFUL_MARKERS = ABSENCE_WORDS | {"-"}
 """Markers of missing values that may also be categories, such as no symptoms or a negative test."""
 
 
@@ -63,11 +63,12 @@ class TableRows:
         expect: Mapping[str, Expectation] | None = None,
         labels: Mapping[str, str] | None = None,
         where_only: Collection[str] = (),
+        other_codes: Mapping[str, int] | None = None,
     ) -> None:
         """``columns`` names the columns that will be needed. With None, all are read, to parse the file only once.
 
         ``expect`` and ``labels`` are the study's keys of these names. In the categories ``where_only``, an unlisted
-        value is read as missing, so that its row is not selected.
+        value is read as missing, so that its row is not selected. For ``other_codes``, see ``Options``.
         """
         if data.path is None or data.source == "mnist":
             raise OperatorError(f'an analysis needs a table, not {data.source}: set source = "table" and a path')
@@ -77,6 +78,7 @@ class TableRows:
         self.site = ""
         self._labels = labels or {}
         self._where_only = where_only
+        self._other_codes = other_codes or {}
         mapping = ColumnMapping(data).with_rules(is_legacy=is_legacy)
         mapping = mapping.with_expectations(expect or {}, hides_few=True)
         self._tables = [_ExactTable(path, mapping, columns) for path in (data.path, data.held_out) if path]
@@ -244,10 +246,8 @@ class TableRows:
     def categories(self, column: str, values: Sequence[Category]) -> NDArray[np.int64]:
         """See ``Rows``."""
         listed = [str(value) for value in values]
-        allows_unlisted = column in self._where_only
-        array = self._read(
-            f"{column!r} as {listed!r}", lambda table: table.categories(column, listed, allows_unlisted=allows_unlisted)
-        )
+        unlisted_code = MISSING if column in self._where_only else self._other_codes.get(column)
+        array = self._read(f"{column!r} as {listed!r}", lambda table: table.categories(column, listed, unlisted_code))
         self._missing[column] = int((array == MISSING).sum())
         counts = np.bincount(array[array != MISSING], minlength=len(values)).tolist()
         self._value_counts[column] = dict(zip(map(format_value, values), counts, strict=True))
@@ -339,8 +339,8 @@ class _ExactColumns(Table):
         self._column_warnings[index] = column.warnings + _warn_if_empty(np.isnan(values))
         return values
 
-    def categories(self, name: str, listed: Sequence[str], *, allows_unlisted: bool = False) -> NDArray[np.int64]:
-        """Return each row's index into ``listed``, or ``MISSING``. Raises OperatorError for an unlisted value."""
+    def categories(self, name: str, listed: Sequence[str], unlisted_code: int | None = None) -> NDArray[np.int64]:
+        """Return each row's index into ``listed``, or ``MISSING``. Without a code, an unlisted value is an error."""
         codes = {value: code for code, value in enumerate(listed_keys(listed))}
         shown = escape_unprintable(", ".join(listed))[:300]
         if len(codes) < len(listed):
@@ -351,8 +351,12 @@ class _ExactColumns(Table):
             return np.full(self.num_rows, MISSING, np.int64)
 
         values, indices = self.categorical_column(name, listed)
+        unlisted = []
+        if unlisted_code is not None and unlisted_code != MISSING:
+            unlisted = sorted(present_values([*values, *codes.keys() - {OTHER}]) - codes.keys())
+            codes |= dict.fromkeys(unlisted, unlisted_code)
         for position, value in enumerate(values):
-            if value not in codes and not is_missing(value) and not allows_unlisted:
+            if value not in codes and not is_missing(value) and unlisted_code is None:
                 row = int(np.argmax(indices == position))
                 raise UnlistedValueError(
                     f"{self.location(row)}: {escape_unprintable(name)} is "
@@ -362,15 +366,21 @@ class _ExactColumns(Table):
         value_codes = np.array([codes.get(value, MISSING) for value in values], np.int64)
         row_codes: NDArray[np.int64] = value_codes[indices]
 
-        if allows_unlisted:
+        if unlisted_code == MISSING:
             self._column_warnings[index] = self.merged_spellings(name, listed)
             return row_codes
 
-        doubtful = DOUBTFUL_MARKERS.intersection(values) - codes.keys()
+        doubtful = _DOUBTFUL_MARKERS.intersection(values) - codes.keys()
         self._column_warnings[index] = [
             f"has {value!r}, which is read as missing. If it is a category, list it in the study, or map it"
             for value in sorted(doubtful)
         ]
+        if unlisted and 2 * np.sum(row_codes == unlisted_code) > np.sum(row_codes != MISSING):
+            examples = escape_unprintable(", ".join(unlisted))[:100]
+            self._column_warnings[index].append(
+                f"counts as {OTHER} in most rows, because the study does not list {examples}. If these are other codes "
+                f"for {shown}, map them in node.toml"
+            )
         self._column_warnings[index] += _warn_if_empty(row_codes == MISSING)
         self._column_warnings[index] += self.merged_spellings(name, listed)
         return row_codes
