@@ -5,7 +5,7 @@ Sites differ in their patients, so a significant difference is no finding. It mu
 
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 ADVICE = "check whether this site's codes are swapped or mean something else, and whether its export is complete"
@@ -17,6 +17,13 @@ _LARGE_GAP = 0.5
 _SWAP_GAP = 0.3
 _SWAP_TOLERANCE = 0.05
 _MISSING_GAP = 0.25
+_EVENT_RATIO = 10
+"""Case mix changes a risk by a factor of about three."""
+_MIN_EXPECTED_EVENTS = 8
+"""A site with half of the others' risk then has no event in 2 % of studies."""
+
+
+Comparison = Callable[[str, Sequence[str], Sequence[float], Sequence[float]], Iterator[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +90,26 @@ def compare_values(column: str, values: Sequence[str], own: Sequence[float], oth
         if share.differs_by(_LARGE_GAP) or _are_swapped(share, counterpart):
             yield f"{column} is {value} {share.describe()}"
             return
+
+
+def compare_outcome(column: str, values: Sequence[str], own: Sequence[float], others: Sequence[float]) -> Iterator[str]:
+    """Like ``compare_values``, but also find a site that lacks one of two outcomes, however rare it is."""
+    findings = itertools.chain(compare_values(column, values, own, others), compare_events(column, values, own, others))
+    return itertools.islice(findings, 1)
+
+
+def compare_events(column: str, values: Sequence[str], own: Sequence[float], others: Sequence[float]) -> Iterator[str]:
+    """Yield a finding if this site has almost none of the events, or of the non-events, that the others suggest."""
+    if len(values) != 2 or min(others) < _MIN_EXPECTED_EVENTS or sum(own) < _MIN_ROWS:
+        return
+
+    for value, count, other_count in zip(values, own, others, strict=True):
+        expected = sum(own) * other_count / sum(others)
+        if _EVENT_RATIO * count + _MIN_EXPECTED_EVENTS <= expected:
+            yield (
+                f"{column} is {value} in {count:.0f} of {sum(own):.0f} rows here, where the other sites suggest "
+                f"{expected:.0f}"
+            )
 
 
 def _are_swapped(first: Share, second: Share) -> bool:

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from appliance.aggregation.serialization import Array
-from appliance.aggregation.share_comparison import Share, compare_missing, compare_values
+from appliance.aggregation.share_comparison import Share, compare_missing, compare_outcome, compare_values
 from appliance.aggregation.trees.binning import split_by_feature
 from appliance.aggregation.trees.forest import Floats, Forest
 from appliance.aggregation.trees.queries import CountTotals
@@ -124,12 +124,12 @@ def share_findings(options: Options, own: ValueCounts, others: ValueCounts) -> l
         other_counts = others.get(name, [])
         is_absent = name in (options.optional or ()) and not any(counts[1:])
         if not is_absent and len(counts) == len(other_counts) == len(listed) + 2:
-            findings += _compare(name, listed, counts, other_counts, is_number=name in options.numbers)
+            findings += _compare(name, listed, counts, other_counts, options)
     return [escape_unprintable(finding) for finding in findings]
 
 
 def _compare(
-    name: str, listed: Sequence[str], own: list[float], others: list[float], *, is_number: bool
+    name: str, listed: Sequence[str], own: list[float], others: list[float], options: Options
 ) -> Iterator[str]:
     missing, *counts, unlisted = own
     other_missing, *other_counts, _ = others
@@ -137,5 +137,6 @@ def _compare(
     yield from compare_missing(name, share)
 
     # Sites may have categories of their own, so only the listed values are compared.
-    if not (is_number and unlisted):
-        yield from compare_values(name, listed, counts, other_counts)
+    if not (name in options.numbers and unlisted):
+        compare = compare_outcome if name == options.label else compare_values
+        yield from compare(name, listed, counts, other_counts)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.aggregation.share_comparison import compare_outcome, compare_values
 from appliance.analysis.interface import Sums
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.methods import Cox, Glm, Linear, Logistic, Poisson, outcome_column
@@ -89,7 +90,8 @@ def count_findings(analysis: Glm | Cox, columns: Columns, counts: ModelCounts) -
         indices = [value.index for value in values if value.column == name]
         totals = counts.pairs.diagonal()[indices]
         if totals.sum() == counts.rows:  # a category, or a number that is always 0 or 1
-            findings += value_findings(columns, name, totals)
+            compare = compare_outcome if name == outcome_column(analysis) else compare_values
+            findings += value_findings(columns, name, totals, compare)
     return findings
 
 

@@ -5,20 +5,26 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.aggregation.share_comparison import Share, compare_missing, compare_values
+from appliance.aggregation.share_comparison import Comparison, Share, compare_missing, compare_values
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.conditions import format_value
 
 
-def value_findings(columns: Columns, name: str, totals: NDArray[np.int64]) -> Iterator[str]:
+def value_findings(
+    columns: Columns, name: str, totals: NDArray[np.int64], compare: Comparison = compare_values
+) -> Iterator[str]:
     """Compare the rows of each level of a category, or of the values 0 and 1 of a number, with their ``totals``."""
     values = ["0", "1"]
     if name in columns.options.categories:
         values = [format_value(level) for level in columns.options.levels(name)]
 
+    if columns.options.other_codes.get(name) == len(values) - 1 and not totals[-1]:
+        values = values[:-1]
+        totals = totals[:-1]
+
     own = [int(np.sum(columns[name] == code)) for code in range(len(values))]
     others = totals - own
-    return compare_values(name, values, own, others.tolist())
+    return compare(name, values, own, others.tolist())
 
 
 def missing_findings(columns: Columns, names: list[str], total_rows: int, total_complete: int) -> Iterator[str]:

@@ -8,9 +8,11 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from appliance.aggregation.share_comparison import compare_events
 from appliance.analysis.interface import AnalysisError, Sums
 from appliance.analysis.result import Cell, ResultTable
 from appliance.analysis.statistics.columns import Columns
+from appliance.analysis.statistics.conditions import format_value
 from appliance.analysis.statistics.differencing import Plan, RowSet
 from appliance.analysis.statistics.methods import Survival
 from appliance.analysis.statistics.newton import SingularError, dot, invert, multiply
@@ -114,8 +116,7 @@ def _survival_table(
     exits = exits_by_kind.sum(axis=2)
     at_risk = sizes[:, None] - exits.cumsum(axis=1) + exits  # at the start of each step
 
-    is_observed = columns[analysis.time] * (1 - _TOLERANCE) <= grid[-1]
-    findings.extend(value_findings(columns.subset(is_observed), analysis.event, exits_by_kind.sum(axis=(0, 1))))
+    findings.extend(_event_findings(analysis, columns, grid[-1], exits_by_kind.sum(axis=(0, 1)), int(sizes.sum())))
 
     if columns.options.version > 1:
         exits_at_end = totals[1]  # the rows that leave at exactly a step's end are still at risk then
@@ -150,6 +151,21 @@ def _survival_table(
     if analysis.by:
         details["log_rank"], details["log_rank_df"] = _log_rank(at_risk, events=exits_by_kind[:, :, 1])
     return ResultTable(columns=table_columns, details=details)
+
+
+def _event_findings(analysis: Survival, columns: Columns, end: float, exits: NDArray[np.int64], rows: int) -> list[str]:
+    """Compare this site's events up to the curves' end with the totals of the censored rows and the events."""
+    observed = columns.subset(columns[analysis.time] * (1 - _TOLERANCE) <= end)
+    if findings := list(value_findings(observed, analysis.event, exits)):
+        return findings
+
+    # All rows count here, because at a site without events, none may leave before the end.
+    events = int(observed[analysis.event].sum())
+    other_events = int(exits[1]) - events
+    own = [len(columns) - events, events]
+    others = [rows - len(columns) - other_events, other_events]
+    values = [format_value(level) for level in columns.options.levels(analysis.event)]
+    return list(compare_events(analysis.event, values, own, others))
 
 
 def _count_exits(analysis: Survival, columns: Columns, grid: list[float], group_count: int) -> list[NDArray[np.int64]]:
