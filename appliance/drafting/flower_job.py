@@ -74,7 +74,7 @@ class RecordingJob(Job[list[Recording]], frozen=True):
             return []
         return [f"--python applies only to this recording, and the study will run in {python}; to change it, {remedy}"]
 
-    def run(self, caller: Caller) -> list[Recording]:
+    def site_settings(self) -> SiteSettings:
         if self.config is None:
             site = SiteSettings(data=Data(shards=self.sites), machine=Machine())
         else:
@@ -82,8 +82,10 @@ class RecordingJob(Job[list[Recording]], frozen=True):
             if not site.data.python:
                 site = site.with_python(study_python(self.config, self.study))
         site = site.with_python(self.python)
-        site = dataclasses.replace(site, code_dir=self.files_dir)
+        return dataclasses.replace(site, code_dir=self.files_dir)
 
+    def run(self, caller: Caller) -> list[Recording]:
+        site = self.site_settings()
         recordings = []
         with tempfile.TemporaryDirectory(prefix="p2pfl-node.flower.") as scratch:
             new_program = functools.partial(Program, self.study, self.bundle, site, Path(scratch))

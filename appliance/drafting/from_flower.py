@@ -23,7 +23,9 @@ from appliance.node.api.reported_metrics import MAX_CUSTOM_METRICS
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import FLOWER_TASK, MIN_UPDATES, TaskSettings
 from appliance.protocol.study import Study
+from appliance.protocol.versioning import PARTITION_KEYS_VERSION
 from appliance.study_setup.bundle_files import collect_files
+from appliance.task_types.flower_app import OWN_DATA_OPTIONS
 from appliance.trainer.flower.capture import common_messages, identify_aggregation, recording_notes, zeroes_integers
 from appliance.trainer.flower.plan import (
     ALL_SITES,
@@ -76,6 +78,8 @@ def draft_from_flower(
         weights = find_weights(choices.weights, folder, bundle.files)
     digests = {name: file.digest for name, file in weights.items()}
     task = TaskSettings(name=FLOWER_TASK, data=target.data, bundle=bundle.digest, files=digests)
+    if target.protocol >= PARTITION_KEYS_VERSION:
+        task = replace(task, options=OWN_DATA_OPTIONS)
     study = Study(name=out.stem, task=task)
     job = RecordingJob(
         config=site.config,
@@ -100,11 +104,13 @@ def draft_from_flower(
         )
 
     report = _report(plan, runs[0], target)
+    site_settings = job.site_settings()
+    report.append(("node config", json.dumps(site_settings.node_config(task), ensure_ascii=False)))
     report += [("", note) for note in recording_notes(runs)]
     report += [("", note) for note in _index_notes(plan, runs)]
     text = _render(out.stem, plan, runs[0]["min_sites"], target)
     bundled_files = files | {PLAN_FILE: _format_plan(plan)}
-    draft = Draft(text=text, report=report, warnings=job.find_warnings())
+    draft = Draft(text=text, report=report, warnings=[*job.find_warnings(), *site_settings.node_config_warnings(task)])
     draft = with_bundle(draft, bundled_files, folder, omitted)
     if weights:
         return with_weights(draft, weights)
@@ -112,7 +118,12 @@ def draft_from_flower(
 
 
 def _add_remedy(message: str, folder: Path, omitted: Sequence[str]) -> str:
-    """Return the message of a failed recording, with a remedy if it mentions a file that the bundle omits."""
+    """Return the message of a failed recording, with a remedy if it mentions a key or a file that the app lacks."""
+    if re.search("KeyError: .(partition-id|num-partitions)", message):
+        return (
+            f"{message}; a dataset with a path gives the app only data-path. If the app needs further keys, each site "
+            "states them all with node_config under its [data.NAME]"
+        )
     for entry in omitted:
         top_level, _, _ = entry.partition("/")
         if re.search(rf"""[/'"]{re.escape(top_level)}[/'"]""", message):
@@ -300,6 +311,8 @@ def _render(name: str, plan: Plan, min_sites: int, target: Target) -> str:
     """Return the text of the study file. ``min_sites`` is the strategy's minimum number of nodes."""
     text = render_head(name, target)
     text += pair("name", FLOWER_TASK)
+    if target.protocol >= PARTITION_KEYS_VERSION:
+        text += pair("options", {**OWN_DATA_OPTIONS}, "a site's own data-path comes without partition-id")
     text += comment("The app has all hyperparameters. To change one, run study new again.")
 
     text += "\n[rounds]\n"

@@ -70,4 +70,13 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
         if is_unaccounted(update.result.epsilon, budget, has_trained=True):
             warning = unaccounted_warning(update.result.epsilon, budget)
             lines.append(format_warning(warning))
-    return DryRun(report="\n".join(lines), model=initial, exact_bytes=incompressible_bytes(model), exclusion=exclusion)
+
+    warnings = site.settings.node_config_warnings(study.task)
+    lines += map(format_warning, warnings)
+    return DryRun(
+        report="\n".join(lines),
+        column_warnings=warnings,
+        model=initial,
+        exact_bytes=incompressible_bytes(model),
+        exclusion=exclusion,
+    )

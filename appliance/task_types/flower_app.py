@@ -2,11 +2,20 @@
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.bundle import Bundle
-from appliance.protocol.settings import Training
+from appliance.protocol.settings import TaskSettings, Training
+from appliance.protocol.versioning import PARTITION_KEYS_VERSION
 from appliance.task_types.program import Program
 from appliance.task_types.study_keys import KeyRule, KeyRules
 
 _NOT_PASSED = KeyRule(text="has no effect on a Flower app, which has its own settings; see study new --run-config")
+
+
+OWN_DATA_OPTIONS = {"partition_keys": False}
+"""The ``task.options`` with which a site's own path comes without the keys of a partition."""
+
+
+def omits_partition_keys(task: TaskSettings) -> bool:
+    return task.options.get("partition_keys") is False
 
 
 class FlowerApp(Program):
@@ -19,10 +28,16 @@ class FlowerApp(Program):
 
     def key_rules(self) -> KeyRules:
         rules = super().key_rules()
-        rules["task.options"] = (_NOT_PASSED,)
+        rules["task.options"] = () if self.task.options == OWN_DATA_OPTIONS else (_NOT_PASSED,)
         for name in Training.__struct_fields__:
             rules[f"training.{name}"] = (_NOT_PASSED,)
         return rules
+
+    def protocol_features(self) -> dict[str, int]:
+        features = super().protocol_features()
+        if omits_partition_keys(self.task):
+            features["task.options.partition_keys"] = PARTITION_KEYS_VERSION
+        return features
 
     @property
     def entry_point(self) -> str:

@@ -68,7 +68,7 @@ def _has_network() -> bool:
 def program_environment(study: Study, site: "SiteSettings", code: Path, scratch: Path, socket: Path) -> dict[str, str]:
     links = {name: str(target) for name, target in (site.data.links or {}).items()}
     setup = bootstrap.Setup(
-        code=str(code), scratch=str(scratch), python=site.python, node_config=site.node_config, links=links
+        code=str(code), scratch=str(scratch), python=site.python, node_config=site.node_config(study.task), links=links
     )
     is_recorded = task_type(study.task).has_server_app  # it must behave as in its recording, which has no network
     environment = {

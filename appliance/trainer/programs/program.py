@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -28,6 +29,8 @@ from appliance.trainer.programs.output_log import OutputLog
 from appliance.trainer.programs.site_settings import SiteSettings
 
 TERMINATION_TIMEOUT_S = 5.0
+
+log = logging.getLogger(__name__)
 
 
 class Program:
@@ -63,6 +66,8 @@ class Program:
             echoes: whether the output also goes to this process's standard error.
         """
         task = self.study.task
+        for warning in self._site.node_config_warnings(task):
+            log.warning("study %s: %s", self.study.name, warning)
         self._log = OutputLog(workspace, echoes=echoes)
         with self._log.pipe as output:
             if runner := task_type(task).runner_module:

@@ -11,8 +11,10 @@ from msgspec import UNSET
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
 from appliance.consent.privacy_limit import find_budget_conflict
-from appliance.protocol.settings import Data, Machine
+from appliance.protocol.settings import Data, Machine, TaskSettings
 from appliance.protocol.study import Study
+from appliance.task_types.flower_app import omits_partition_keys
+from appliance.task_types.registry import task_type
 from appliance.trainer.datasets.builtin import find_data
 
 
@@ -46,11 +48,10 @@ class SiteSettings:
             return str(Path(python).absolute())
         return python
 
-    @property
-    def node_config(self) -> dict[str, str | int | float | bool]:
+    def node_config(self, task: TaskSettings) -> dict[str, str | int | float | bool]:
         """The dataset's ``node_config``, or else its other keys under the names that Flower's templates use.
 
-        Without ``shards``, the site has partition 0 of 1, which is all of its data.
+        Apps from Flower Hub take the keys of a partition as the sign of a simulation, and then read their demo data.
         """
         data = self.data
         if data.node_config is not UNSET:
@@ -59,6 +60,20 @@ class SiteSettings:
         config: dict[str, str | int | float | bool] = {}
         if data.path:
             config["data-path"] = str(data.path.absolute())
-        config["partition-id"] = data.shard
-        config["num-partitions"] = data.shards
+        if not (self._has_own_path and omits_partition_keys(task)):
+            config["partition-id"] = data.shard
+            config["num-partitions"] = data.shards
         return config
+
+    @property
+    def _has_own_path(self) -> bool:
+        return self.data.node_config is UNSET and self.data.path is not None and self.data.shards == 1
+
+    def node_config_warnings(self, task: TaskSettings) -> list[str]:
+        """Return a warning if a Flower app may ignore this site's path."""
+        if not task_type(task).has_server_app or not self._has_own_path or omits_partition_keys(task):
+            return []
+        return [
+            "the app gets partition-id and num-partitions beside data-path. An app that takes them for a simulation "
+            f"reads its demo data instead of this site's; state the keys with node_config under [data.{task.data}]"
+        ]
