@@ -25,7 +25,8 @@ def with_class_metrics(
     without positive or without negative samples.
     """
     correct, predicted, actual = answers
-    is_defined = (actual > 0) & (actual < metrics.samples)
+    negative_counts = count_negatives(metrics.samples, answers, histograms)
+    is_defined = (actual > 0) & (negative_counts > 0)
     is_binary = len(actual) == 2 and not multi_label
     areas = [_areas_if_defined(positives, negatives) for positives, negatives in histograms]
 
@@ -51,6 +52,8 @@ def with_class_metrics(
         correct=tuple(correct.tolist()),
         auroc=tuple(aurocs),
     )
+    if (actual + negative_counts < metrics.samples).any():
+        results = replace(results, negatives=tuple(negative_counts.tolist()))
     metrics = replace(metrics, by_class=results)
 
     if metrics.auroc is not None:
@@ -63,6 +66,15 @@ def with_class_metrics(
         scores = score_statistics(positives, negatives)
         metrics = replace(metrics, sensitivity=sensitivity, specificity=specificity, scores=scores)
     return metrics
+
+
+def count_negatives(samples: int, answers: NDArray[np.int64], histograms: NDArray[np.int64]) -> NDArray[np.int64]:
+    """Return the samples that are known not to have each class. Only histograms tell them from missing labels."""
+    _, _, actual = answers
+    negatives: NDArray[np.int64] = samples - actual
+    if len(histograms) == len(actual):
+        negatives = histograms[:, 1].sum(axis=1)
+    return negatives
 
 
 def _areas_if_defined(positives: NDArray[np.int64], negatives: NDArray[np.int64]) -> _Areas | None:

@@ -73,14 +73,18 @@ class ClassResults(Struct, frozen=True, forbid_unknown_fields=True):
         predicted: the samples that were predicted as the class.
         correct: the true positives.
         auroc: one-vs-rest; None if no sample or every sample has the class.
+        negatives: the samples that are known not to have the class. Only set if labels are missing.
     """
 
     samples: _CountByClass
     predicted: _CountByClass
     correct: _CountByClass
     auroc: Annotated[tuple[Accuracy | None, ...], Meta(max_length=MAX_REPORTED_CLASSES)]
+    negatives: _CountByClass | UnsetType = UNSET
 
     def __post_init__(self) -> None:
+        if self.negatives is not UNSET and len(self.negatives) != len(self.samples):
+            raise ValueError("negatives has another length than samples")
         rows = zip(self.samples, self.predicted, self.correct, self.auroc, strict=True)
         for samples, predicted, correct, _ in rows:
             if correct > min(samples, predicted):
@@ -142,6 +146,7 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
         by_class: the results for each class.
         roc: the curve whose area is ``auroc``.
         scores: in binary classification, the statistics for confidence intervals and calibration.
+        averaged_labels: in a site's report of a multi-label task, how many labels its averages cover, unless all.
 
     ``sensitivity``, ``specificity``, ``by_class`` and ``roc`` are set from protocol 2, for pooled metrics. ``scores``
     is set from protocol 4, for pooled metrics, and in a site's report with ``privacy.site_calibration``.
@@ -161,6 +166,7 @@ class Metrics(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=Tru
     by_class: ClassResults | UnsetType = UNSET
     roc: RocCurve | UnsetType = UNSET
     scores: ScoreStatistics | UnsetType = UNSET
+    averaged_labels: SampleCount | UnsetType = UNSET
 
     @property
     def has_accuracy(self) -> bool:

@@ -1,7 +1,9 @@
 """The summary of a model's result as tables, for CSV files and ``pandas.DataFrame``."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
+from appliance.common.small_counts import MIN_SHARED_SAMPLES
+from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.summary import Performance, ResultSummary
 
 Cell = bool | int | float | str | None
@@ -61,3 +63,14 @@ def _calibration_rows(results: Sequence[Performance]) -> Iterator[Sequence[Cell]
         for point in result.calibration:
             values = [getattr(point, column) for column in _POINT_COLUMNS]
             yield result.name, *values
+
+
+def describe_averaged_labels(by_site: Mapping[str, Metrics]) -> list[str]:
+    """Return a note if the averages of some sites leave out their rare labels."""
+    counts = [f"{metrics.averaged_labels} at {site}" for site, metrics in by_site.items() if metrics.averaged_labels]
+    if not counts:
+        return []
+    return [
+        f"A site's AUROC and F1 cover only its labels with {MIN_SHARED_SAMPLES} positive and as many negative rows: "
+        f"{', '.join(counts)}."
+    ]

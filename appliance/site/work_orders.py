@@ -15,6 +15,7 @@ from appliance.protocol.model_metadata import Accuracy, ClassCount, Loss, Metric
 from appliance.protocol.settings import NonNegative
 from appliance.protocol.stored_texts import is_disk_full
 from appliance.protocol.study import Study
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.site.connection import Ending, FailureKind
 from appliance.task_types.registry import task_type
 
@@ -118,6 +119,7 @@ class WorkOrder(Struct, frozen=True):
         variant_of: the digest of the original, if the node has approved the study only as a variant.
         has_column_counts: see ``InitialModel.has_column_counts``.
         keeps_cohort: set if ``Study.evaluates_cohort_of`` holds for the study of the initial model.
+        protocol: the cluster's protocol version.
     """
 
     kind: WorkKind
@@ -143,6 +145,7 @@ class WorkOrder(Struct, frozen=True):
     variant_of: Digest | UnsetType = UNSET
     has_column_counts: bool | UnsetType = UNSET
     keeps_cohort: bool | UnsetType = UNSET
+    protocol: int = PROTOCOL_VERSION
 
 
 class WorkResult(Struct, frozen=True):

@@ -17,7 +17,7 @@ def print_class_results(results: ClassResults, total: int, names: Sequence[str])
 
     rows = zip(results.samples, results.predicted, results.correct, results.auroc, strict=True)
     for index, (samples, predicted, correct, auroc) in enumerate(rows):
-        negatives = total - samples
+        negatives = results.negatives[index] if results.negatives else total - samples
         false_positives = predicted - correct
         true_negatives = negatives - false_positives
 

@@ -10,6 +10,7 @@ from appliance.common.ids import NodeName, Version
 from appliance.node.status.formatting import format_metric_value, format_percent, metric_label
 from appliance.protocol.metric_noise import MARGIN_NOTE
 from appliance.protocol.metrics import ACCURACY, LOSS, MetricSpec
+from appliance.sdk.summary_tables import describe_averaged_labels
 from appliance.sdk.views.models import SiteResultView
 
 _AUROC = MetricSpec(name="auroc", better="higher")
@@ -44,6 +45,9 @@ def print_site_results(
             listing.add_row(str(version), Text(name), *cells)
 
     console().print(listing)
+    latest = results[max(results)] if results else {}
+    for note in describe_averaged_labels({site: each.metrics for site, each in latest.items() if each.metrics}):
+        console().print(note)
     if any(result.margins for result in all_results):
         console().print(MARGIN_NOTE)
     if any(result.limited for result in all_results):

@@ -17,6 +17,7 @@ from appliance.common.errors import RemoteError
 from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.protocol.metrics import EXACT_ACCURACY, NO_ACCURACY, REPORTED_PROPORTIONS, without_internal_metrics
 from appliance.protocol.model_metadata import MAX_METRICS, MetricName, SampleCount
+from appliance.protocol.versioning import MISSING_LABELS_VERSION
 from appliance.site.work_orders import WorkOrder
 
 MAX_CUSTOM_METRICS = MAX_METRICS - 1
@@ -168,6 +169,8 @@ def complete_counts(content: bytes, order: WorkOrder) -> bytes:
     visible = without_internal_metrics(order.metrics)
     template = Counts.none(order.classes, visible, multi_label=order.is_multi_label)
     counts = template.decode_like(content)
+    if counts.has_missing_labels and order.protocol < MISSING_LABELS_VERSION:
+        raise RemoteError("missing labels need protocol 5; upgrade all nodes, and run p2pfl-node member finalize")
     if visible == order.metrics:
         return content
 

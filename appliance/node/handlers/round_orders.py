@@ -55,4 +55,5 @@ def build_work_order(
         keeps_cohort=keeps_cohort(studies.by_name, state) or UNSET,
         has_trained=may_have_trained(state, site),
         variant_of=UNSET if original is None else original.digest,
+        protocol=studies.protocol,
     )

@@ -21,6 +21,7 @@ from appliance.protocol.metric_noise import with_margins
 from appliance.protocol.metrics import BUILTIN_METRICS
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.study import Study
+from appliance.sdk.summary_tables import describe_averaged_labels
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.studies import StudyView
 from appliance.sdk.views.summary import Performance, ResultSummary, Role
@@ -89,7 +90,7 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
         participation=describe_participation(parts, view, state),
     )
     notes = summary_notes(summary, state, suppression)
-    return replace(summary, notes=[*notes, *view.shared_notes])
+    return replace(summary, notes=[*notes, *describe_averaged_labels(reports), *view.shared_notes])
 
 
 def _withhold(result: Performance) -> Performance:

@@ -23,9 +23,9 @@ from appliance.protocol.model_metadata import MAX_CLASSES, MAX_LOSS, MAX_METRICS
 from appliance.trainer.datasets.sample_datasets import Batch, Samples, UnevenSamplesError, batch_to, split_indices
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.classification import (
-    IGNORE_INDEX,
     binary_labels,
     class_indices,
+    is_missing_label,
     main_output,
     require_logits,
 )
@@ -310,11 +310,12 @@ class Evaluator:
         labels = None
         if task.classes:
             labels = self._labels(require_logits(outputs), targets, count)
-            if not task.multi_label:
-                is_labelled = labels != IGNORE_INDEX
-                if not is_labelled.all():
-                    outputs, targets, labels = _select_samples((outputs, targets, labels), is_labelled)
-                    count = len(labels)
+            is_labelled = ~is_missing_label(labels)
+            if task.multi_label:
+                is_labelled = is_labelled.any(dim=1)
+            if not is_labelled.all():
+                outputs, targets, labels = _select_samples((outputs, targets, labels), is_labelled)
+                count = len(labels)
         elif isinstance(targets, Tensor) and targets.shape[:1] == (count,):
             outputs, targets = self._without_ignored_samples(outputs, targets)
             count = len(targets)
@@ -325,7 +326,7 @@ class Evaluator:
 
     def _without_ignored_samples(self, outputs: Nested, targets: Tensor) -> tuple[Nested, Tensor]:
         """Return the outputs and targets without the samples that have no target, if the loss ignores those samples."""
-        is_missing = _is_missing(targets).reshape(len(targets), -1)
+        is_missing = is_missing_label(targets).reshape(len(targets), -1)
         is_unlabelled = is_missing.all(dim=1)
         if is_unlabelled.any():
             unlabelled_outputs, unlabelled_targets = _select_samples((outputs, targets), is_unlabelled)
@@ -374,7 +375,7 @@ class Evaluator:
         if not is_undefined:
             return loss
 
-        are_all_missing = all(_is_missing(tensor).all() for tensor in tensors_in(targets))
+        are_all_missing = all(is_missing_label(tensor).all() for tensor in tensors_in(targets))
         if not are_all_missing:
             self._warn_once(
                 "the task's loss is undefined (NaN) for the targets of some validation batches; their samples count "
@@ -383,7 +384,7 @@ class Evaluator:
         return None
 
     def _labels(self, logits: Tensor, targets: Nested, count: int) -> Tensor:
-        """Return the targets as class indices [samples]; with ``multi_label``, as booleans [samples, classes]."""
+        """Return the targets as class indices [samples]; with ``multi_label``, as floats [samples, classes]."""
         task = self._task
         shape = tuple(getattr(targets, "shape", ()))
         allowed_shapes: list[tuple[int, ...]] = [(count, task.classes)]
@@ -439,10 +440,6 @@ def _evaluation_threads(task: Task, device: torch.device, intra_op_threads: int)
 
     cores = len(os.sched_getaffinity(0))
     return min(cores, _MAX_THREADS)
-
-
-def _is_missing(targets: Tensor) -> Tensor:
-    return targets.isnan() | (targets.float() == IGNORE_INDEX)
 
 
 def _select_samples(value: Nested, mask: Tensor) -> Any:

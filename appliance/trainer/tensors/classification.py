@@ -6,11 +6,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from appliance.aggregation.counts import IGNORE_INDEX
 from appliance.common.errors import OperatorError
 from appliance.trainer.tensors.nested_tensors import Nested
 
-IGNORE_INDEX = -100
-"""PyTorch's label for a sample, pixel or token that has none."""
 _MAX_PROBABILITY = 1.001
 _SUM_TOLERANCE = 0.02
 """Class probabilities may have been rounded, as in 0.33, 0.33, 0.33."""
@@ -144,7 +143,7 @@ def _sums_to_one(targets: Tensor, axis: int) -> bool:
 
 
 def binary_cross_entropy(outputs: Nested, targets: Tensor) -> Tensor:
-    """Return the mean loss of multi-label classification."""
+    """Return the mean loss over the known labels of a multi-label task; NaN if there are none."""
     logits = require_logits(outputs)
     if logits.shape != targets.shape:
         raise OperatorError(
@@ -152,18 +151,27 @@ def binary_cross_entropy(outputs: Nested, targets: Tensor) -> Tensor:
             f"{tuple(logits.shape)} and {tuple(targets.shape)}"
         )
 
+    is_known = ~is_missing_label(targets)
+    if not is_known.all():
+        logits = logits[is_known]
+        targets = targets[is_known]
+
     is_out_of_range = (targets < 0) | (targets > _MAX_PROBABILITY)
     if is_out_of_range.any():
         raise LabelError("a label is not between 0 and 1")
     return functional.binary_cross_entropy_with_logits(logits, targets.to(logits.dtype))
 
 
+def is_missing_label(targets: Tensor) -> Tensor:
+    return targets.isnan() | (targets.float() == IGNORE_INDEX)
+
+
 def binary_labels(targets: Tensor) -> Tensor:
-    """Return multi-label targets as booleans. Raises LabelError unless all are 0 or 1."""
-    is_binary = (targets == 0) | (targets == 1)
+    """Return multi-label targets as floats. Raises LabelError unless all are 0, 1 or missing."""
+    is_binary = (targets == 0) | (targets == 1) | is_missing_label(targets)
     if not is_binary.all():
         raise LabelError("a label is neither 0 nor 1")
-    return targets.bool()
+    return targets.float()
 
 
 def count_correct(outputs: Nested, targets: Nested, *, has_classes: bool, multi_label: bool) -> int:
@@ -177,7 +185,8 @@ def count_correct(outputs: Nested, targets: Nested, *, has_classes: bool, multi_
     if multi_label:
         predicted = logits > 0
         actual = targets > 0.5
-        is_correct = (predicted == actual).all(dim=1)
+        is_wrong = (predicted != actual) & ~is_missing_label(targets)
+        is_correct = ~is_wrong.any(dim=1)
         return int(is_correct.sum())
 
     is_regression = targets.is_floating_point() and not has_classes

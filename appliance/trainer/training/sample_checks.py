@@ -18,13 +18,13 @@ import torch
 from torch import Tensor, nn
 
 from appliance.aggregation.column_statistics import POOLED_BUFFER
+from appliance.aggregation.counts import IGNORE_INDEX
 from appliance.common.clock import Clock, system_clock
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_LOSS
 from appliance.trainer.datasets.sample_datasets import Batch, UnevenSamplesError, batch_to, split_indices
 from appliance.trainer.task import Task
 from appliance.trainer.tensors.classification import (
-    IGNORE_INDEX,
     binary_labels,
     class_indices,
     main_output,
@@ -280,7 +280,7 @@ class SampleChecker:
     @property
     def _unlabelled_hint(self) -> str:
         if self.task.multi_label:
-            return "; a loss that masks missing labels needs classes = 0, without multi_label"
+            return f"; a missing label is NaN or {IGNORE_INDEX}, and a custom loss must leave it out"
         if self.task.classes:
             return f"; mark an unlabelled sample with {IGNORE_INDEX}, or set classes = 0"
         return ""
