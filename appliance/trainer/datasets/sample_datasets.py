@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from appliance.common.errors import OperatorError
+from appliance.trainer.datasets.random_transforms import find_random_transforms
 from appliance.trainer.tensors.nested_tensors import (
     CPU,
     Nested,
@@ -113,8 +114,8 @@ class Samples:
 class Stored:
     """Wraps a map-style dataset and loads it lazily, for data that is augmented or does not fit in memory.
 
-    Augmentation may use the global random generators of PyTorch, NumPy and Python. They are seeded per batch, so a
-    repeated or resumed run draws the same numbers.
+    Augmentation may use the global random generators of PyTorch, NumPy and Python, and MONAI's transforms. They are
+    seeded per batch, so a repeated or resumed run draws the same numbers.
 
     Args:
         dataset: supports ``len``, and ``dataset[index]`` returns (features, target).
@@ -177,6 +178,7 @@ class _SeededBatches:
         self._dataset = stored._dataset
         self._collate_fn = stored.collate_fn
         self._loading = stored._loading
+        self._transforms = find_random_transforms(self._dataset)
 
     def __getitem__(self, key: tuple[int, list[int]]) -> Sequence[Nested] | OperatorError:
         seed, indices = key
@@ -188,6 +190,8 @@ class _SeededBatches:
         from torch.utils.data import default_collate  # noqa: PLC0415 - few tasks need it
 
         seed_all(seed)
+        for transform in self._transforms:  # one seed keeps the transforms of an image and of its mask in step
+            transform.set_random_state(seed % 2**32)
         samples = []
         for index in indices:
             try:
