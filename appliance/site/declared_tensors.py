@@ -1,5 +1,6 @@
 """What a site declares about its network's tensors, and how that is matched with a study's models."""
 
+import copy
 import functools
 import hashlib
 import sys
@@ -76,6 +77,14 @@ class DeclaredTensors:
             role = _role(name, dtype, self._statistics)
             descriptions[name] = TensorDescription(name=name, dtype=dtype, role=role)
         self.tensors: dict[str, TensorDescription] = descriptions
+
+    def without_tied(self, tied: Mapping[str, str]) -> "DeclaredTensors":
+        """Return a copy that exchanges each tied tensor only under its first name."""
+        reduced = copy.copy(self)
+        reduced._other_entries = {**self._other_entries, **tied}
+        reduced._shapes = {name: shape for name, shape in self._shapes.items() if name not in tied}
+        reduced.tensors = {name: tensor for name, tensor in self.tensors.items() if name not in tied}
+        return reduced
 
     @functools.cached_property
     def frozen_digests(self) -> dict[str, bytes]:

@@ -4,13 +4,19 @@ import copy
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from appliance.aggregation.model_description import read_layout_with_roles, role_of, unknown_roles_warning
-from appliance.aggregation.serialization import Arrays, network_arrays, read_metadata
+from appliance.aggregation.model_description import (
+    read_description,
+    read_layout_with_roles,
+    role_of,
+    unknown_roles_warning,
+)
+from appliance.aggregation.serialization import Arrays, network_arrays, read_layout, read_metadata
 from appliance.common.errors import OperatorError, RemoteError
 from appliance.protocol.strategies import SERVER_OPTIMIZERS
 from appliance.site.declared_tensors import DeclaredTensors
 from appliance.site.float32_conversion import to_float32
 from appliance.site.payloads import Weights, decode_weights, encode_weights
+from appliance.site.tied_tensors import find_tied, without_tied
 
 
 class ProgramModel:
@@ -39,6 +45,8 @@ class ProgramModel:
         _ = self.declared.frozen_digests  # cached while the frozen tensors have their original values
         self._original_frozen: Weights = {}
         self._tensor_order = list(weights)
+        self._own_ties = find_tied({name: weights[name] for name in self.declared.tensors})
+        self._base_ties: Mapping[str, str] = {}
 
         self.has_initial_weights = first is not None
         self.has_declared_tensors = self.has_initial_weights or statistics is not None or frozen is not None
@@ -50,6 +58,10 @@ class ProgramModel:
         """
         frozen = self.declared.frozen or {}
         weights = decode_weights(base, self.declared.tensors, restores_dtypes=restores_dtypes)
+        self._base_ties = _read_ties(base)
+        for name, first_name in self._base_ties.items():
+            if name in self.declared.tensors or not self.declared.tensors:
+                weights[name] = weights[first_name]
 
         # Save the frozen tensors that the program is about to overwrite for the first time.
         unsaved = weights.keys() - self._original_frozen.keys()
@@ -63,21 +75,26 @@ class ProgramModel:
         ordered = {name: weights[name] for name in self._tensor_order if name in weights}
         return ordered | weights  # the tensors that ``first`` lacks come last
 
-    def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None) -> bytes:
+    def initial_model(self, base: bytes, weights: Mapping[str, Any] | None = None, *, may_tie: bool = True) -> bytes:
         """Return a study's initial model.
 
         Args:
             base: the model that the study's key ``initial`` names; empty if the study starts from untrained weights.
             weights: the untrained weights. They default to the constructor's ``first``.
+            may_tie: whether all sites can load a model that has each tied tensor once.
         """
         declared = self.declared
         untrained = self._initial_weights
+        ties = self._own_ties
         if weights is not None:
             declared = copy.copy(declared)
             declared.declare_exchanged(weights)
             untrained = _copy_arrays(weights, declared)
+            ties = find_tied({name: weights[name] for name in declared.tensors})
 
         try:
+            if may_tie:
+                declared = declared.without_tied(_read_ties(base) if base else ties)
             return declared.initial_model(untrained, given=base or None, metadata=self._metadata)
         except RemoteError as error:
             raise OperatorError(f"initial: this program trains another model: {error.reason}") from None
@@ -85,7 +102,8 @@ class ProgramModel:
     def check(self, base: bytes, study: Mapping[str, Any], *, compares_shapes: bool = True) -> list[str]:
         """Verify that a round's base model belongs to this program, and return warnings."""
         try:
-            description = self.declared.check(base, compares_shapes=compares_shapes)
+            self._base_ties = _read_ties(base)
+            description = self.declared.without_tied(self._base_ties).check(base, compares_shapes=compares_shapes)
         except RemoteError as error:
             raise OperatorError(f"this program trains another model: {error.reason}") from None
 
@@ -119,6 +137,10 @@ class ProgramModel:
 
     def encode_update(self, weights: Mapping[str, Any] | bytes, read_base: Callable[[], bytes]) -> bytes:
         """Return trained weights as an update, which has a frozen tensor only if the base model has it."""
+        if self._base_ties:
+            weights = decode_weights(weights) if isinstance(weights, bytes) else weights
+            weights = without_tied(weights, self._base_ties)
+
         frozen = self.declared.frozen
         if isinstance(weights, bytes) or not frozen:
             return encode_weights(weights)
@@ -127,6 +149,15 @@ class ProgramModel:
         trained = {name: value for name, value in weights.items() if name not in frozen}
         frozen_in_base = {name: base[name] for name in frozen if name in base}
         return encode_weights(trained | frozen_in_base)
+
+
+def _read_ties(model: bytes) -> dict[str, str]:
+    """Return the names of tied tensors that a model leaves out. An export has them all."""
+    description = read_description(model)
+    if description is None or not description.tied:
+        return {}
+    stored = {tensor.name for tensor in read_layout(model)}
+    return {name: first_name for name, first_name in description.tied.items() if name not in stored}
 
 
 def _copy_tensor(value: Any) -> Any:

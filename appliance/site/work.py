@@ -9,6 +9,7 @@ from typing import Any, Protocol
 
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, STATISTICS_ROUND, TRAINING_ROUND
+from appliance.protocol.versioning import TIED_TENSORS_VERSION
 from appliance.site.connection import Ending, FailureKind, Requester
 from appliance.site.payloads import encode_metrics, encode_weights, to_count
 from appliance.site.program_model import ProgramModel
@@ -182,7 +183,7 @@ class Work:
     def _encode(self, weights: Mapping[str, Any] | bytes) -> bytes:
         if self.kind == INITIAL_MODEL and not isinstance(weights, bytes):
             base = self._read_base() if self.base else b""
-            return self._model.initial_model(base, weights)
+            return self._model.initial_model(base, weights, may_tie=may_tie(self.order))
         if self.kind == TRAINING_ROUND:
             return self._model.encode_update(weights, self._read_base)
         return encode_weights(weights)
@@ -208,6 +209,12 @@ class Work:
 
     def _warn(self, text: str) -> None:
         log.warning("study %s: %s", self.study["name"], text)
+
+
+def may_tie(order: Mapping[str, Any]) -> bool:
+    """Return whether all sites can load a model that has each tied tensor once."""
+    protocol: int = order.get("protocol", 0)  # a node of release 0.5 sends none
+    return protocol >= TIED_TENSORS_VERSION
 
 
 def _encode_report(metrics: Mapping[str, object], samples: int, validation_samples: int | None) -> bytes:

@@ -14,7 +14,7 @@ from appliance.protocol.model_metadata import FINAL_EVALUATION, INITIAL_MODEL, S
 from appliance.site.connection import RETRY_S, Connection, Ending, RoundOverError
 from appliance.site.order_source import OrderSource
 from appliance.site.program_model import ProgramModel
-from appliance.site.work import Result, Work, send_result
+from appliance.site.work import Result, Work, may_tie, send_result
 
 HEARTBEAT_S = 5.0
 """The interval at which the node hears from a program that is busy."""
@@ -62,7 +62,7 @@ class WorkIterator:
 
     def _initial_model(self, work: Work) -> bytes:
         base = self._orders.node.model(work.base) if work.base else b""
-        return self._model.initial_model(base)
+        return self._model.initial_model(base, may_tie=may_tie(work.order))
 
     def _check_base(self, work: Work) -> None:
         """Verify that the work's base model, if it has one, belongs to this program, and log any warnings."""
@@ -156,7 +156,9 @@ class WorkLoop:
         try:
             base = b"" if order["base"] is None else node.model(order["base"])
             if order["kind"] == INITIAL_MODEL:
-                return self.model.initial_model(base) if self.model.has_initial_weights else base
+                return (
+                    self.model.initial_model(base, may_tie=may_tie(order)) if self.model.has_initial_weights else base
+                )
 
             warnings = self.model.check(base, order["study"])
             for warning in warnings:
