@@ -103,12 +103,12 @@ def _find_origins(site: LocalSite) -> list[CodeOrigin]:
     node = site.config.node
     api = NodeApi(site.state)
     with contextlib.suppress(OperatorError):
-        listed = {details.view.name for details in api.studies()}
-        for details in api.studies(archived=True):
+        listed = {details.view.name for details in api.studies(proposed=True)}
+        for details in api.studies(archived=True, proposed=True):
             origin = CodeOrigin.of_study(
                 details.study,
                 by=details.by,
-                is_own=details.by == node,
+                is_own=details.by == node and not details.view.proposal,
                 is_refused=node in details.refused_by,
                 is_listed=details.view.name in listed,
             )

@@ -2,13 +2,13 @@
 
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from appliance.common.errors import OperatorError, StateError
-from appliance.common.ids import Digest, NodeName
+from appliance.common.errors import ApplianceError, OperatorError, StateError
+from appliance.common.ids import Digest
 from appliance.consent.code_origins import (
     ORIGINS_FILE,
     CodeOrigin,
@@ -20,6 +20,7 @@ from appliance.consent.code_origins import (
 from appliance.federation.runtime.handler import Context, Handler
 from appliance.federation.studies.index import Memo
 from appliance.federation.studies.state import StudyState
+from appliance.node.proposals.store import Proposal
 from appliance.protocol.bundle import Bundle
 from appliance.site.client import INSTALLED_STATE_DIR, SOCKET
 from appliance.system.files import quarantine
@@ -30,13 +31,19 @@ log = logging.getLogger(__name__)
 
 
 class CodeOriginHandler(Handler):
-    """Writes the record when a study with code is started, refused or deleted. Runs on the event loop."""
+    """Writes the record when a study with code is proposed, started, refused or deleted. Runs on the event loop.
+
+    Attributes:
+        proposals, find_proposed_bundle: return this node's proposals, and the code of one.
+    """
 
     def __init__(self, context: Context, state: Path, read_bundle: Callable[[Digest], Bundle]) -> None:
         super().__init__(context)
         self._state = state
         self._read_bundle = read_bundle
-        self._recorded_facts: set[tuple[Digest, NodeName, bool, bool]] | None = None
+        self.proposals: Callable[[], Collection[Proposal]] = tuple
+        self.find_proposed_bundle: Callable[[Digest], Bundle | None] = lambda _: None
+        self._recorded_facts: object = None
         """The facts about each study from which the record was last written. ``tick`` compares them."""
         self._retry_at = 0.0
         self._stored_bundles = Memo[frozenset[Digest]]()
@@ -47,7 +54,8 @@ class CodeOriginHandler(Handler):
         index = self._core.studies.index
         stored = self._core.stored
         stored_bundles = self._stored_bundles.get(lambda: index.bundles & stored, inputs=(index, stored))
-        inputs = index, stored_bundles
+        proposals = [proposal for proposal in self.proposals() if proposal.study.task.code_digest]
+        inputs = index, stored_bundles, proposals
         if inputs == self._recorded_inputs or self._clock() < self._retry_at:
             return
 
@@ -57,13 +65,13 @@ class CodeOriginHandler(Handler):
             (state.digest, state.started_by, self._is_refused(state), self._has_bundle(state)) for state in with_code
         }
         try:
-            if current != self._recorded_facts:
-                self._record(with_code)
+            if (current, proposals) != self._recorded_facts:
+                self._record(with_code, proposals)
         except StateError as error:
             self._executor.report_fault("state", error)
             self._retry_at = self._clock() + RETRY_INTERVAL_S
         else:
-            self._recorded_facts = current
+            self._recorded_facts = current, proposals
             self._recorded_inputs = inputs
 
     def _is_refused(self, state: StudyState) -> bool:
@@ -80,8 +88,22 @@ class CodeOriginHandler(Handler):
                 return sources_digest(bundle)
         return None
 
-    def _record(self, studies: list[StudyState]) -> None:
+    def _proposal_origin(self, proposal: Proposal) -> CodeOrigin | None:
+        """An analyst's code is not the site's own until the site has started its study."""
+        study = proposal.study
+        origin = CodeOrigin.of_study(
+            study, by=self._core.node, is_own=False, is_refused=proposal.is_refused, is_listed=True
+        )
+        if origin is not None and study.task.bundle:
+            with contextlib.suppress(ApplianceError):
+                if bundle := self.find_proposed_bundle(study.task.bundle):
+                    return replace(origin, sources=sources_digest(bundle))
+        return origin
+
+    def _record(self, studies: list[StudyState], proposals: list[Proposal]) -> None:
         origins = {origin.study: replace(origin, is_listed=False) for origin in self._read()}
+        for proposed in filter(None, map(self._proposal_origin, proposals)):
+            origins[proposed.study] = proposed
         for state in studies:
             origin = CodeOrigin.of_study(
                 state.study,
