@@ -105,7 +105,7 @@ STORED_PATHS = (
     StoredPath("trainer/privacy", "the privacy ledgers", Merge()),
     StoredPath("trainer/analyses/*.json", "the rows of an analysis", Keep(rows_record_version)),
     StoredPath("trainer/analyses/sent-results/*", "the rows behind each sent result", Merge(merge_sent_results)),
-    StoredPath("trainer/analyses/variants/*/*", "a variant that has run", Keep()),
+    StoredPath("trainer/analyses/variants/*/*", "a variant that has run, or its original's data", Keep()),
     StoredPath(
         "trainer/analyses/data-revisions/*+tables", "the sizes of complete exports", Keep(tables_record_version)
     ),

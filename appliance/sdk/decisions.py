@@ -10,13 +10,10 @@ from appliance.protocol.approval_terms import Original
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyDetails
 
-CHANGED_DATA_RISK = (
-    "A variant trains on the dataset as it is then, so a comparison with the original can reveal the rows that have "
-    "changed since. To prevent that, withdraw the approval of variants before you change the data (--variants 0)."
-)
 VARIANT_SCOPE = (
     "A variant has fewer features or other hyperparameters within fixed bounds, and the same cohort, sites and privacy "
-    f"settings. It shares its own models and metrics, and runs only with all training sites. {CHANGED_DATA_RISK}"
+    "settings. It shares its own models and metrics, and runs only with all training sites. Without epsilon, the "
+    "approval ends when this site's data changes."
 )
 
 

@@ -20,7 +20,7 @@ from appliance.config.config import load
 from appliance.protocol.approval_terms import MAX_NOTE_CHARS, MAX_VARIANTS, ApprovalTerms
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
-from appliance.sdk.decisions import CHANGED_DATA_RISK, format_variants
+from appliance.sdk.decisions import format_variants
 from appliance.sdk.readiness import await_readiness
 from appliance.sdk.views.studies import StudyDetails
 
@@ -89,7 +89,6 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
     click.echo(escape_invisible(f"this site approved {name}; it {details.view.text}"))
     if variants:
         click.echo(wrap(_describe_variants(details, config.node, variants)))
-        click.echo(wrap(CHANGED_DATA_RISK))
 
     if details.view.state != "finished":
         _print_readiness(api, name)

@@ -2,15 +2,14 @@
 
 from collections.abc import Iterable, Iterator
 
-from appliance.analysis.statistics.disclosure import describe_risks, describe_totals, describe_where
+from appliance.analysis.statistics.disclosure import describe_risks, describe_totals
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.versions import VERSION, find_version
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_ROWS
-from appliance.protocol.settings import TaskSettings
-from appliance.sdk.review.cohort import find_cohort
+from appliance.sdk.review.cohort import describe_rows, find_cohort
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
@@ -25,7 +24,7 @@ _SEEN_BY_SITE_NAME = (
 def shared_totals(details: StudyDetails) -> list[Topic]:
     """Return which totals the sites add up, and who sees them."""
     return [
-        Topic("rows", [_describe_rows(details.study.task)]),
+        Topic("rows", [describe_rows(details.study.task)]),
         Topic("summed over", [_describe_sites(details)]),
         Topic("totals", _describe_totals(details)),
         Topic("seen by", list(_describe_audience(details))),
@@ -40,7 +39,7 @@ def analysis_risks(details: StudyDetails, studies: Iterable[StudyDetails]) -> li
         Topic("to privacy", list(_privacy_risks(details))),
         Topic("in its tables", _table_risks(details)),
         Topic("to the result", ["A site that sends false numbers can falsify the result unnoticed."]),
-        Topic("same data", others or ["no other analysis, unless it was deleted"]),
+        Topic("same data", others or ["no other study, unless it was deleted"]),
     ]
 
 
@@ -48,10 +47,7 @@ def _describe_comparable(details: StudyDetails, studies: Iterable[StudyDetails])
     for other in studies:
         if other.study.task.data != details.study.task.data or other.study.name == details.study.name:
             continue
-        cohort = find_cohort(other.study.task)
-        trains_on_all_rows = other.study.kind.has_model and not (cohort and cohort.where)
-        if not trains_on_all_rows:
-            yield f"{other.study.name}: {_describe_rows(other.study.task)}; at {_describe_sites(other)}"
+        yield f"{other.study.name}: {describe_rows(other.study.task)}; at {_describe_sites(other)}"
 
 
 def _describe_sites(details: StudyDetails) -> str:
@@ -66,14 +62,6 @@ def _describe_sites(details: StudyDetails) -> str:
     if is_fixed_from_start or has_run:
         return names
     return f"all members at the first sum, at present {names}"
-
-
-def _describe_rows(task: TaskSettings) -> str:
-    if cohort := find_cohort(task):
-        return describe_where(cohort)
-    if task_type(task).declares_totals:
-        return "unknown, because its options are invalid"
-    return f"those that the code of {task.name} selects"
 
 
 def _parse_options(details: StudyDetails) -> Options:
@@ -110,8 +98,8 @@ def _describe_audience(details: StudyDetails) -> Iterator[str]:
     if not details.study.privacy.trusted_sites:
         yield "Secure aggregation hides each site's part of a total, unless the other sites combine what they know."
     yield (
-        f"Members see all counts exactly, even a count of 1. The result shows a small count as <{MIN_ROWS}, which "
-        "protects a publication, but hides nothing from members."
+        f"Members see all counts exactly, even a count of 1. The result shows a small count as <{MIN_ROWS}, but it "
+        "can often be worked out. Have a result checked before you publish it."
     )
 
 

@@ -8,6 +8,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_ROWS
 from appliance.protocol.settings import TaskSettings
 from appliance.protocol.study import Study
+from appliance.sdk.methods.data import table_split_facts
 from appliance.sdk.views.review import Topic
 from appliance.task_types import tabular_options
 from appliance.task_types.cohort_options import CohortOptions, describe_derived
@@ -52,6 +53,7 @@ def table_topics(study: Study) -> Iterator[Topic]:
     elif cohort.where:
         rows.append(f"A site takes part only with at least {MIN_ROWS} such rows, and as many in each class.")
     yield Topic("cohort", rows)
+    yield Topic("split", [f"{name}: {text}" for name, text in table_split_facts(options)])
     yield Topic("outcome", [options.label])
     yield Topic("predictors", [", ".join([*options.numbers, *options.categories])])
     yield Topic("derived", [f"{name} is {describe_derived(cohort, name)}" for name in cohort.derived])
@@ -60,19 +62,20 @@ def table_topics(study: Study) -> Iterator[Topic]:
 
 
 def cohort_risks(study: Study, studies: Iterable[Study]) -> list[Topic]:
-    """Return a warning, and the other cohorts; nothing if no study of the dataset selects or groups its rows."""
+    """Return the dataset's other studies, after a warning if any study selects its rows or this one groups them."""
+    others = [other for other in studies if other.task.data == study.task.data and other.name != study.name]
+    same_data = Topic("same data", [f"{other.name}: {describe_rows(other.task)}" for other in others])
+
     cohort = find_cohort(study.task)
-    if cohort is None:
-        return []
+    cohorts = [find_cohort(each.task) for each in (study, *others)]
+    if cohort is not None and (cohort.derived or any(each and each.where for each in cohorts)):
+        return [Topic("warning", [_DIFFERENCE_WARNING]), same_data]
+    return [same_data]
 
-    others = {}
-    for other in studies:
-        if other.task.data != study.task.data or other.name == study.name:
-            continue
-        if other_cohort := find_cohort(other.task):
-            others[other.name] = other_cohort
-    if not cohort.derived and not any(each.where for each in (cohort, *others.values())):
-        return []
 
-    other_rows = [f"{name}: {describe_where(other)}" for name, other in others.items()]
-    return [Topic("warning", [_DIFFERENCE_WARNING]), Topic("same data", other_rows)]
+def describe_rows(task: TaskSettings) -> str:
+    if cohort := find_cohort(task):
+        return describe_where(cohort)
+    if task_type(task).declares_totals:
+        return "unknown, because its options are invalid"
+    return f"those that the code of {task.name} selects"

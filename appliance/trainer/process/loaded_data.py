@@ -47,6 +47,9 @@ class LoadedData:
             return self._watch.reading(allows_new_files=True)
         return contextlib.nullcontext()
 
+    def read_state(self) -> DataState:
+        return self._loaded_report.state
+
     @property
     def report(self) -> DataReport:
         """The state of the data. Raises StateError."""

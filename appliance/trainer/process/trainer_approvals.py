@@ -1,6 +1,7 @@
-"""The trainer's own check of a study's approval. For a variant, it verifies the settings and the count.
+"""The trainer's own check of a study's approval. For a variant, it verifies the settings, the count and the data.
 
 Each variant that has used the data has an empty file: ``VARIANTS_DIR/<start ID of the original>/<its digest>``.
+``VARIANTS_DIR/revisions/<start ID>`` has the revision of the dataset with which a study began, unless that is 0.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,11 +13,12 @@ from appliance.common.errors import OperatorError
 from appliance.common.ids import DataName, Digest, start_id
 from appliance.consent.approvals import Approvals, VariantApproval
 from appliance.consent.variant_rules import compare_settings, find_budget_error
+from appliance.protocol.data_reports import DataState
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
-from appliance.system.files import prepare_directory, state_errors, write_atomically
+from appliance.system.files import prepare_directory, read_if_exists, state_errors, write_atomically
 
 VARIANTS_DIR = "analyses/variants"
 """Release 0.4 restores no backup with an unknown top-level directory, and never lists ``analyses``."""
@@ -55,6 +57,36 @@ class TrainerApprovals:
                 prepare_directory(directory)
                 write_atomically(record, b"")
         self._originals[study.digest] = order.variant_of
+
+    def admit_data(self, order: WorkOrder, read_state: Callable[[], DataState]) -> None:
+        """Record the data with which a study begins, and require that a variant has the data of its original.
+
+        Without a privacy budget, the difference between the two models would reveal the changed rows.
+        """
+        study = order.study
+        if study.privacy.epsilon is not None:
+            return
+
+        if order.variant_of is not UNSET and not self._is_decided(study):
+            approval = self._read_approval(study, order.variant_of)
+            if not self._has_revision(approval.study, approval.started_at, read_state()):
+                raise _not_covered(study, f"the data has changed since {approval.study.name} began")
+
+        if order.kind == INITIAL_MODEL:
+            return
+        state = read_state()
+        if not state.changes and not self._has_revision(study, order.started_at, state):
+            path = self._revision_path(study, order.started_at)
+            prepare_directory(self._directory)
+            prepare_directory(path.parent)
+            write_atomically(path, str(state.revision).encode())
+
+    def _has_revision(self, study: Study, started_at: float, state: DataState) -> bool:
+        recorded = read_if_exists(self._revision_path(study, started_at)) or b"0"
+        return recorded == str(state.revision).encode()
+
+    def _revision_path(self, study: Study, started_at: float) -> Path:
+        return self._directory / "revisions" / start_id(study.digest, started_at)
 
     def require(self, study: Study) -> None:
         """Require that a study is approved, or is an admitted variant whose approval still holds."""

@@ -71,6 +71,7 @@ def find_obstacle(history: History, state: StudyState) -> str:
         "a site that never decides": unable & set(state.undecided_sites(history.members)),
         "changed rows in an analysis": changed and not study.kind.has_model,
         "changed rows in a repeated round": changed & lost_work or (changed and is_repeated),
+        "changed rows under a variant": state.is_variant and sites & history.exports.keys(),
         "a spent budget": study.privacy.epsilon and (lost_work or is_repeated or name in history.deleted),
         "an unconfirmed start": not is_copied and state.started_by in history.restored | unable,
         "repeated rollbacks": is_repeated and state.state == "paused",
