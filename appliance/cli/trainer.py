@@ -189,7 +189,7 @@ def _load_session(
 
     checkpoint_interval_s = config.trainer.checkpoint_s
     local_model = None
-    if not study.is_evaluation_only and study_trainer.may_train:
+    if not study.is_evaluation_only and study_trainer.may_train and len(study_trainer.task.training):
         local_model = LocalModel(
             study_trainer,
             study,

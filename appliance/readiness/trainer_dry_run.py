@@ -23,6 +23,7 @@ from appliance.readiness.report import DryRun
 from appliance.readiness.request import Depth, ReadinessRequest, StudyStart
 from appliance.site.client import SOCKET, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
+from appliance.tables.errors import EmptySetError
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.bundle_folder import fetch_bundle
 from appliance.trainer.process.dataset_watch import ChangedDuringReadError, DatasetWatch
@@ -156,6 +157,9 @@ def _describe_run(run: DryRun, study: Study) -> DryRunResult:
 
 
 def _describe_obstacles(obstacles: list[Obstacle], study: Study) -> DryRunResult:
+    if isinstance(obstacles[0].error, EmptySetError):  # other sites see the state, but no warning
+        return DryRunResult(state="ready", warnings=(str(obstacles[0].error),))
+
     problem = obstacles[0].problem
     may_depend_on_one_row = problem in ("unknown-class", "unreadable-values")
     if study.privacy.epsilon is not None and may_depend_on_one_row:

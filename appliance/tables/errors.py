@@ -29,3 +29,7 @@ class SmallCohortError(OperatorError):
 
     reason = ""
     lacks_only_class = False
+
+
+class EmptySetError(OperatorError):
+    """A study with a privacy budget has no rows to train or to validate. Only the site itself may learn that."""

@@ -74,6 +74,15 @@ _NEEDS_EPSILON = KeyRule(
     text="has no effect without privacy.epsilon; this study has no differential privacy",
     holds=lambda study: study.privacy.epsilon is None,
 )
+_LARGE_DELTA = KeyRule(
+    text="is above the usual 0.00001, so the study protects less than its epsilon suggests: delta is the probability "
+    "that the guarantee fails. Remove the key",
+    holds=lambda study: study.privacy.delta > 1e-5,
+)
+_TINY_DELTA = KeyRule(
+    text="is below 1e-12, where the noise can't be calibrated reliably; the usual value is 0.00001",
+    holds=lambda study: study.privacy.delta < 1e-12,
+)
 _SEALED_AND_TRUSTED = KeyRule(
     text='has no effect on the sealed updates of trusted sites, which the leader reads; set privacy.exchange = "sum"',
     holds=lambda study: study.privacy.exchange == "sealed" and study.privacy.trusted_sites,
@@ -148,7 +157,7 @@ STUDY_KEYS: KeyRules = {
     "privacy.colluding": (_SEALED_AND_TRUSTED, _SEALED),
     "privacy.lying": (_OBSOLETE_LYING,),
     "privacy.epsilon": ALWAYS_APPLIES,
-    "privacy.delta": (_NEEDS_EPSILON,),
+    "privacy.delta": (_NEEDS_EPSILON, _LARGE_DELTA, _TINY_DELTA),
     "privacy.site_metrics": ALWAYS_APPLIES,
     "privacy.site_calibration": (_NEEDS_SITE_METRICS, _NEEDS_EXACT_METRICS, _NEEDS_TWO_CLASSES),
     "privacy.sites": ALWAYS_APPLIES,

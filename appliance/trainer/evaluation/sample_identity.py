@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,6 +12,13 @@ from appliance.tables.errors import SmallCohortError
 from appliance.trainer.evaluation.key_arrays import Keys
 
 _NUMBERED_NAME = re.compile(r"\D*(\d{1,18})")
+
+
+class Selection(NamedTuple):
+    """How many rows, persons or groups train, and how many the dataset has before a study selects any."""
+
+    training: int
+    total: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +76,7 @@ class SampleIdentity:
     has_validation_file: bool = False
     uses_fallback: bool = False
     shortage: SmallCohortError | None = None
+    selections: tuple[Selection, ...] = ()
 
 
 def are_serial_numbers(names: Iterable[str]) -> bool:

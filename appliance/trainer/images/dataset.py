@@ -25,7 +25,7 @@ from appliance.task_types.image_options import ImageOptions, parse_image_options
 from appliance.trainer.datasets.rearrangement import Indices, Rearrangeable
 from appliance.trainer.datasets.sample_datasets import Batch, Rows, Stored
 from appliance.trainer.datasets.shards import partition
-from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
+from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, Selection
 from appliance.trainer.evaluation.sample_keys import id_keys
 from appliance.trainer.images.copies import describe_copies, read_ids
 from appliance.trainer.images.decoding import read_image, survey_images
@@ -196,13 +196,16 @@ def load_datasets(
     listings = list_dataset(data, query)
     notes: list[str] = []
     all_training, all_validation = _split(listings, data, options, mode, notes)
-    _require_enough_images(len(all_training), data)
+    if all_training or not is_private:
+        _require_enough_images(len(all_training), data)
 
     if mode is ReadMode.PRIVATE and data.shards > 1:
         notes.append(warning_line("one image can move others between shards, so privacy.epsilon does not hold"))
-    labels = np.array([image.label for image in all_training])
-    shards = partition(labels, data.shards, data.alpha, data.seed)
-    training = [all_training[index] for index in shards[data.shard]]
+    training = []
+    if all_training:
+        labels = np.array([image.label for image in all_training])
+        shards = partition(labels, data.shards, data.alpha, data.seed)
+        training = [all_training[index] for index in shards[data.shard]]
     validation = all_validation[data.shard :: data.shards]
 
     notes += _check_images([*training, *validation], options, mode)
@@ -214,7 +217,8 @@ def load_datasets(
         notes.append(warning_line("no image validates; add images, or a separate directory (held_out in node.toml)"))
 
     identity = None
-    if all_training[0].content_id:
+    images = [*all_training, *all_validation]
+    if images and images[0].content_id:
         group_source = listings[0].group_column or options.group or ""
         identity = SampleIdentity(
             training=_keys(training, group_source),
@@ -224,6 +228,7 @@ def load_datasets(
             group_source=group_source,
             has_declared_groups=ColumnMapping(data).is_id(group_source),
             has_validation_file=data.held_out is not None,
+            selections=(Selection(training=_count_patients(all_training), total=_count_patients(images)),),
         )
     return ImageDatasets(
         training=StoredImages(training, options, transform),
@@ -231,6 +236,10 @@ def load_datasets(
         notes=notes,
         identity=identity,
     )
+
+
+def _count_patients(images: Sequence[LabelledImage]) -> int:
+    return len({image.group or image.name for image in images})
 
 
 def _keys(images: Sequence[LabelledImage], group_source: str) -> SampleKeys:

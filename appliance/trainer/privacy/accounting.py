@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from appliance.common.errors import OperatorError
 from appliance.protocol.metric_noise import QUERIES_FRACTION, SIZES_FRACTION, evaluation_fraction
 from appliance.protocol.study import Study
 
@@ -137,7 +138,14 @@ def calibrate_plan(study: Study, sigma: float, train_size: int, validation_size:
 
     # Accounting for little noise is slow, so the search goes there only if it must.
     high = 8 * min_noise
+    # Far more than steps without any sampling would need.
+    max_noise = 100 * sigma * math.sqrt(max(1, rounds * steps))
     while excess_epsilon(high) > 0:
+        if high > max_noise:
+            raise OperatorError(
+                f"no noise can be calibrated for epsilon {epsilon:g} at delta {study.privacy.delta:g}; raise "
+                "privacy.delta or privacy.epsilon"
+            )
         high *= 2
     while high > min_noise and excess_epsilon(high / 2) <= 0:
         high /= 2

@@ -22,7 +22,7 @@ from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.task_types.tabular_options import MAX_TARGET, Options, Split
 from appliance.trainer.evaluation.key_arrays import Keys, earlier_copies
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples
-from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, are_serial_numbers
+from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, Selection, are_serial_numbers
 from appliance.trainer.evaluation.sample_keys import content_keys, id_keys
 from appliance.trainer.tabular import holdout_split
 from appliance.trainer.tabular.cohort_limits import find_shortage, merge_small_groups, read_person_keys, selects_rows
@@ -55,6 +55,7 @@ class Dataset:
         identified: the rows' keys; None without ``split.columns``.
         outside_cohort, has_declared_groups, shortage: see ``SampleIdentity``.
         uses_fallback: whether the file lacks the column ``split.group``, so that ``groups`` is None.
+        is_kept, persons: for all rows of the file, whether they are in this dataset, and their persons.
     """
 
     path: Path
@@ -71,6 +72,17 @@ class Dataset:
     uses_fallback: bool
     has_declared_groups: bool
     shortage: SmallCohortError | None
+    is_kept: NDArray[np.bool_]
+    persons: PersonKeys
+
+    def selections(self, training: NDArray[np.int64]) -> tuple[Selection, ...]:
+        """Count the rows with these indices, and their persons by each key."""
+        selections = [Selection(training=len(training), total=len(self.is_kept))]
+        for key in self.persons:
+            trained = np.count_nonzero(np.bincount(key[self.is_kept][training]))
+            total = np.count_nonzero(np.bincount(key))
+            selections.append(Selection(training=int(trained), total=int(total)))
+        return tuple(selections)
 
     @property
     def numbers_copies(self) -> bool:
@@ -119,15 +131,16 @@ def read_dataset(
         labels, keep = _class_labels(table, options, persons)
     else:
         labels, keep = _regression_targets(table, options)
-    if not keep.any() and not selects_rows(options):  # otherwise, no row must fail like a few rows
-        raise OperatorError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
+    needs_rows = mode is ReadMode.INFERRED  # one row must not decide whether a private site trains
+    if needs_rows and not keep.any() and not selects_rows(options):
+        raise SmallCohortError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
     features = feature_matrix(table, options)
 
     notes = format_report(table, options)
     notes += map(warning_line, lacking_column_warnings(table, split))
     notes += map(warning_line, copy_warnings(table))
 
-    keep, warnings = _select_splittable(table, keep, split_columns)
+    keep, warnings = _select_splittable(table, keep, split_columns, needs_rows=needs_rows)
     notes += warnings
 
     start = None
@@ -173,6 +186,8 @@ def read_dataset(
         uses_fallback=uses_fallback(table, split),
         has_declared_groups=mapping.is_id(split.group or ""),
         shortage=shortage,
+        is_kept=keep,
+        persons=persons,
     )
 
 
@@ -231,7 +246,7 @@ def identify_predicted(table: Table, options: Options, features: NDArray[np.floa
 
 
 def _select_splittable(
-    table: Table, keep: NDArray[np.bool_], split_columns: list[tuple[str, NDArray[np.bool_]]]
+    table: Table, keep: NDArray[np.bool_], split_columns: list[tuple[str, NDArray[np.bool_]]], *, needs_rows: bool
 ) -> tuple[NDArray[np.bool_], list[str]]:
     """Return the rows of ``keep`` that have a value in each column of the split, and warnings. Raises OperatorError."""
     warnings: list[str] = []
@@ -239,8 +254,8 @@ def _select_splittable(
         is_left_out = keep & ~has_value
         keep = keep & has_value
         name = escape_unprintable(column)
-        if is_left_out.any() and not keep.any():
-            raise OperatorError(f"{table.file.path}: no row has a value of {name}, which task.options.split needs")
+        if needs_rows and is_left_out.any() and not keep.any():
+            raise SmallCohortError(f"{table.file.path}: no row has a value of {name}, which task.options.split needs")
         if is_left_out.any():
             first = table.location(int(is_left_out.argmax()))
             text = f"{is_left_out.sum()} rows without {name} can't be split, and are left out; the first is {first}"

@@ -1,0 +1,37 @@
+"""Keeps a study from selecting a few persons for a site's update, whichever of its keys does that."""
+
+from appliance.common.small_counts import MIN_ROWS
+from appliance.tables.errors import EmptySetError, SmallCohortError
+from appliance.trainer.evaluation.sample_identity import Selection
+from appliance.trainer.task import Task
+
+
+def check_training_minimum(task: Task, loaded_samples: int) -> str:
+    """Return a warning if few persons train because the dataset is small; otherwise an empty string.
+
+    ``loaded_samples`` counts both sets before the site's records have moved any sample.
+    Raises SmallCohortError if the study has selected them from a larger dataset.
+    """
+    selections = [Selection(training=len(task.training), total=loaded_samples)]
+    selections += getattr(getattr(task, "identity", None), "selections", ())
+    small = [each for each in selections if each.training < MIN_ROWS]
+    if not small:
+        return ""
+
+    problem = f"fewer than {MIN_ROWS} rows, persons or groups train at this site"
+    # An ordinary split of a dozen rows leaves fewer than ten, but singles out nobody.
+    if any(each.total >= MIN_ROWS and 2 * each.training < each.total for each in small):
+        raise SmallCohortError(
+            f"with the study's label, cohort and split, {problem}, so it can't take part. Refuse the study, or start "
+            "one with another split, or with this site in rounds.validation_only"
+        )
+    return f"{problem}, so its update can reveal them; consider refusing the study"
+
+
+def require_both_sets(task: Task, *, trains: bool) -> None:
+    """Raise EmptySetError if a site with a privacy budget would send only noise."""
+    for name, is_empty in ("training", trains and not len(task.training)), ("validation", not len(task.held_out)):
+        if is_empty:
+            raise EmptySetError(
+                f"the {name} set is empty, so this site would send only noise for it; check the study's label and split"
+            )
