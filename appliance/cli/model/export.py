@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.job_terminal import run_job
@@ -29,8 +30,10 @@ from appliance.jobs.trainer_directory import can_read_trainer_dir
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.sdk.client import NodeApi
 from appliance.sdk.model_versions import describe_version
+from appliance.sdk.views.models import LineageEntry
 from appliance.system.files import state_errors, write_atomically
 
+_WITHHELD_NOTE = "The metadata omits this version's metrics, as the report does: they could reveal a site's counts."
 _GLOBAL_MODEL_NOTE = "This is the global model only. If this site has a personalized one, that needs sudo and --own."
 
 
@@ -110,6 +113,9 @@ def export(
         model = api.model(entry)
         details = api.study(entry.study, archived=True)
     warn_of_restarted_selection(version, details.view)
+    if _withholds_metrics(api, entry):
+        entry = replace(entry, metrics=None, margins={})
+        _print_notes([_WITHHELD_NOTE])
 
     conversion = Export(config=config, study=details.study, entry=entry, model=model, form=form, own=own)
     if conversion.needs_task(complete=complete, adapter_config=adapter_config):
@@ -151,6 +157,19 @@ class _Output:
         else:
             model_files = [path]
         return cls(path=path, model_files=model_files, metadata_file=metadata_file, overwrite=overwrite)
+
+
+def _withholds_metrics(api: NodeApi, entry: LineageEntry) -> bool:
+    """Return whether the study's report would omit a version's pooled metrics."""
+    if entry.metrics is None:
+        return False
+    groups = api.summary(entry.study).groups
+    if not groups:
+        return False
+
+    total = groups[-1]
+    has_other_rows = entry.metrics.samples != total.rows and not entry.margins
+    return total.is_withheld or has_other_rows
 
 
 def _validate_options(form: str, *, complete: bool, adapter_config: Path | None) -> None:
