@@ -127,10 +127,7 @@ def read_dataset(
         split_columns.append((split.time, ~np.isnan(times)))
 
     persons = read_person_keys(table, groups) if mode is ReadMode.INFERRED else []
-    if options.classes:
-        labels, keep = _class_labels(table, options, persons)
-    else:
-        labels, keep = _regression_targets(table, options)
+    labels, keep = _class_labels(table, options, persons) if options.classes else _regression_targets(table, options)
     needs_rows = mode is ReadMode.INFERRED  # one row must not decide whether a private site trains
     if needs_rows and not keep.any() and not selects_rows(options):
         raise SmallCohortError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
