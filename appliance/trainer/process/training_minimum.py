@@ -9,7 +9,8 @@ from appliance.trainer.task import Task
 def check_training_minimum(task: Task, loaded_samples: int) -> str:
     """Return a warning if few persons train because the dataset is small; otherwise an empty string.
 
-    ``loaded_samples`` counts both sets before the site's records have moved any sample.
+    ``loaded_samples`` counts the training set before the site's records have moved any sample. For a task's own code,
+    no larger dataset is known.
     Raises SmallCohortError if the study has selected them from a larger dataset.
     """
     selections = [Selection(training=len(task.training), total=loaded_samples)]
