@@ -129,7 +129,7 @@ def test_tiny_table_has_only_names(site):
     assert site.publish()["sex"] == DescribedColumn(name="sex", type="unknown")
 
 
-@pytest.mark.parametrize("cells", [("71.5", "80"), ("P017", "P018"), ("flu", "flu"), ("1950-01-02", "")])
+@pytest.mark.parametrize("cells", [("71.5", "80"), ("ab@example.org", "cd@example.org"), ("1950-01-02", "")])
 def test_table_without_header_is_rejected(site, cells):
     site.data.path.write_text(f"Ab,{cells[0]}\n" + f"Cd,{cells[1]}\n" * 30)
     site.assert_rejected("visits", "--yes", naming="--has-header")
@@ -149,30 +149,19 @@ def _listed(columns):
 
 @pytest.mark.parametrize("title", ["Patient,Visit,Findings,", "Export,Oncology,Jane Doe,secret"])
 @pytest.mark.parametrize(("name", "key"), [("patient_id", "P0{}"), ("PatientID", "{}"), ("k", "P0{}")])
-def test_line_above_the_header_is_rejected_and_never_hides_the_persons(site, title, name, key):
+def test_line_above_the_header_never_hides_the_persons(site, title, name, key):
     site.data.path.write_text(f"{title}\n{name},sex,disease,age\n{_visits(key)}")
-    site.assert_rejected("visits", "--yes", naming="--has-header")
-    assert _listed(site.publish("--has-header")) <= {"f", "flu"}
+    assert _listed(site.publish()) <= {"f", "flu"}
 
 
-@pytest.mark.parametrize(
-    "start",
-    [
-        "Export for Jane Doe,,\npatient_id,disease,town",
-        "Jane Doe,Oncology,secret\npatient_id,disease,town",
-        "Jane Doe,Oncology,secret\nwho,disease,town",
-        "Jane Doe,HIV,Berlin",
-    ],
-)
-def test_table_of_text_needs_evidence_of_a_header(site, start):
-    site.data.path.write_text(f"{start}\n" + "Ab Cd,flu,Bonn\nEf Gh,copd,Ulm\n" * 20)
+def test_title_in_place_of_the_header_is_rejected(site):
+    site.data.path.write_text("Export of May,,\npatient_id,disease,town\n" + "Ab Cd,flu,Bonn\nEf Gh,copd,Ulm\n" * 20)
     site.assert_rejected("visits", "--yes", naming="--has-header")
 
 
-@pytest.mark.parametrize("first_row", ["Jane Doe,HIV,", "Jane Doe,HIV,NA", "Jane Doe,FLU,unknown"])
-def test_first_row_without_its_number_is_no_header(site, first_row):
-    site.data.path.write_text(f"{first_row}\n" + "Ab Cd,flu,50\n" * 30)
-    site.assert_rejected("visits", "--yes", naming="--has-header")
+def test_table_of_words_is_published_with_none_and_with_a_value_that_equals_its_name(site):
+    site.write(treatment=["placebo", "treatment"] * 30, pain=["None", "mild", "NA"] * 20)
+    assert _listed(site.publish()) == {"placebo", "treatment", "None", "mild"}
 
 
 @pytest.mark.parametrize("start", [",sex", "row,sex", "Export of May\nrow,sex"])

@@ -198,9 +198,8 @@ def test_index_of_a_filtered_frame_is_not_used():
     [
         ("discharge_disposition_id", range(1, 26)),
         ("reason", [*range(390, 490), "250.01", "V57", "V45", "E888"]),
-        ("primary_diagnosis", [401.1, 250.01, 428]),
+        ("primary_diagnosis", [401.1, 250.01, "V57"]),
         ("race_cd", [-9, 1, 2]),
-        ("diag_1", [*range(390, 490), "250.01"]),
     ],
 )
 def test_codes_are_a_category_without_a_warning(name, codes):

@@ -100,6 +100,14 @@ async def test_own_study_and_draft_need_no_approval(site):
     assert await site.runs(*COMMANDS["check"])
 
 
+async def test_proposal_at_this_site_needs_consent(site):
+    site.propose(by="node0")
+    [own] = site.node.details
+    site.node.details = [replace(own, view=replace(own.view, proposal="proposed"))]
+    assert not await site.runs(*COMMANDS["check"])
+    assert await site.runs(*COMMANDS["check"], "--digest", site.study.digest)
+
+
 @pytest.mark.parametrize("is_listed", [True, False])
 def test_code_stays_foreign_while_the_node_is_down_and_after_a_deletion(site, is_listed):
     site.record(site.study, is_listed=is_listed)

@@ -72,7 +72,7 @@ def train(config, study):
     history.record(order, trains=True)
 
 
-def ask_all(config, study, start=""):
+def ask_all(config, study, start="", *, warns=False):
     """Return the reason that all three give; empty if the site is ready."""
     before = tree(config.state)
     try:
@@ -83,7 +83,8 @@ def ask_all(config, study, start=""):
     dry_run = trainer_dry_run._check(DryRunOrder(id=start, study=study), config, config.state / "trainer")
 
     assert dry_run.reason == reason
-    assert review.problems[:1] == ([reason] if reason else [])
+    assert bool(review.problems) == bool(reason or warns)
+    assert not reason or review.problems[0] == reason
     assert tree(config.state) == before
     return reason
 
@@ -110,6 +111,19 @@ def test_unsuitable_table_is_rejected_for_one_reason(config, study, constants, c
     assert cause in ask_all(config, study)
 
 
+@pytest.mark.parametrize("start", [30.1, 31.1])
+def test_split_that_leaves_under_ten_persons_to_train_is_rejected(config, start):
+    export(config)
+    assert "fewer than 10" in ask_all(config, training(split={"time": "age", "start": start}))
+
+
+def test_dataset_of_under_ten_rows_trains_with_a_warning(config):
+    export(config)
+    path = config.data["visits"].path
+    path.write_text("\n".join(path.read_text().splitlines()[:9]))
+    assert not ask_all(config, training(split={"time": "age"}), warns=True)
+
+
 def test_missing_file_is_named(config):
     assert "visits.csv" in ask_all(config, BY_GROUP)
 
@@ -119,7 +133,7 @@ def test_only_the_start_that_has_begun_continues_without_validation_rows(config)
     train(config, BY_GROUP)
     export(config, patient_id="REDACTED")
 
-    assert not ask_all(config, BY_GROUP, start_id(BY_GROUP.digest, 1.0))
+    assert not ask_all(config, BY_GROUP, start_id(BY_GROUP.digest, 1.0), warns=True)
     assert ask_all(config, BY_GROUP, start_id(BY_GROUP.digest, 2.0))
 
 

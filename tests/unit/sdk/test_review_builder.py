@@ -58,7 +58,8 @@ def test_only_a_built_in_task_is_said_to_send_no_rows(name):
 def test_variant_warns_of_its_original_only_if_a_site_missed_a_round(present, warns):
     original = with_view(SUMMED, participation={"node1": ParticipationView(rounds=3, present=present)})
     variant = with_view(replace(SUMMED, name="again"), variant_sites=["node0"])
-    assert ("loans" in text_of(build_review(variant, [original, variant], "node0"), "risks")) is warns
+    risks = text_of(build_review(variant, [original, variant], "node0"), "risks")
+    assert (risks.count("loans") > 1) is warns  # it is always among the dataset's studies
 
 
 @pytest.mark.parametrize("task", [LOANS.task, TaskSettings("statistics", kind="analysis")], ids=lambda task: task.name)

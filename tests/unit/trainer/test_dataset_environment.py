@@ -141,9 +141,19 @@ def test_link_shares_the_privacy_budget_of_its_target(rows):
     assert find_budget("app", datasets).epsilon == 1.0
 
 
-def test_site_with_a_path_has_one_partition_with_all_rows(rows):
-    node_config = SiteSettings(Data(path=rows), Machine()).node_config
-    assert node_config == {"data-path": str(rows), "partition-id": 0, "num-partitions": 1}
+@pytest.mark.parametrize(
+    ("options", "shards", "partition", "warns"),
+    [
+        ({"partition_keys": False}, 1, {}, False),
+        ({"partition_keys": False}, 3, {"partition-id": 0, "num-partitions": 3}, False),
+        ({}, 1, {"partition-id": 0, "num-partitions": 1}, True),
+    ],
+)
+def test_own_path_looks_like_a_simulation_only_to_an_earlier_study(rows, options, shards, partition, warns):
+    task = TaskSettings("flower", bundle="sha256:" + "0" * 64, options=options)
+    site = SiteSettings(Data(path=rows, shards=shards), Machine())
+    assert site.node_config(task) == {"data-path": str(rows), **partition}
+    assert bool(site.node_config_warnings(task)) is warns
 
 
 @pytest.mark.parametrize(

@@ -106,7 +106,7 @@ def test_interrupted_round_resumes_bit_identically(tmp_path):
         return session.execute(order, lambda: models[1], report)
 
     assert execute(lambda *_: next(reports)) is None
-    assert (tmp_path / "checkpoint/checkpoint").exists()
+    assert list(tmp_path.glob("checkpoint/*"))
     assert execute(lambda *_: "") == results[1]
 
 

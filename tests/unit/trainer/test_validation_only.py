@@ -50,7 +50,7 @@ def test_only_listed_site_may_have_empty_training_set(open_session):
     session = open_session(task, "clinic")
     assert "only validates" in session.trainer.dry_run(session.trainer.initial_model())
     assert execute(session, "judge").samples == execute(session, "describe").samples == 0
-    with pytest.raises(OperatorError, match="training set is empty"):
+    with pytest.raises(OperatorError, match="validation_only"):
         open_session(task, "bank")
 
 

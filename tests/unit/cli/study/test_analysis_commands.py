@@ -130,7 +130,7 @@ def test_analyst_says_whether_codes_are_categories_and_which_is_the_reference(mo
 def test_genotypes_and_grades_are_listed_as_they_are_written():
     write_table({**TABLE, "gene": ["AA", "Aa", "aa", "unknown"] * 50, "grade": ["4-", "4", "4+", "4"] * 50})
     categories = drafted("--term", "gene", "--term", "grade").categories
-    assert categories == {"gene": ["AA", "Aa", "aa", "unknown"], "grade": [4, "4+", "4-"]}
+    assert categories == {"gene": ["AA", "Aa", "aa", "unknown"], "grade": [4, "4+", "4-", "other"]}
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
 from appliance.consent.approvals import Approvals, VariantApproval
+from appliance.protocol.data_reports import DataState
 from appliance.protocol.settings import Data, Privacy, Rounds, Training
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
@@ -57,6 +58,23 @@ def test_count_survives_restarts_and_ignores_repeated_work_and_initial_models(ne
 def test_false_claim_of_the_node_is_rejected(new_trainer, claim):
     with pytest.raises(OperatorError):
         new_trainer().admit(claim)
+
+
+def test_changed_data_ends_the_approval_of_variants_without_epsilon(approvals, new_trainer):
+    new_trainer().admit_data(order("private"), lambda: DataState(revision=4))
+
+    plain = replace(ORIGINAL, name="plain", privacy=Privacy(sites=("a", "b", "c")))
+    approvals.add(plain, "root")
+    approvals.add_variants(VariantApproval(study=plain, proposer="a", started_at=1.0, initial_model=None, count=2))
+    original = WorkOrder(kind="train", round=1, base=None, study=plain, started_at=1.0)
+    variant = replace(original, study=replace(plain, name="again"), started_at=2.0, variant_of=plain.digest)
+    for each in (original, variant):
+        new_trainer().admit_data(each, lambda: DataState(revision=3))
+
+    with pytest.raises(OperatorError, match="changed"):
+        new_trainer().admit_data(variant, lambda: DataState(revision=4))
+    approvals.add(variant.study, "root")
+    new_trainer().admit_data(variant, lambda: DataState(revision=4))
 
 
 def test_private_variant_is_rejected_once_the_budget_is_removed(new_trainer):

@@ -280,7 +280,8 @@ def test_review_compares_the_cohorts_of_one_dataset():
     whole = Study("whole", task=TaskSettings(name="tabular", options=OPTIONS))
     elderly = Study("elderly", task=TaskSettings(name="tabular", options=OPTIONS | {"where": ELDERLY}))
 
-    assert cohort_risks(whole, [whole]) == []
+    assert not any(topic.texts for topic in cohort_risks(whole, [whole]))
+    assert "whole" in cohort_risks(elderly, [whole, elderly])[-1].texts[0]
     assert [topic.heading for topic in cohort_risks(elderly, [elderly]) if topic.texts] == ["warning"]
     assert cohort_risks(whole, [whole, elderly])[-1].texts == ["elderly: age from 65"]
 

@@ -1,0 +1,103 @@
+"""Generated studies give the right result on public tables, without an edit."""
+
+import tomllib
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from appliance.aggregation.share_comparison import compare_outcome
+from bench.public_tables import load
+from bench.unedited.commands import run_commands, run_paths
+from bench.unedited.tables import write_sites
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def draft(frame, *options):
+    frame.to_csv("t.csv", index=False)
+    has_run, printed = run_commands(["study", "new", "s", "--data=t.csv", "--yes", *options])
+    assert has_run, printed
+    return tomllib.loads(Path("s.toml").read_text())["task"]["options"], " ".join(printed.split())
+
+
+def simulate(*frames):
+    for site, frame in enumerate(frames):
+        frame.to_csv(f"{site}.csv", index=False)
+    sites = [f"--data=table:{site}.csv" for site in range(len(frames))]
+    return run_commands(["simulate", "s.toml", *sites, "--plots=out"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("table", ["stevedata/ESSBE5", "causaldata/Mroz"])
+def test_table_of_the_benchmark_runs_on_every_path(table, tmp_path):
+    outputs = run_paths(tmp_path, write_sites(table, tmp_path), rounds=3)
+    assert not [printed for has_run, printed in outputs.values() if not has_run]
+
+
+def test_none_is_a_category_among_words_and_missing_among_numbers():
+    frame = load("DAAG/nassCDS").head(2000)
+    frame["age"] = frame.ageOFocc.astype(str).mask(frame.index % 9 == 0, "None")
+    options, _ = draft(frame[["dead", "seatbelt", "age"]], "--template=statistics", "--label=dead")
+    assert set(options["categories"]["seatbelt"]) == {"belted", "none"}
+    assert options["numbers"] == ["age"]
+
+
+def test_day_of_diagnosis_is_a_number():
+    options, _ = draft(load("MASS/Aids2"), "--label=status", "--exclude=death")
+    assert "diag" in options["numbers"]
+
+
+def test_follow_up_time_is_no_feature_and_suggests_a_survival_model():
+    options, printed = draft(load("survival/gbsg"), "--label=status", "--time=rfstime")
+    assert "rfstime" not in options["numbers"]
+    assert "--template statistics --label status --time rfstime" in printed
+
+
+def men_by_site():
+    """Return three sites, of which the first lacks a region and a year."""
+    frame = load("plm/Males").dropna()
+    first, *others = (frame[frame.nr % 3 == site][["residence", "year", "wage"]] for site in range(3))
+    return first.query("residence != 'south' and year < 1987"), *others
+
+
+def test_table_one_counts_the_values_of_other_sites():
+    sites = men_by_site()
+    options, _ = draft(sites[0], "--template=statistics")
+    assert "year" in options["numbers"]
+    assert simulate(*sites)[0]
+
+    other = pd.read_csv("out/summary.csv").query("level == 'other'")
+    assert other["count"].tolist() == [(pd.concat(sites).residence == "south").sum()]
+
+
+def test_regression_term_stays_strict():
+    sites = men_by_site()
+    draft(sites[0], "--template=statistics", "--label=wage", "--term=residence")
+    study = Path("s.toml")
+    study.write_text(study.read_text().replace("[task.options]\n", '[task.options]\nunlisted = "other"\n'))
+    has_run, printed = simulate(*sites)
+    assert not has_run
+    assert "south" in printed
+
+
+@pytest.mark.parametrize("is_linked", [True, False])
+def test_site_without_deaths_is_warned(is_linked):
+    months = np.random.default_rng(6).exponential(100, (4, 300)).round() + 1
+    if not is_linked:
+        months[2] = 99
+    sites = [pd.DataFrame({"months": each.clip(0, 60), "dead": (each <= 60).astype(int)}) for each in months]
+    draft(sites[0], "--template=statistics", "--label=dead", "--time=months")
+    has_run, printed = simulate(*sites)
+    assert has_run
+    assert ("0 of 300" in " ".join(printed.split())) is not is_linked
+
+
+@pytest.mark.parametrize(("events", "warns"), [(0, True), (1, True), (7, False), (60, False)])
+def test_rare_outcome_is_compared_without_alarms_for_case_mix(events, warns):
+    findings = compare_outcome("fraud", ["no", "yes"], [2000 - events, events], [9900, 100])
+    assert bool(list(findings)) is warns

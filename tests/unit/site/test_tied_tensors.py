@@ -1,0 +1,33 @@
+"""A script exchanges a tensor once, although its state dict has it under several names."""
+
+import pytest
+import torch
+from safetensors.numpy import load
+
+from appliance.common.errors import OperatorError
+from appliance.site.program_model import ProgramModel
+
+
+def tied_network():
+    network = torch.nn.Sequential(torch.nn.Embedding(5, 3), torch.nn.Linear(3, 5, bias=False))
+    network[1].weight = network[0].weight
+    return network.state_dict()
+
+
+@pytest.mark.parametrize(("may_tie", "tensors"), [(True, 1), (False, 2)])
+def test_update_has_the_tensors_of_the_model_and_the_script_gets_all_names(may_tie, tensors):
+    first = tied_network()
+    base = ProgramModel(first).initial_model(b"", may_tie=may_tie)
+    other_site = ProgramModel(tied_network())
+
+    assert (other_site.weights(base)["1.weight"] == first["1.weight"].numpy()).all()
+    update = other_site.encode_update(tied_network(), lambda: base)
+    assert len(load(base)) == len(load(update)) == tensors
+
+
+def test_tensors_that_have_diverged_are_not_dropped():
+    model = ProgramModel(tied_network())
+    base = model.initial_model(b"")
+    model.weights(base)
+    with pytest.raises(OperatorError, match="differ"):
+        model.encode_update({**tied_network(), "1.weight": torch.zeros(5, 3)}, lambda: base)
