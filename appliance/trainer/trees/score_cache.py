@@ -33,7 +33,7 @@ class ScoredRows:
 
         added_trees = range(common_trees, model.forest.finished_trees)
         parts = []
-        for start in range(0, len(rows), CHUNK_ROWS):
+        for start in range(0, max(1, len(rows)), CHUNK_ROWS):  # a private site may have no rows
             heartbeat()
             chunk = slice(start, start + CHUNK_ROWS)
             scores = model.scores(bins[chunk], added_trees)
