@@ -103,7 +103,7 @@ async def test_own_study_and_draft_need_no_approval(site):
 async def test_proposal_at_this_site_needs_consent(site):
     site.propose(by="node0")
     [own] = site.node.details
-    site.node.details = [replace(own, view=replace(own.view, proposal="proposed"))]
+    site.node.details = [replace(own, view=replace(own.view, proposal="pending"))]
     assert not await site.runs(*COMMANDS["check"])
     assert await site.runs(*COMMANDS["check"], "--digest", site.study.digest)
 

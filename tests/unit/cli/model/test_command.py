@@ -18,10 +18,12 @@ from torch import nn
 from appliance.cli.main import main
 from appliance.common.ids import Version, compute_digest
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.node.summary.performance import build_performance
 from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import LineageEntry
+from appliance.sdk.views.summary import ResultSummary
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer import datasets
 from appliance.trainer.image_tasks import AnnTask
@@ -125,6 +127,16 @@ async def test_export_writes_committed_weights_and_metadata(
     assert (metadata["cluster"], metadata["version"], metadata["digest"]) == ("p2pfl", 1, compute_digest(weights[0]))
     assert metadata["format"] == "safetensors"
     assert msgspec.convert({**metadata["lineage"], "here": False}, LineageEntry) == fake.entries[1]
+
+
+@pytest.mark.parametrize("is_withheld", [False, True])
+async def test_export_omits_the_metrics_that_the_report_withholds(folder, fake, tmp_path, is_withheld):
+    total = build_performance("all", fake.entries[1].metrics, "other", role="mixed", sites=["node0"])
+    total = msgspec.structs.replace(total, is_withheld=is_withheld)
+    fake.summaries["digits"] = ResultSummary(study="digits", is_final=True, groups=[total])
+    await _invoke(folder, fake, "export", 1, "--out", tmp_path / "m")
+    lineage = json.loads((tmp_path / "m.json").read_text())["lineage"]
+    assert (lineage.get("metrics") is None) is is_withheld
 
 
 async def test_export_overwrites_only_with_force(

@@ -132,3 +132,9 @@ def test_new_study_gives_no_warning(options):
     run(f"study new s {options} --site a --site b --site c --yes")
 
     assert warned_keys(load_study(Path("s.toml"))) == []
+
+
+@pytest.mark.parametrize("delta", [1e-3, 1e-30])
+def test_unusual_delta_is_explained(delta):
+    text = f'name = "s"\nprivacy.epsilon = 1\nprivacy.delta = {delta}\nrounds.last = 1'
+    assert warned_keys(parse_study(text, "s.toml")) == ["privacy.delta"]

@@ -35,7 +35,7 @@ def test_peer_that_answers_is_not_called_stopped(reason, kinds):
 @pytest.mark.parametrize(
     ("fault", "command"),
     [
-        (Fault(faults.RESTORED), "recover"),
+        (Fault(faults.RESTORED), "check"),
         (Fault(faults.RESTORE_LIMIT_OWN_ANCHOR, node="node0", limit=8), "create --replace"),
         (Fault(faults.NO_CONSENSUS_KEY), "--new-key"),
         (Fault(faults.MIGRATION_WAITS, step="guard"), "guard"),

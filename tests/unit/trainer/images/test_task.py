@@ -233,3 +233,8 @@ def test_follow_up_may_freeze_without_weights_and_an_export_as_weights_gives_a_w
         load_study(Path("s.toml"))
     Path("s.toml").write_text('initial = "study:t"\n' + Path("s.toml").read_text())
     assert load_study(Path("s.toml")).task.options["freeze"]
+
+
+def test_classes_that_differ_only_in_case_are_reported(sites):
+    output = run("study", "new", "pets", *SMALL, "--yes", *CONFIG)
+    assert "differ only in case" in output
