@@ -5,6 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from appliance.aggregation.serialization import read_metadata, with_metadata
 from appliance.common.errors import OperatorError
 from appliance.common.ids import compute_digest
 from appliance.common.sizes import format_size
@@ -45,7 +46,9 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
             train_order = log.work_order(config.node, TRAINING_ROUND, initial.digest)
             update = site.execute(train_order, model)
 
-        weights = model if update is None else update.weights
+        weights = model
+        if update is not None:  # like a global model, it needs the description, which names the tied tensors
+            weights = b"".join(with_metadata(update.weights, read_metadata(model)))
         order = log.work_order(config.node, FINAL_EVALUATION, compute_digest(weights))
         evaluation = site.execute(order, weights)
         if site.evaluation_failure:

@@ -45,6 +45,11 @@ def decode_weights(
             weights[name] = from_float32(tensors[name], described[name].dtype)
         else:
             weights[name] = tensors[name]
+
+    tied = description.tied if description and description.tied else {}
+    for name, first_name in tied.items():
+        if first_name in weights and (name in declared or not declared):
+            weights.setdefault(name, weights[first_name])
     return weights
 
 

@@ -59,9 +59,6 @@ class ProgramModel:
         frozen = self.declared.frozen or {}
         weights = decode_weights(base, self.declared.tensors, restores_dtypes=restores_dtypes)
         self._base_ties = _read_ties(base)
-        for name, first_name in self._base_ties.items():
-            if name in self.declared.tensors or not self.declared.tensors:
-                weights[name] = weights[first_name]
 
         # Save the frozen tensors that the program is about to overwrite for the first time.
         unsaved = weights.keys() - self._original_frozen.keys()

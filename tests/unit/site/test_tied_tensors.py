@@ -5,6 +5,7 @@ import torch
 from safetensors.numpy import load
 
 from appliance.common.errors import OperatorError
+from appliance.site.payloads import decode_weights
 from appliance.site.program_model import ProgramModel
 
 
@@ -21,6 +22,7 @@ def test_update_has_the_tensors_of_the_model_and_the_script_gets_all_names(may_t
     other_site = ProgramModel(tied_network())
 
     assert (other_site.weights(base)["1.weight"] == first["1.weight"].numpy()).all()
+    assert decode_weights(base).keys() == first.keys()
     update = other_site.encode_update(tied_network(), lambda: base)
     assert len(load(base)) == len(load(update)) == tensors
 
