@@ -19,6 +19,7 @@ from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.errors import SmallCohortError
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.task_types.image_options import ImageOptions, parse_image_options
@@ -220,6 +221,7 @@ def load_datasets(
     images = [*all_training, *all_validation]
     if images and images[0].content_id:
         group_source = listings[0].group_column or options.group or ""
+        total = _count_patients(images) + listings[0].unlabelled
         identity = SampleIdentity(
             training=_keys(training, group_source),
             validation=_keys(validation, group_source),
@@ -228,7 +230,7 @@ def load_datasets(
             group_source=group_source,
             has_declared_groups=ColumnMapping(data).is_id(group_source),
             has_validation_file=data.held_out is not None,
-            selections=(Selection(training=_count_patients(all_training), total=_count_patients(images)),),
+            selections=(Selection(training=_count_patients(all_training), total=total),),
         )
     return ImageDatasets(
         training=StoredImages(training, options, transform),
@@ -351,15 +353,14 @@ def _shared_groups(training: list[LabelledImage], validation: list[LabelledImage
 
 
 def _require_enough_images(training_count: int, data: Data) -> None:
-    """Raise DataError unless each shard can have a training image."""
+    """Raise SmallCohortError unless each shard can have a training image."""
     if training_count >= data.shards:
         return
 
     shard_noun = "shards" if data.shards > 1 else "shard"
-    raise DataError(
+    raise SmallCohortError(
         f"{data.path}: the split gives {training_count} training images, too few for {data.shards} {shard_noun}; it "
-        "needs more labelled images or groups, or a separate directory (held_out in node.toml)",
-        "other",
+        "needs more labelled images or groups, or a separate directory (held_out in node.toml)"
     )
 
 

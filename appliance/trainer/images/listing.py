@@ -41,6 +41,7 @@ class Listing:
         missing: the table's names that match no file.
         matched: the table's names that match a file.
         unlisted: the images that the table does not name.
+        unlabelled: the number of images that it names without a label.
     """
 
     root: Path
@@ -52,6 +53,7 @@ class Listing:
     missing: set[str] = field(default_factory=set)
     matched: set[str] = field(default_factory=set)
     unlisted: list[str] = field(default_factory=list)
+    unlabelled: int = 0
 
     def require_valid(self) -> None:
         """Raise DataError if the table has invalid rows."""
@@ -182,6 +184,7 @@ def _add_images(listing: Listing, rows_by_file: dict[str, list["LabelRow"]]) -> 
         "images have several classes or patients; correct the table of labels, or choose one of its columns with "
         "study new --label",
     )
+    listing.unlabelled = len(unlabelled)
     listing.warn(
         unlabelled,
         'images have no label, and are left out of training and metrics unless values.class maps "" to a class',

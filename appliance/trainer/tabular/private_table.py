@@ -12,7 +12,6 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from appliance.common.data_problems import DataProblem
-from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MAX_INVALID_ROWS
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.tables.column_mapping import ColumnMapping
@@ -77,9 +76,6 @@ class PrivateTable(Table):
         is_summary = ~find_data_rows(self.file, probe, self.mapping, keep_empty=True)
 
         self.num_rows = int(self.is_data.sum())
-        if not self.num_rows:
-            raise OperatorError(f"{self._path}: no row has a value of {escape_unprintable(self._options.label)}")
-
         summary_rows = np.flatnonzero(is_summary & self.is_data)
         if len(summary_rows):
             del self.file.warnings[num_warnings:]  # these warnings say that the totals are left out

@@ -12,14 +12,15 @@ from tests.simulated.virtual.table_studies import consortium, is_finished, state
 @pytest.mark.parametrize("task", ["network", "trees"])
 @on_virtual_time
 async def test_private_sites_with_an_empty_set_take_part(tmp_path, task):
-    async with consortium(tmp_path, 3) as (cluster, _):
+    async with consortium(tmp_path) as (cluster, _):
         for site, years in ("node0", [2020, 2024]), ("node1", [2020]), ("node2", [2024]):
             rows = [f"{row / 100},{row % 2},{year}\n" for row in range(100) for year in years]
             (tmp_path / f"{site}.csv").write_text("x,y,year\n" + "".join(rows))
+        (tmp_path / "node3.csv").write_text("x,y,year\n" + "0.5,,2020\n0.7,,2024\n" * 50)
 
         private = study("model", task, 4, privacy=Privacy("sum", epsilon=3.0))
         options = {**private.task.options, "split": {"time": "year", "start": 2022}}
         options.pop("trees", None)
         await start(cluster, "node0", replace(private, task=replace(private.task, options=options)))
         await cluster.until(lambda: is_finished(cluster, "model"), 25)
-        assert {entry.updates for entry in states(cluster)["model"].lineage.entries[1:]} == {3}
+        assert {entry.updates for entry in states(cluster)["model"].lineage.entries[1:]} == {4}
