@@ -93,13 +93,18 @@ def compare_values(column: str, values: Sequence[str], own: Sequence[float], oth
 
 
 def compare_outcome(column: str, values: Sequence[str], own: Sequence[float], others: Sequence[float]) -> Iterator[str]:
-    """Like ``compare_values``, but also find a site that lacks one of two outcomes, however rare it is."""
+    """Like ``compare_values``, but also find a site that lacks the events, however rare they are."""
     findings = itertools.chain(compare_values(column, values, own, others), compare_events(column, values, own, others))
     return itertools.islice(findings, 1)
 
 
 def compare_events(column: str, values: Sequence[str], own: Sequence[float], others: Sequence[float]) -> Iterator[str]:
     """Yield a finding if this site has almost none of the events, or of the non-events, that the others suggest."""
+    if len(values) > 2:  # competing events, such as causes of death, count together
+        usual = others.index(max(others))
+        values = [values[usual], f"not {values[usual]}"]
+        own = [own[usual], sum(own) - own[usual]]
+        others = [others[usual], sum(others) - others[usual]]
     if len(values) != 2 or min(others) < _MIN_EXPECTED_EVENTS or sum(own) < _MIN_ROWS:
         return
 

@@ -101,3 +101,8 @@ def test_site_without_deaths_is_warned(is_linked):
 def test_rare_outcome_is_compared_without_alarms_for_case_mix(events, warns):
     findings = compare_outcome("fraud", ["no", "yes"], [2000 - events, events], [9900, 100])
     assert bool(list(findings)) is warns
+
+
+@pytest.mark.parametrize(("own", "warns"), [([300, 0, 0], True), ([240, 60, 0], False)])
+def test_causes_of_death_are_compared_together(own, warns):
+    assert bool(list(compare_outcome("status", ["alive", "cardiac", "other"], own, [720, 140, 140]))) is warns
