@@ -60,7 +60,8 @@ def present_values(values: Collection[str]) -> set[str]:
     """Return the normalized values of a column that drafts and descriptions don't take for missing."""
     present = {value for value in values if not is_missing(value)}
     words = ABSENCE_WORDS.intersection(values)
-    if words and any(isinstance(code_value(value), str) for value in present):
+    has_negation = present in ({"yes", "no"}, {"true", "false"})  # Python writes an unknown answer as None
+    if words and not has_negation and any(isinstance(code_value(value), str) for value in present):
         present |= words
     return present
 

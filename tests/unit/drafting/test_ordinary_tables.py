@@ -47,6 +47,11 @@ def test_none_is_a_category_among_words_and_missing_among_numbers():
     assert options["numbers"] == ["age"]
 
 
+def test_none_is_no_class_beside_yes_and_no():
+    options, _ = draft(pd.DataFrame({"x": np.arange(300) / 7, "died": ["yes", "no", "None"] * 100}), "--label=died")
+    assert options["classes"] == ["no", "yes"]
+
+
 def test_day_of_diagnosis_is_a_number():
     options, _ = draft(load("MASS/Aids2"), "--label=status", "--exclude=death")
     assert "diag" in options["numbers"]
