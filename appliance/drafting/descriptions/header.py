@@ -28,6 +28,10 @@ def _find_doubt(table: Table) -> str | None:
         if _NUMBER_OR_DATE.fullmatch(normalized) or _EMAIL.fullmatch(normalized):
             return f'the column name "{escape_unprintable(name[:MAX_VALUE_CHARS])}" looks like a value'
 
+    recurring = [name for name in table.names if name in table.raw_value_counts(name)]
+    if 2 * len(recurring) > len(table.names):
+        return "most column names also occur as values"
+
     # R and pandas don't name their first column, which has the row numbers.
     unnamed = [name for name in table.names[1:] if not table.has_header(name) and value_counts(table, name)]
     if len(unnamed) >= sum(map(table.has_header, table.names)):

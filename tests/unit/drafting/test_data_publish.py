@@ -154,6 +154,11 @@ def test_line_above_the_header_never_hides_the_persons(site, title, name, key):
     assert _listed(site.publish()) <= {"f", "flu"}
 
 
+def test_row_of_words_in_place_of_the_header_is_rejected(site):
+    site.data.path.write_text("".join(f"P{row},Treated,Male\n" for row in range(30)))
+    site.assert_rejected("visits", "--yes", naming="--has-header")
+
+
 def test_title_in_place_of_the_header_is_rejected(site):
     site.data.path.write_text("Export of May,,\npatient_id,disease,town\n" + "Ab Cd,flu,Bonn\nEf Gh,copd,Ulm\n" * 20)
     site.assert_rejected("visits", "--yes", naming="--has-header")
