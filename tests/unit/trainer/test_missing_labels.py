@@ -38,6 +38,12 @@ def test_missing_label_has_no_gradient(marker):
     assert torch.equal(logits.grad != 0, is_known)
 
 
+@pytest.mark.parametrize("marker", [np.nan, -100])
+def test_sample_without_a_class_is_left_out(marker):
+    logits, labels, is_known = sample(marker)
+    assert Counts.of_classes(logits, labels[:, 1], 0, 0.1).cases == is_known[:, 1].sum()
+
+
 def test_unknown_marker_is_rejected():
     logits, labels, _ = sample(-1)
     with pytest.raises(ValueError, match="-100"):
