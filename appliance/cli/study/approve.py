@@ -120,7 +120,10 @@ def _may_start(api: NodeApi, name: str) -> bool:
 def _describe_variants(details: StudyDetails, site: NodeName, count: int) -> str:
     used = details.terms.get(site, ApprovalTerms()).variants_used
     left = max(0, count - used)
-    return f"the approval also covers {format_variants(count)} from {details.by}; left: {left}"
+    text = f"the approval also covers {format_variants(count)} from {details.by}; left: {left}"
+    if details.study.privacy.epsilon is None:
+        text += f". They run only while the data is as it was when {details.study.name} began"
+    return text
 
 
 def _print_readiness(api: NodeApi, name: str) -> None:

@@ -236,5 +236,6 @@ def test_follow_up_may_freeze_without_weights_and_an_export_as_weights_gives_a_w
 
 
 def test_classes_that_differ_only_in_case_are_reported(sites):
+    write_classes(Path("n"), ["Dog"])
     output = run("study", "new", "pets", *SMALL, "--yes", *CONFIG)
     assert "differ only in case" in output
