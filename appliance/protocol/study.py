@@ -1,5 +1,6 @@
 """The definition of a study (one federated training job), and the metadata of its initial model."""
 
+import functools
 import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Annotated, TypeVar
@@ -21,7 +22,7 @@ TRIAL_GRACE_S = 5.0
 """The ``rounds.grace_s`` that a new cluster's trial study is written with, so that it soon recovers from a crash."""
 
 
-class Study(Section, frozen=True):
+class Study(Section, frozen=True, dict=True):
     """The content of a study file: all settings that must be the same at every site.
 
     Attributes:
@@ -41,7 +42,7 @@ class Study(Section, frozen=True):
     privacy: Privacy = Privacy()
     trial: bool | UnsetType = UNSET
 
-    @property
+    @functools.cached_property
     def digest(self) -> Digest:
         """The digest that a site approves: it covers every setting of the study."""
         encoded = msgspec.json.encode(self, order="sorted")
