@@ -69,10 +69,12 @@ class ReadinessObserver:
 
         readiness.retain(self._states)
         for key, state in self._states.items():
-            if key not in readiness.studies:
+            is_variant = bool(state.terms_of(core.node).variant_of)
+            # A variant that has failed for lack of an approval starts afresh with its own.
+            if key not in readiness.studies or readiness.studies[key].is_variant != is_variant:
                 readiness.studies[key] = self._new_study(key, state)
             readiness.studies[key].is_finished = state.state == "finished"
-            readiness.studies[key].is_variant = bool(state.terms_of(core.node).variant_of)
+            readiness.studies[key].is_variant = is_variant
         self._unfinished = {key: state for key, state in self._states.items() if state.state != "finished"}
 
     def _is_approved(self, state: StudyState) -> bool:
