@@ -46,6 +46,7 @@ class PrivateTable(Table):
     ) -> None:
         """See ``Table``. With ``strict``, a single invalid row is an error."""
         self._options = options
+        self._has_labels = True
         self._is_strict = strict
         self.dates: set[str] = set()  # only for warnings, because it depends on all rows
         self._required = {*numeric_columns, *text_columns, *times} - {optional}
@@ -75,7 +76,11 @@ class PrivateTable(Table):
         del self.file.warnings[num_warnings:]  # ``find_data_rows`` repeats these warnings
         is_summary = ~find_data_rows(self.file, probe, self.mapping, keep_empty=True)
 
+        if not self.is_data.any():  # the columns need a row, which the dataset then leaves out for lack of a label
+            self._has_labels = False
+            self.is_data[:1] = True
         self.num_rows = int(self.is_data.sum())
+
         summary_rows = np.flatnonzero(is_summary & self.is_data)
         if len(summary_rows):
             del self.file.warnings[num_warnings:]  # these warnings say that the totals are left out
@@ -155,6 +160,8 @@ class PrivateTable(Table):
         needs_format: bool = False,
     ) -> None:
         """Warn of a few invalid rows, or raise OperatorError; see ``MAX_INVALID_ROWS``."""
+        if not self._has_labels:
+            return
         if count > 1:
             message += f" ({count} invalid rows)"
         tolerated = min(MAX_INVALID_ROWS, self.num_rows / 2)

@@ -214,7 +214,7 @@ def _class_like_target_warning(table: Table, options: Options, labelled: NDArray
         return
 
     distinct = np.unique(table.numeric_column(options.label)[labelled])
-    if len(distinct) <= _MAX_CLASS_LIKE_VALUES:
+    if 0 < len(distinct) <= _MAX_CLASS_LIKE_VALUES:
         values = ", ".join(f"{value:g}" for value in distinct)
         yield (
             f"{escape_unprintable(options.label)} has only the values {values}. If they are classes, the study must "

@@ -18,9 +18,10 @@ async def test_private_sites_with_an_empty_set_take_part(tmp_path, task):
             (tmp_path / f"{site}.csv").write_text("x,y,year\n" + "".join(rows))
         (tmp_path / "node3.csv").write_text("x,y,year\n" + "0.5,,2020\n0.7,,2024\n" * 50)
 
-        private = study("model", task, 4, privacy=Privacy("sum", epsilon=3.0))
+        private = study("model", task, 4, privacy=Privacy("sum", epsilon=3.0, sites=tuple(sorted(cluster.up))))
         options = {**private.task.options, "split": {"time": "year", "start": 2022}}
         options.pop("trees", None)
         await start(cluster, "node0", replace(private, task=replace(private.task, options=options)))
         await cluster.until(lambda: is_finished(cluster, "model"), 25)
+        assert not cluster.faults()
         assert {entry.updates for entry in states(cluster)["model"].lineage.entries[1:]} == {4}
