@@ -118,6 +118,21 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for name in dict.fromkeys((*MAIN, "nine", *TABLES))
         ),
     ),
+    "unedited": _table(
+        ("Of 40 tables", "0.6", "0.5"),
+        (
+            (title, f"{{unedited[current {key}]:{form}}}", f"{{unedited[baseline {key}]:{form}}}")
+            for title, key, form in (
+                ("`data publish` at all sites", "publish", ".0f"),
+                ("trees, drafted from one site's table", "trees", ".0f"),
+                ("trees, drafted from the descriptions", "described trees", ".0f"),
+                ("Table 1, drafted from one site's table", "table 1", ".0f"),
+                ("Table 1, drafted from the descriptions", "described table 1", ".0f"),
+                ("warnings of all five paths, mean for a table", "warnings", ".1f"),
+                ("log loss of the trees minus pooled LightGBM's, median", "loss", ".3f"),
+            )
+        ),
+    ),
     "monotone": _table(
         ("Model", "Log loss", "Rows that violate a constraint, %"),
         (

@@ -215,6 +215,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "network": Benchmark("python -m bench.tabular --model network --splits 1 --nine", _by_case, opt_in=True),
     "data_check": Benchmark("python -m bench.data_check", _by_case),
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
+    "unedited": Benchmark("python -m bench.unedited --baseline e975137d", _by_case, opt_in=True),
     "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
     "tree_round": Benchmark("python -m bench.trees round", _by_case, opt_in=True),

@@ -48,7 +48,7 @@ def measure(release: Release, tables: list[str], root: Path) -> dict[str, float]
     subprocess.run(command, cwd=root, env=environment, check=True)
 
     figures = pd.DataFrame({table: score(root / table) for table in tables}).T
-    print(root.name, figures.round(1).to_string(), sep="\n", file=sys.stderr)
+    print(root.name, figures.round(3).to_string(), sep="\n", file=sys.stderr)
     totals = figures.sum().to_dict()
     return {**totals, "tables": len(tables), "warnings": figures.warnings.mean(), "loss": figures.loss.median()}
 
@@ -67,7 +67,10 @@ def score(folder: Path) -> dict[str, float]:
 
 
 def excess_loss(folder: Path) -> float:
-    """Return the test log loss of the trees, in percent above that of LightGBM on all rows and columns."""
+    """Return the test log loss of the trees, minus that of LightGBM on all rows and columns.
+
+    A ratio would mean nothing where another column determines the label, so that both losses are near zero.
+    """
     options = tomllib.loads((folder / "trees.toml").read_text())["task"]["options"]
     predicted = pd.read_csv(folder / "predicted.csv").iloc[:, -2:].to_numpy(float)
     files = [*sorted(folder.glob("site?.csv")), folder / "test.csv"]
@@ -90,7 +93,7 @@ def excess_loss(folder: Path) -> float:
     )
     risks = pooled.predict(frame[is_test])
     pooled_loss = loss(labels[is_test], np.column_stack([1 - risks, risks]))
-    return 100 * (loss(labels[is_test], predicted) / pooled_loss - 1)
+    return loss(labels[is_test], predicted) - pooled_loss
 
 
 def value_key(value: object) -> object:

@@ -79,7 +79,7 @@ def run_paths(folder: Path, label: str, rounds: int = 0) -> dict[str, Output]:
 
         publications = [["data", "publish", "table", "--yes", "--config", config] for config in CONFIGS]
         outputs["publish"] = run_commands(*publications)
-        outputs["described trees"] = draft_and_simulate("described", *trees, "--from-descriptions", rounds=3)
+        outputs["described trees"] = draft_and_simulate("described", *trees, "--from-descriptions", rounds=8)
         outputs["described table 1"] = draft_and_simulate("two", "--template=statistics", "--from-descriptions")
     return outputs
 
