@@ -18,9 +18,7 @@ def value_findings(
     if name in columns.options.categories:
         values = [format_value(level) for level in columns.options.levels(name)]
 
-    if columns.options.other_codes.get(name) == len(values) - 1 and not totals[-1]:
-        values = values[:-1]
-        totals = totals[:-1]
+    values = values[: len(totals)]  # a summary omits an empty level for unlisted values
 
     own = [int(np.sum(columns[name] == code)) for code in range(len(values))]
     others = totals - own

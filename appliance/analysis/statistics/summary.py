@@ -59,6 +59,11 @@ def plan_summary(analysis: Summary, columns: Columns) -> Sums[Plan]:
             for group in _summable_groups(counts[name], groups):
                 sets[name, group] = _row_set(analysis, columns, name, group)
 
+    for name in variables:
+        # An empty level would be shown as a small count, and hide another level with it.
+        if options.other_codes.get(name) == len(counts[name]) - 1 and not counts[name][-1].any():
+            counts[name] = counts[name][:-1]
+
     compute = partial(_summary_table, analysis, columns, sizes, counts, sets)
     findings = list(category_findings(columns, by, sizes))
     total_rows = int(sizes.sum())
@@ -80,7 +85,8 @@ def _hidden_levels(options: Options, name: str | None, level_sizes: NDArray[np.i
     if rows_without_level := total_rows - sum(margin):
         margin.append(rows_without_level)
     shown = suppress_margin(margin)
-    return [label for label, size in zip(options.labels(name), shown, strict=False) if size == HIDDEN]
+    labels = options.labels(name)[: len(level_sizes)]
+    return [label for label, size in zip(labels, shown, strict=False) if size == HIDDEN]
 
 
 def _variable_findings(columns: Columns, name: str, totals: NDArray[np.int64], total_rows: int) -> Iterator[str]:
@@ -202,9 +208,7 @@ def _category_rows(
     shown, missing = _suppress(counts, sizes, groups, is_transposed=is_transposed)
 
     rows = []
-    for code, level in enumerate(options.levels(name)):
-        if code == options.other_codes.get(name) and not any(shown[code]):
-            continue
+    for code, level in enumerate(options.levels(name)[: len(counts)]):
         for group, group_name in groups.items():
             count = shown[code][group]
             group_size = shown[_ALL][group]

@@ -80,6 +80,21 @@ def test_table_one_counts_the_values_of_other_sites():
     assert other["count"].tolist() == [(pd.concat(sites).residence == "south").sum()]
 
 
+@pytest.mark.parametrize("terms", [(), ("--term=union", "--term=residence", "--term=wage")])
+def test_table_one_without_other_values_equals_that_of_a_strict_study(terms):
+    frame = load("plm/Males")[["union", "residence", "married", "wage"]]
+    sites = [frame[site::3] for site in range(3)]
+    draft(sites[0], "--template=statistics", *terms)
+    assert simulate(*sites)[0]
+    tolerant = Path("out").rename("tolerant") / "summary.csv"
+
+    study = Path("s.toml")
+    study.write_text(study.read_text().replace('unlisted = "other"', 'unlisted = "error"'))
+    assert simulate(*sites)[0]
+    assert tolerant.read_text() == Path("out/summary.csv").read_text()
+    assert "hidden" not in tolerant.read_text()
+
+
 def test_regression_term_stays_strict():
     sites = men_by_site()
     draft(sites[0], "--template=statistics", "--label=wage", "--term=residence")
