@@ -28,9 +28,11 @@ def _find_doubt(table: Table) -> str | None:
         if _NUMBER_OR_DATE.fullmatch(normalized) or _EMAIL.fullmatch(normalized):
             return f'the column name "{escape_unprintable(name[:MAX_VALUE_CHARS])}" looks like a value'
 
-    recurring = [name for name in table.names if name in table.raw_value_counts(name)]
-    if 2 * len(recurring) > len(table.names):
-        return "most column names also occur as values"
+    counts = {name: table.raw_value_counts(name) for name in filter(table.has_header, table.names)}
+    repeating = [name for name, values in counts.items() if 2 * len(values) <= values.total()]
+    recurring = [name for name in repeating if name in counts[name]]
+    if len(recurring) > max(1, len(repeating) / 2):
+        return "the names of most categories also occur as their values"
 
     # R and pandas don't name their first column, which has the row numbers.
     unnamed = [name for name in table.names[1:] if not table.has_header(name) and value_counts(table, name)]

@@ -155,7 +155,7 @@ def test_line_above_the_header_never_hides_the_persons(site, title, name, key):
 
 
 def test_row_of_words_in_place_of_the_header_is_rejected(site):
-    site.data.path.write_text("".join(f"P{row},Treated,Male\n" for row in range(30)))
+    site.data.path.write_text("".join(f"P{row},Name {row},Treated,Male\n" for row in range(30)))
     site.assert_rejected("visits", "--yes", naming="--has-header")
 
 
