@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -16,6 +16,7 @@ from appliance.drafting.draft import short_path
 from appliance.tables.column_summary import ColumnSummary
 from appliance.tables.table import Table
 from appliance.tables.value_matching import (
+    ABSENCE_WORDS,
     CodeList,
     canonical_spelling,
     code_value,
@@ -80,6 +81,8 @@ def infer_label(
         raise OperatorError(f"no row has a value of {name}; choose another --label")
 
     is_numeric = summary.minimum is not None
+    if not is_numeric:
+        warnings += _absence_warnings(name, value_counts(table, file_name))
     reason = ""
     if is_numeric:
         values = _pool_numbers(summary, name, others)
@@ -266,6 +269,14 @@ def require_listed(name: str, counts: Counter[str], classes: Sequence[str]) -> N
     if unlisted:
         shown = ", ".join(unlisted)[:_MAX_SHOWN_CHARS]
         raise OperatorError(f"{name} also has the values {shown}; give --class once for each class")
+
+
+def _absence_warnings(name: str, values: Collection[str]) -> list[str]:
+    """Return a warning if a value such as None may stand for an unknown outcome beside two or more known ones."""
+    words = [value for value in values if normalize_value(value) in ABSENCE_WORDS]
+    if not words or len(values) <= 2:
+        return []
+    return [f"{words[0]} counts as a value of {name}. If it means unknown, name the other values with --class."]
 
 
 def _missing_label_warnings(table: Table, file_name: str, classes: Sequence[str]) -> list[str]:

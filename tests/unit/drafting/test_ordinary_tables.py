@@ -52,6 +52,14 @@ def test_none_is_no_class_beside_yes_and_no():
     assert options["classes"] == ["no", "yes"]
 
 
+@pytest.mark.parametrize("options", [(), ("--template=statistics", "--event=Y")])
+def test_none_beside_two_other_outcomes_is_reported_with_a_remedy(options):
+    frame = pd.DataFrame({"x": np.arange(300) / 7, "died": ["Y", "N", "None"] * 100})
+    assert "means unknown" in draft(frame, "--label=died", *options)[1]
+    drafted, _ = draft(frame, "--label=died", *options[:1], "--class=N", "--class=Y", "--force")
+    assert "None" not in str(drafted)
+
+
 def test_day_of_diagnosis_is_a_number():
     options, _ = draft(load("MASS/Aids2"), "--label=status", "--exclude=death")
     assert "diag" in options["numbers"]
