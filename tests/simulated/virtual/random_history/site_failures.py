@@ -7,8 +7,8 @@ from appliance.aggregation.counts import Counts
 from appliance.common.quorum import max_byzantine, quorum
 from tests.simulated.virtual import outages, site_faults
 from tests.simulated.virtual.certificates import expire_certificate, renew_certificate
+from tests.simulated.virtual.operators import start, toy_study
 from tests.simulated.virtual.random_history.history import History, NoTargetError
-from tests.simulated.virtual.table_studies import states
 
 
 async def _short_outage(outage, history: History) -> None:
@@ -45,14 +45,14 @@ SHORT_OUTAGES = {
 
 
 async def _leave(history: History) -> None:
-    """Kill a site, unless consensus needs it. Half of the time, it has started a study that has not begun."""
+    """Kill a site, unless consensus needs it. Half of the time, it has just started a study."""
     voters = len(history.members)
     if voters - 1 < quorum(voters, max_byzantine(voters)):
         raise NoTargetError
     site = history.site()
-    starters = {state.started_by for state in states(history.cluster).values() if state.lineage.head is None}
-    if starters and history.random.random() < 0.5:
-        site = history.choose(starters.intersection(history.running))
+    if history.random.random() < 0.5:
+        await start(history.cluster, site, toy_study("orphan", None))
+        history.acknowledged.add("orphan")
     history.failed.add(site)
     history.cluster.kill(site)
 
