@@ -223,6 +223,9 @@ class CheckpointStore:
         self._path = directory / name
         prepare_directory(directory)
 
+    def exists(self) -> bool:
+        return self._path.exists()
+
     def save(self, header: CheckpointHeader, *tensors: bytes | memoryview) -> None:
         """Durably replace the checkpoint. ``tensors`` are the parts of its safetensors bytes; they are not copied."""
         encoded = msgspec.msgpack.encode(header)
