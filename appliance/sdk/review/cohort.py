@@ -64,17 +64,26 @@ def table_topics(study: Study) -> Iterator[Topic]:
 def cohort_risks(study: Study, studies: Iterable[Study]) -> list[Topic]:
     """Return the dataset's other studies, after a warning if any study selects its rows or this one groups them."""
     others = [other for other in studies if other.task.data == study.task.data and other.name != study.name]
-    same_data = Topic("same data", [f"{other.name}: {describe_rows(other.task)}" for other in others])
-
     cohort = find_cohort(study.task)
-    cohorts = [find_cohort(each.task) for each in (study, *others)]
-    if cohort is not None and (cohort.derived or any(each and each.where for each in cohorts)):
+    selects_rows = cohort is not None and bool(cohort.where or cohort.derived)
+    rows = []
+    for other in others:
+        other_cohort = find_cohort(other.task)
+        selects_rows |= other_cohort is not None and bool(other_cohort.where)
+        rows.append(f"{other.name}: {_describe_cohort(other.task, other_cohort)}")
+
+    same_data = Topic("same data", rows)
+    if cohort is not None and selects_rows:
         return [Topic("warning", [_DIFFERENCE_WARNING]), same_data]
     return [same_data]
 
 
 def describe_rows(task: TaskSettings) -> str:
-    if cohort := find_cohort(task):
+    return _describe_cohort(task, find_cohort(task))
+
+
+def _describe_cohort(task: TaskSettings, cohort: CohortOptions | None) -> str:
+    if cohort:
         return describe_where(cohort)
     if task_type(task).declares_totals:
         return "unknown, because its options are invalid"
