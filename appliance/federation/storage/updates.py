@@ -112,7 +112,7 @@ class UpdateStore:
             elif isinstance(weights := self._open_weights(path, record), Absent):
                 log.warning("%s", weights.reason)
             else:
-                updates.append(record.update)
+                updates.append(msgspec.structs.replace(record.update, weights=EMPTY_VIEW))
         return updates
 
     def get(self, study: StudyName) -> PendingUpdate | Absent:
