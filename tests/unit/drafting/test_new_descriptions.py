@@ -247,8 +247,9 @@ def test_reference_is_a_value_of_most_sites(cluster):
     assert cluster.draft(f"{STATISTICS} --label died").task.options["categories"]["ward"][0] == "medical"
 
 
-def test_analysis_uses_a_category_with_rare_values_only_on_request(cluster):
-    assert "blood" not in cluster.draft(STATISTICS).task.options["categories"]
+def test_regression_uses_a_category_with_rare_values_only_on_request(cluster):
+    assert "blood" in cluster.draft(STATISTICS).task.options["categories"]
+    assert "blood" not in cluster.draft(f"{STATISTICS} --label died").task.options["categories"]
     cluster.draft(f"{STATISTICS} --term blood")
     assert "node1" in cluster.warnings
 
