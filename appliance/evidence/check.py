@@ -1490,8 +1490,12 @@ class Audit:
         # Before protocol 3, an analysis also counts the members outside privacy.sites.
         member_count = model["members"]
         eligible_or_absent = {*eligible, *absent}
-        same_membership = member_count in (len(voters), len(eligible), len(eligible_or_absent))
-        if same_membership:
+        counts_all_voters = member_count == len(voters) and member_count != len(study_sites)
+        same_membership = counts_all_voters or member_count in (len(eligible), len(eligible_or_absent))
+
+        # Sealed updates are anonymous, so the leader can't always name the sites that sent none.
+        unnamed = 0 if self._uses_secagg else len(present) - model["updates"]
+        if same_membership and len(unapproved) > unnamed:
             require(f"{name}: the approval of {', '.join(unapproved)} is missing", ok=not unapproved)
 
         has_enough_approvals = model["updates"] <= len(self._ever_approved)
