@@ -239,3 +239,14 @@ def test_classes_that_differ_only_in_case_are_reported(sites):
     write_classes(Path("n"), ["Dog"])
     output = run("study", "new", "pets", *SMALL, "--yes", *CONFIG)
     assert "differ only in case" in output
+
+
+def test_sparse_label_does_not_select_a_few_images(sites):
+    run("study", "new", "pets", *SMALL, "--yes", *CONFIG)
+    study = load_study(Path("pets.toml"))
+    files = sorted(path.relative_to("n") for path in Path("n").rglob("*.png"))
+    rows = [f"{file},{'' if index % 5 else file.parent}\n" for index, file in enumerate(files)]
+    Path("labels.csv").write_text("file,class\n" + "".join(rows))
+    data = Data("images", Path("n"), labels=Path("labels.csv"))
+    with pytest.raises(OperatorError, match="fewer than 10"):
+        create_trainer(study, {study.task.data: data}, Machine(), Path("state"), None)
