@@ -173,7 +173,7 @@ def _load_session(
     from appliance.trainer.process.analysis_session import AnalysisSession  # noqa: PLC0415 - imports NumPy (slow)
     from appliance.trainer.process.loaded_data import LoadedData  # noqa: PLC0415 - as above
     from appliance.trainer.process.study_session import Session, create_trainer  # noqa: PLC0415 - as above
-    from appliance.trainer.process.unfinished_work import CHECKPOINT_DIR  # noqa: PLC0415 - as above
+    from appliance.trainer.process.unfinished_work import CHECKPOINT_DIR  # noqa: PLC0415 - slow import
 
     log_setup.configure_logging(config.node, config.logging.level)
     if not study.kind.has_model:

@@ -156,9 +156,9 @@ class WorkLoop:
         try:
             base = b"" if order["base"] is None else node.model(order["base"])
             if order["kind"] == INITIAL_MODEL:
-                return (
-                    self.model.initial_model(base, may_tie=may_tie(order)) if self.model.has_initial_weights else base
-                )
+                if not self.model.has_initial_weights:
+                    return base
+                return self.model.initial_model(base, may_tie=may_tie(order))
 
             warnings = self.model.check(base, order["study"])
             for warning in warnings:

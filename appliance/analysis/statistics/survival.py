@@ -155,7 +155,8 @@ def _survival_table(
 
 def _event_findings(analysis: Survival, columns: Columns, end: float, exits: NDArray[np.int64], rows: int) -> list[str]:
     """Compare this site's events up to the curves' end with the totals of the censored rows and the events."""
-    observed = columns.subset(columns[analysis.time] * (1 - _TOLERANCE) <= end)
+    is_observed = columns[analysis.time] * (1 - _TOLERANCE) <= end
+    observed = columns.subset(is_observed)
     if findings := list(value_findings(observed, analysis.event, exits)):
         return findings
 

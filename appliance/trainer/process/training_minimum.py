@@ -31,8 +31,8 @@ def check_training_minimum(task: Task, loaded_samples: int) -> str:
 
 def require_both_sets(task: Task, *, trains: bool) -> None:
     """Raise EmptySetError if a site with a privacy budget would send only noise."""
-    for name, is_empty in ("training", trains and not len(task.training)), ("validation", not len(task.held_out)):
-        if is_empty:
-            raise EmptySetError(
-                f"the {name} set is empty, so this site would send only noise for it; check the study's label and split"
-            )
+    advice = "so this site would send only noise for it; check the study's label and split"
+    if trains and not len(task.training):
+        raise EmptySetError(f"the training set is empty, {advice}")
+    if not len(task.held_out):
+        raise EmptySetError(f"the validation set is empty, {advice}")

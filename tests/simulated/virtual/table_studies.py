@@ -24,7 +24,7 @@ TASKS = {
 }
 
 
-def study(name, task="toy", last=2, *, privacy=Privacy("sum"), **rounds):  # noqa: B008 - frozen
+def study(name, task="toy", last=2, *, privacy=Privacy("sum"), **rounds):  # noqa: B008 - Privacy is immutable
     rounds.setdefault("deadline_s", 30.0)
     if task != "count":
         rounds = {"last": last, "interval_s": 0.0, **rounds}
