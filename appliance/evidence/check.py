@@ -1483,15 +1483,16 @@ class Audit:
         absent = model.get("absent", {})
         study_sites = self.study["privacy"].get("sites", voters)
         eligible = [voter for voter in voters if voter in study_sites]
-        present = [site for site in eligible if site not in absent]
+        # A round that counts all sites of the study may have the update of one that was demoted before its commit.
+        counted = study_sites if model["members"] == len(study_sites) else eligible
+        present = [site for site in counted if site not in absent]
         unapproved = [site for site in present if not approvals.get(site)]
 
         # A demoted member is absent, but no voter. Any other count means that the membership changed in the round.
         # Before protocol 3, an analysis also counts the members outside privacy.sites.
         member_count = model["members"]
         eligible_or_absent = {*eligible, *absent}
-        counts_all_voters = member_count == len(voters) and member_count != len(study_sites)
-        same_membership = counts_all_voters or member_count in (len(eligible), len(eligible_or_absent))
+        same_membership = member_count in (len(voters), len(eligible), len(eligible_or_absent))
 
         # Sealed updates are anonymous, so the leader can't always name the sites that sent none.
         unnamed = 0 if self._uses_secagg else len(present) - model["updates"]
@@ -1503,7 +1504,7 @@ class Audit:
             require(f"{name} has more updates than there are sites that approved the study", ok=has_enough_approvals)
 
         if "question" in model:  # only the entries of an analysis have this field
-            self._on_sum(name, model, sites=set(eligible) - set(absent), same_membership=same_membership)
+            self._on_sum(name, model, sites=set(present), same_membership=same_membership)
         elif self._is_training_round(model):
             self._count_participation(model, eligible)
 
