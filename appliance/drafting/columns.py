@@ -24,6 +24,8 @@ _MAX_ROWS_PER_IDENTIFIER = 20
 _NEARLY_ALL = 0.95
 _MIN_WORDS_OF_TEXT = 4
 _LONG_INTEGER = 10**7
+_MAX_CODES = 10_000
+"""Counting the spellings of more values is slow, and does not change an identifier's kind."""
 _MIN_LETTER_CODES = 3
 """Fewer distinct values such as V57 among numbers may be typing errors."""
 
@@ -121,6 +123,10 @@ def _infer_from_values(table: Table, file_name: str, name: str, summary: ColumnS
     if table.has_ambiguous_encoding(file_name):
         return Column(name=name, kind=Kind.UNREADABLE)
 
+    may_have_codes = is_numeric or summary.distinct <= _MAX_CODES or CLINICAL_CODE_NAME.fullmatch(name_words(name))
+    if not may_have_codes and _is_named_as_identifier(name, summary.distinct, present):
+        return Column(name=name, kind=Kind.IDENTIFIER, distinct=summary.distinct, present=present)
+
     counts = value_counts(table, file_name, as_text=not is_numeric)
     values = listed_values(counts)
     has_codes = not is_numeric and _has_letter_codes(name, counts)
@@ -211,6 +217,8 @@ def _case_sensitive_cells(cells: Collection[str]) -> list[str]:
     """Return the cells whose case has a meaning. A heterozygote shows that, as Aa does for AA, Aa and aa."""
     genotypes = [cell for cell in cells if _GENOTYPE.fullmatch(cell)]
     heterozygotes = {normalize_value(cell) for cell in genotypes if not cell.isupper() and not cell.islower()}
+    if not heterozygotes:
+        return []
     return [cell for cell in cells if normalize_value(cell) in heterozygotes]
 
 

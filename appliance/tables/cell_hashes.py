@@ -13,9 +13,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from appliance.tables.column_types import as_days, decode_dictionary, matches, readable_text, to_float64
+from appliance.tables.column_types import as_days, decode_dictionary, encode_text, matches, readable_text, to_float64
 from appliance.tables.date_parsing import looks_like_date, parse_day_in_any_order
 from appliance.tables.number_parsing import number_readings, strip_and_nullify
+from appliance.tables.text_bytes import contains, translate
+from appliance.tables.time_of_day import split_times
 from appliance.tables.value_matching import is_missing, normalize_value
 
 Hashes = NDArray[np.uint64]
@@ -51,15 +53,26 @@ def cell_hashes(column: pa.ChunkedArray, decimal: str, date_format: str) -> Hash
 
     if pa.types.is_decimal(column.type):
         decimal = "."
-    text = strip_and_nullify(readable_text(column))
+    text = readable_text(column)
+    has_few_values = 2 * len(pc.unique(text[:_SAMPLE_CELLS])) <= _SAMPLE_CELLS
+    if not has_few_values:
+        return _hash_cells(text, decimal, date_format)
+
+    encoded = encode_text(text.fill_null(""))
+    distinct_hashes = _hash_cells(pa.chunked_array([encoded.dictionary]), decimal, date_format)
+    hashes: Hashes = distinct_hashes[encoded.indices.to_numpy()]
+    return hashes
+
+
+def _hash_cells(cells: pa.ChunkedArray, decimal: str, date_format: str) -> Hashes:
+    text = strip_and_nullify(cells)
     numbers = _plain_numbers(text, decimal)
     hashes = _hash_numbers(numbers)
 
     is_exact = np.abs(numbers) < _MAX_FLOAT64_INTEGER
     is_other = ~is_exact & text.is_valid().to_numpy()
     if is_other.any():
-        others = text.filter(is_other).cast(pa.large_string())
-        encoded = others.combine_chunks().dictionary_encode()
+        encoded = encode_text(text.filter(is_other))
         distinct = pa.chunked_array([encoded.dictionary])
         hashes[is_other] = _hash_texts(distinct, decimal, date_format)[encoded.indices.to_numpy()]
     return hashes
@@ -93,10 +106,10 @@ def _hash_numbers(numbers: NDArray[np.float64]) -> Hashes:
 
 def _plain_numbers(text: pa.ChunkedArray, decimal: str) -> NDArray[np.float64]:
     """Return the numbers that have no thousands separator or unit, and NaN for all other cells."""
-    if decimal == ",":
+    if decimal == "," and contains(text, "."):
         text = pc.if_else(pc.match_substring(text, "."), None, text)
     if decimal != ".":
-        text = pc.replace_substring(text, ",", ".")
+        text = translate(text, ",", ".")
 
     # A cast is much faster than the regular expression, unless it fails for many cells.
     if matches(text[:_SAMPLE_CELLS].drop_null(), _PLAIN_NUMBER).all():
@@ -110,6 +123,8 @@ def _plain_numbers(text: pa.ChunkedArray, decimal: str) -> NDArray[np.float64]:
 def _hash_texts(cells: pa.ChunkedArray, decimal: str, date_format: str) -> Hashes:
     """Hash dates, formatted numbers and words."""
     days = _iso_days(cells)
+    is_other = np.isnan(days)
+    days[is_other] = _timestamp_days(cells.filter(is_other), date_format)
     numbers = np.full(len(cells), np.nan)
     hashes = np.full(len(cells), MISSING_HASH, np.uint64)
 
@@ -137,6 +152,16 @@ def _iso_days(cells: pa.ChunkedArray) -> NDArray[np.float64]:
         return np.array(as_days(timestamps.cast(pa.timestamp("us"))).to_numpy())
     except pa.ArrowInvalid:
         return np.full(len(cells), np.nan)
+
+
+def _timestamp_days(cells: pa.ChunkedArray, date_format: str) -> NDArray[np.float64]:
+    """Return ``_parse_day`` for the cells with a time of day, and NaN for all other cells."""
+    split = split_times(cells, date_format)
+    dates = pc.if_else(split.microseconds > 0, split.dates, None)
+    distinct = pc.unique(dates).drop_null()
+    distinct_days = pa.array([_parse_day(date, date_format) for date in distinct.to_pylist()], pa.float64())
+    days = distinct_days.take(pc.index_in(dates, distinct))
+    return split.add_times(np.asarray(days))
 
 
 def _parse_day(cell: str, date_format: str) -> float | None:

@@ -9,7 +9,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from appliance.tables.text_bytes import strip
+
 _MAX_SLICES = 100
+_SAMPLE_CELLS = 100
+_MATCHED_CELLS = 2**16
+"""PyArrow compiles a regular expression for each chunk, and a CSV file has many small chunks."""
 _UNIT_EXPONENTS = {"s": 0, "ms": -3, "us": -6, "ns": -9}
 """Each time unit in seconds, as a power of ten."""
 _UNITS_PER_DAY = {"s": 86_400.0, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
@@ -49,6 +54,20 @@ def as_text(column: pa.ChunkedArray) -> pa.ChunkedArray | None:
         return None
 
 
+def encode_text(text: pa.ChunkedArray) -> pa.DictionaryArray:
+    """Return a string column with dictionary encoding, also if it exceeds 2 GB."""
+    return text.cast(pa.large_string()).combine_chunks().dictionary_encode()
+
+
+def try_cast(text: pa.ChunkedArray, dtype: pa.DataType) -> pa.ChunkedArray | None:
+    """Return a string column as another type; None unless PyArrow can parse all cells."""
+    try:
+        text[:_SAMPLE_CELLS].cast(dtype)  # a failing cast is slow, so try a sample first
+        return text.cast(dtype)
+    except pa.ArrowInvalid:
+        return None
+
+
 def to_float64(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Return the numbers that the same table has as CSV: a float32 0.1 becomes 0.1, and not 0.10000000149."""
     if pa.types.is_decimal(column.type):
@@ -77,12 +96,17 @@ def is_blank(column: pa.ChunkedArray) -> pa.ChunkedArray:
     text = as_text(column) if is_text(column.type) else None
     if text is None:
         return pc.is_null(column, nan_is_null=True)
-    return pc.equal(pc.utf8_trim_whitespace(text), "").fill_null(True)
+    return pc.equal(strip(text), "").fill_null(True)
 
 
 def matches(text: pa.ChunkedArray, pattern: str) -> NDArray[np.bool_]:
     """Return a mask of the cells that contain a regular expression."""
-    mask: NDArray[np.bool_] = pc.match_substring_regex(text, pattern).fill_null(False).to_numpy()
+    mask = np.empty(len(text), np.bool_)
+    for start in range(0, len(text), _MATCHED_CELLS):
+        rows = slice(start, start + _MATCHED_CELLS)
+        cells = text[rows].cast(pa.large_string()).combine_chunks()
+        is_match = pc.match_substring_regex(cells, pattern).fill_null(False)
+        mask[rows] = is_match.to_numpy(zero_copy_only=False)
     return mask
 
 

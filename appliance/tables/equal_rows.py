@@ -38,9 +38,11 @@ def combine_codes(columns: Sequence[Codes]) -> Hashes:
     return hashes
 
 
-def count_distinct(hashes: Hashes) -> int:
-    """Return the number of different values among one or more hashes."""
-    return 1 + int(np.count_nonzero(np.diff(np.sort(hashes))))
+def count_distinct(values: NDArray[np.integer]) -> int:
+    """Return the number of different values. Sorting is much faster than the hash table of ``np.unique``."""
+    if not len(values):
+        return 0
+    return 1 + int(np.count_nonzero(np.diff(np.sort(values))))
 
 
 def are_equal_by_chance(columns: Sequence[Codes]) -> bool:

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from appliance.common.data_problems import DataError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.tables.equal_rows import count_distinct
 from appliance.tables.name_patterns import CLINICAL_CODE_NAME, KEY_NAME, PERSON_NAME, is_person_key, name_words
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing
@@ -80,7 +81,7 @@ def rank_name(name: str) -> int:
 
 def count_persons(rows: NDArray[np.bool_], keys: PersonKeys) -> int:
     """Return the lowest number of persons that any key gives for some rows; without keys, the number of rows."""
-    return min((len(np.unique(key[rows])) for key in keys), default=int(rows.sum()))
+    return min((count_distinct(key[rows]) for key in keys), default=int(rows.sum()))
 
 
 def count_values(values: list[str], indices: NDArray[np.int64]) -> Counter[str]:

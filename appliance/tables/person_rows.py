@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.tables.equal_rows import count_distinct
 from appliance.tables.table import Table
 
 NO_PERSON = -1
@@ -24,7 +25,7 @@ def number_persons(tables: Sequence[Table], column: str) -> NDArray[np.int64]:
 
 def has_repeats(persons: NDArray[np.int64]) -> bool:
     known = persons[persons != NO_PERSON]
-    return len(np.unique(known)) < len(known)
+    return count_distinct(known) < len(known)
 
 
 def varies_within(persons: NDArray[np.int64], values: NDArray[Any]) -> bool:

@@ -41,6 +41,7 @@ _UNIX_TIME = re.compile(r"1\d{9,}(\.\d*)?")
 _COMPACT_DATE = re.compile(r"20\d\d[01]\d([0-3]\d)?")
 _MIN_ROWS = 10
 """Fewer rows, in a table or in a snapshot, show nothing about a column."""
+_SAMPLE_ROWS = 1000
 _MIN_ASCENDING_SHARE = 0.95
 _MIN_FILTERED_ROWS = 50
 """In fewer rows, a measurement may have no ties, and so look like row numbers with gaps."""
@@ -145,10 +146,15 @@ def _holds_row_numbers(name: str, column: pa.ChunkedArray) -> bool:
     if _PERSON_NAME.search(words) or len(column) < _MIN_ROWS:
         return False
 
-    for cells in (column[: 2 * _MIN_ROWS], column):  # the first rows rule out most columns
+    for cells in (column[: 2 * _MIN_ROWS], column[:_SAMPLE_ROWS], column):  # the first rows rule out most columns
         text = strip_and_nullify(readable_text(cells)).drop_null()
         text = pc.utf8_ltrim(text, "Row")  # KNIME writes Row0
-        if not matches(text, _WHOLE_NUMBER).all() or len(pc.unique(text)) < _MIN_ROWS:
+        if not matches(text, _WHOLE_NUMBER).all():
+            return False
+
+        distinct = len(pc.unique(text))
+        has_repeats = distinct < len(text)
+        if distinct < _MIN_ROWS or (has_repeats and not _COUNTER_NAME.fullmatch(words)):
             return False
 
     numbers = text.cast(pa.float64()).to_numpy()

@@ -29,6 +29,7 @@ class TableFile(ABC):
         header: the column names as written.
         names: the column names without surrounding spaces.
         likely_numeric: the columns that hold numbers, judging by their type or their first rows.
+        likely_dates: the columns of a CSV file that have a date in their first rows.
         default_decimal: the decimal mark to assume if the values are ambiguous; empty if there is no default.
         decimal_mark: the decimal mark that the file appears to use.
         origin: a sentence that says which part of the file is read, if it has several.
@@ -49,6 +50,7 @@ class TableFile(ABC):
         self.header: list[str] = []
         self.names: list[str] = []
         self.likely_numeric: set[int] = set()
+        self.likely_dates: set[int] = set()
         self.warnings: list[str] = []
         self.invalid_lines = defaultdict[str, list[int]](list)
         self.legacy_rows: list[int] = []

@@ -18,7 +18,7 @@ def normalize_value(text: str) -> str:
     Hash buckets, and so stored models and validation splits, depend on the exact result.
     """
     text = unicodedata.normalize("NFKC", text).strip().casefold()
-    if _WITH_ZERO_FRACTION.fullmatch(text):
+    if "." in text and _WITH_ZERO_FRACTION.fullmatch(text):
         whole, _, _ = text.partition(".")
         return whole
     return text
@@ -27,6 +27,8 @@ def normalize_value(text: str) -> str:
 def normalizer(listed: Iterable[str]) -> Callable[[str], str]:
     """Return ``normalize_value``, but keeping the case of values that are listed in several cases, as AA and Aa."""
     counts = Counter(map(normalize_value, listed))
+    if counts.total() == len(counts):
+        return normalize_value
 
     def normalize(text: str) -> str:
         value = normalize_value(text)

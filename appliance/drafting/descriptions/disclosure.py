@@ -35,7 +35,7 @@ from appliance.protocol.data_descriptions import (
 )
 from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
-from appliance.tables.identifiers import declared_id, find_identifiers
+from appliance.tables.identifiers import count_persons, declared_id, find_identifiers
 from appliance.tables.name_patterns import name_words
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
@@ -265,4 +265,4 @@ def _with_values(
 
 
 def _keys_with_few_persons(keys: Mapping[str, NDArray[np.int64]], rows: NDArray[np.bool_]) -> list[str]:
-    return [name for name, persons in keys.items() if len(np.unique(persons[rows])) < MIN_VALUE_ROWS]
+    return [name for name, persons in keys.items() if count_persons(rows, [persons]) < MIN_VALUE_ROWS]

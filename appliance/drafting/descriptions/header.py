@@ -10,6 +10,7 @@ from appliance.tables.table import Table
 from appliance.tables.value_matching import normalize_value
 
 _NUMBER_OR_DATE = re.compile(r"\W*\d[\d\W]*(e[+-]?\d+|t\d[\d\W]*z?)?")
+_COMPARED_ROWS = 2000
 _EMAIL = re.compile(r"\S+@\S+\.\w+")
 
 
@@ -28,7 +29,7 @@ def _find_doubt(table: Table) -> str | None:
         if _NUMBER_OR_DATE.fullmatch(normalized) or _EMAIL.fullmatch(normalized):
             return f'the column name "{escape_unprintable(name[:MAX_VALUE_CHARS])}" looks like a value'
 
-    counts = {name: table.raw_value_counts(name) for name in filter(table.has_header, table.names)}
+    counts = {name: table.raw_value_counts(name, _COMPARED_ROWS) for name in filter(table.has_header, table.names)}
     repeating = [name for name, values in counts.items() if 2 * len(values) <= values.total()]
     recurring = [name for name in repeating if name in counts[name]]
     if len(recurring) > max(1, len(repeating) / 2):
