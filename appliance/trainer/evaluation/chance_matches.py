@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from appliance.trainer.evaluation.key_arrays import Keys, count_missing
+from appliance.trainer.evaluation.key_arrays import Keys, count_missing, is_in
 
 _MIN_EVIDENCE = -math.log(1e-4)
 _MIN_SUSPICION = -math.log(1e-2)
@@ -52,7 +52,7 @@ def count_moved(new: Keys, earlier: Keys, is_present: NDArray[np.bool_]) -> Matc
     absent = earlier[~is_present]
     probability = _NEARLY_ALL
     if is_present.any():
-        is_matched = np.isin(earlier[is_present], new)
+        is_matched = is_in(earlier[is_present], new)
         rate = (int(is_matched.sum()) + 1) / (len(is_matched) + 1)
         probability = 1 - (1 - rate) ** 2  # as if there were twice as many new rows, to allow for drift
     return Matches(rows=len(absent), matched=len(absent) - count_missing(absent, new), probability=probability)
@@ -76,5 +76,5 @@ def count_matches(new: Keys, earlier: Keys, *, allows_drift: bool = True) -> Mat
     margin = pairs if allows_drift else 2 * math.sqrt(pairs)
     rate = 2 * (pairs + margin + 1) / len(earlier)
     matches_per_singleton = rate * max(1, len(new)) / len(singletons)
-    matched = int(np.isin(singletons, new).sum())
+    matched = int(is_in(singletons, new).sum())
     return Matches(rows=len(singletons), matched=matched, probability=-math.expm1(-matches_per_singleton))

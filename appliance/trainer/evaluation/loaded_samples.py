@@ -8,7 +8,7 @@ from torch import Tensor
 
 from appliance.protocol.settings import Data
 from appliance.trainer.datasets.rearrangement import Rearrangeable, can_join
-from appliance.trainer.evaluation.key_arrays import Keys, is_beyond
+from appliance.trainer.evaluation.key_arrays import Keys, is_beyond, is_in
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys
 from appliance.trainer.evaluation.sample_keys import content_keys, find_keys, id_keys
 from appliance.trainer.task import Rows, Samples, Task
@@ -90,7 +90,7 @@ class LoadedSamples:
         """Return a mask of the samples whose whole group is in ``mask``."""
         if self.groups is None:
             return mask
-        return ~np.isin(self.groups, self.groups[~mask])
+        return ~is_in(self.groups, self.groups[~mask])
 
 
 def identify_samples(task: Task, data: Data) -> LoadedSamples | None:

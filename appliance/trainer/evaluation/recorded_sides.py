@@ -6,7 +6,15 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from appliance.trainer.evaluation.key_arrays import Keys, count_missing, decode_keys, encode_keys, merge
+from appliance.trainer.evaluation.key_arrays import (
+    Keys,
+    count_missing,
+    decode_keys,
+    distinct_keys,
+    encode_keys,
+    is_in,
+    merge,
+)
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask
 from appliance.trainer.evaluation.sample_records import Details, GroupSides, Record, RowSides
 
@@ -23,7 +31,7 @@ class RowKeys(NamedTuple):
 def row_sides(samples: LoadedSamples, record: Record) -> RowKeys:
     """Return keys of raw cells if these tell the record's sides apart, or else keys of the features and the label."""
     sides = _raw_sides(samples, record)
-    if sides is not None and not np.isin(decode_keys(sides.untrained), decode_keys(sides.trained)).any():
+    if sides is not None and not is_in(decode_keys(sides.untrained), decode_keys(sides.trained)).any():
         keys = samples.rows
         outside = keys[:0] if samples.identity.unused is None else samples.identity.unused
     else:
@@ -108,7 +116,7 @@ def _extend_rows(sides: RowSides, keys: Keys, training: Mask, untrained: Mask) -
     untrained_keys = keys[untrained]
     if _may_return(sides, trained):
         earlier = decode_keys(sides.untrained)
-        absent = earlier[~np.isin(earlier, keys)]
+        absent = earlier[~is_in(earlier, keys)]
         untrained_keys = np.concatenate([untrained_keys, absent])
     return RowSides(trained=trained, untrained=encode_keys(untrained_keys))
 
@@ -120,11 +128,11 @@ def _may_return(sides: RowSides, trained: bytes) -> bool:
 
 def _extend_groups(sides: GroupSides, members: Keys, groups: Keys, untrained: Mask) -> GroupSides:
     # A row that is left out counts as trained in its present group, or an edit would let it validate.
-    is_new = ~untrained & ~np.isin(members, decode_keys(sides.trained))
+    is_new = ~untrained & ~is_in(members, decode_keys(sides.trained))
     return GroupSides(
         source=sides.source,
         trained=sides.trained + encode_keys(members[is_new]),
         trained_groups=sides.trained_groups + encode_keys(groups[is_new]),
         untrained=encode_keys(members[untrained]),
-        untrained_groups=encode_keys(np.unique(groups[untrained])),
+        untrained_groups=encode_keys(distinct_keys(groups[untrained])),
     )

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from appliance.trainer.evaluation.key_arrays import count_in, decode_keys, earlier_copies
+from appliance.trainer.evaluation.key_arrays import count_in, decode_keys, earlier_copies, is_in
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask
 from appliance.trainer.evaluation.recorded_sides import group_sides, row_sides
 from appliance.trainer.evaluation.sample_records import Details, Record
@@ -80,7 +80,7 @@ def _find_fixed(samples: LoadedSamples, record: Record, *, is_own: bool) -> Mask
         return np.ones_like(samples.is_held_out)
 
     rows = row_sides(samples, record)
-    return np.isin(rows.keys, np.setdiff1d(rows.keys[samples.is_held_out], rows.trained))
+    return is_in(rows.keys, rows.keys[samples.is_held_out]) & ~is_in(rows.keys, rows.trained)
 
 
 def _find_newly_trained(samples: LoadedSamples, record: Record) -> Mask:
@@ -90,14 +90,14 @@ def _find_newly_trained(samples: LoadedSamples, record: Record) -> Mask:
     if groups is not None and samples.groups is not None:
         keys = samples.groups
         recorded = decode_keys(groups.trained_groups)
-    return np.isin(keys, np.setdiff1d(keys[~samples.is_held_out], recorded))
+    return is_in(keys, keys[~samples.is_held_out]) & ~is_in(keys, recorded)
 
 
 def _suits_split(samples: LoadedSamples, record: Record) -> Mask:
     """Return a mask of the samples that the record's own split may hold out, as copies or under a new ID."""
     groups = group_sides(samples, record)
     if groups is not None and samples.groups is not None:
-        return ~np.isin(samples.groups, decode_keys(groups.trained_groups))
+        return ~is_in(samples.groups, decode_keys(groups.trained_groups))
     if not samples.can_move:
         return np.zeros_like(samples.is_held_out)
 

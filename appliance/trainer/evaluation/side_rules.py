@@ -9,7 +9,15 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from appliance.trainer.evaluation.chance_matches import are_suspicious, count_matches, count_moved
-from appliance.trainer.evaluation.key_arrays import Keys, count_in, count_missing, decode_keys, earlier_copies
+from appliance.trainer.evaluation.key_arrays import (
+    Keys,
+    count_in,
+    count_missing,
+    decode_keys,
+    distinct_keys,
+    earlier_copies,
+    is_in,
+)
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples, Mask
 from appliance.trainer.evaluation.recorded_sides import group_sides, row_sides
 from appliance.trainer.evaluation.sample_records import GroupSides, Record
@@ -94,12 +102,12 @@ def compare(samples: LoadedSamples, record: Record, sources: frozenset[str]) -> 
         return comparison
 
     trained_groups = decode_keys(sides.trained_groups)
-    if not np.isin(decode_keys(sides.untrained_groups), trained_groups).any():
+    if not is_in(decode_keys(sides.untrained_groups), trained_groups).any():
         return _compare_groups(samples, samples.groups, sides, is_same_source=is_same_source)
 
     # An ancestor's split or a validation file has divided some groups, so only single rows have a side.
     comparison = _compare_rows(samples, record, is_same_source=is_same_source)
-    trained = comparison.trained | (np.isin(samples.groups, trained_groups) & ~comparison.validated)
+    trained = comparison.trained | (is_in(samples.groups, trained_groups) & ~comparison.validated)
     return replace(comparison, trained=trained, untrained=comparison.untrained & ~trained)
 
 
@@ -109,35 +117,35 @@ def _compare_groups(samples: LoadedSamples, groups: Keys, sides: GroupSides, *, 
     trained_groups = decode_keys(sides.trained_groups)[first]
     trained_contents = members ^ trained_groups
 
-    trained = np.isin(groups, trained_groups)
-    is_new = ~trained & ~np.isin(samples.members, decode_keys(sides.untrained))
+    trained = is_in(groups, trained_groups)
+    is_new = ~trained & ~is_in(samples.members, decode_keys(sides.untrained))
     matches = count_matches(samples.contents[is_new], trained_contents)
-    has_reappeared = is_new & np.isin(samples.contents, trained_contents)
-    are_reassigned = matches.are_beyond_chance and len(np.unique(groups[has_reappeared])) > _MAX_CORRECTED_GROUPS
+    has_reappeared = is_new & is_in(samples.contents, trained_contents)
+    are_reassigned = matches.are_beyond_chance and len(distinct_keys(groups[has_reappeared])) > _MAX_CORRECTED_GROUPS
     if are_reassigned or (sides.were_reassigned and is_same_source):
         nothing = np.zeros_like(trained)
         return Comparison(trained=trained, untrained=nothing, validated=nothing, obstacle=REAPPEARED)
 
     doubt = ""
-    is_present = np.isin(trained_groups, samples.table_groups)
+    is_present = is_in(trained_groups, samples.table_groups)
     if not matches.are_beyond_chance and not _are_identifying(samples, trained_contents):
         # Among many chance matches, only the rows of vanished groups can show that some persons have a new identifier.
-        has_reappeared &= np.isin(samples.contents, trained_contents[~is_present])
+        has_reappeared &= is_in(samples.contents, trained_contents[~is_present])
         moved = count_moved(samples.contents[is_new], trained_contents, is_present)
-        if not moved.exceed_expectation or len(np.unique(groups[has_reappeared])) > _MAX_CORRECTED_GROUPS:
+        if not moved.exceed_expectation or len(distinct_keys(groups[has_reappeared])) > _MAX_CORRECTED_GROUPS:
             has_reappeared[:] = False
             doubt = _ALIKE if moved.are_beyond_chance else ""
     trained = ~samples.whole_groups(~trained & ~has_reappeared)
 
     may_have_new_ids = samples.identity.has_serial_groups if is_present.any() else is_same_source
     if may_have_new_ids and is_new.any() and not samples.identity.has_declared_groups:
-        is_unedited = np.isin(members, samples.table_contents ^ samples.table_groups)
-        unedited_share = len(np.unique(trained_groups[is_unedited])) / len(np.unique(trained_groups))
+        is_unedited = is_in(members, samples.table_contents ^ samples.table_groups)
+        unedited_share = len(distinct_keys(trained_groups[is_unedited])) / len(distinct_keys(trained_groups))
         is_confirmed = is_unedited.all() or (matches.are_conclusive and unedited_share >= _MIN_UNEDITED_SHARE)
         if not is_confirmed:
             doubt = _UNCONFIRMED
 
-    validated = ~trained & np.isin(groups, decode_keys(sides.untrained_groups))
+    validated = ~trained & is_in(groups, decode_keys(sides.untrained_groups))
     return Comparison(trained=trained, untrained=~trained, validated=validated, doubt=doubt)
 
 
@@ -170,7 +178,7 @@ def _compare_rows(samples: LoadedSamples, record: Record, *, is_same_source: boo
 
     vanished = count_missing(earlier, present)
     is_narrowed = count_missing(earlier, keys) > 2 * vanished
-    is_ambiguous = (trained_copies > 0) & (count_in(keys, present) > trained_copies) & np.isin(keys, outside)
+    is_ambiguous = (trained_copies > 0) & (count_in(keys, present) > trained_copies) & is_in(keys, outside)
     doubt = _ALIKE if is_narrowed and is_ambiguous.any() else ""
 
     earlier_loss = 0
@@ -212,7 +220,7 @@ def _compare_second_dataset(samples: LoadedSamples, record: Record) -> Compariso
     if any(matches.are_beyond_chance for matches in tests):
         return None
 
-    is_equal = np.isin(samples.contents, contents)
+    is_equal = is_in(samples.contents, contents)
     is_unclear = are_suspicious(cells.keys, earlier) or not any(matches.are_conclusive for matches in tests)
     trained = is_equal & _are_identifying(samples, contents)
     doubt = _ALIKE if is_unclear and is_equal.any() else ""
@@ -221,4 +229,4 @@ def _compare_second_dataset(samples: LoadedSamples, record: Record) -> Compariso
 
 def _are_identifying(samples: LoadedSamples, keys: Keys) -> bool:
     """Return whether equal keys mean the same sample: they are IDs, as of images, or no two of them are equal."""
-    return samples.has_ids or len(np.unique(keys)) == len(keys)
+    return samples.has_ids or len(distinct_keys(keys)) == len(keys)
