@@ -19,6 +19,8 @@ from appliance.common.text_sanitizing import escape_unprintable
 from appliance.protocol.data_reports import ValueCounts
 from appliance.task_types.tabular_options import Options
 
+_CHUNK_ROWS = 8192
+
 
 def _listed_values(options: Options) -> dict[str, Sequence[str]]:
     """Return the listed values of each column that is compared."""
@@ -40,10 +42,19 @@ def _with_remainder(counts: Sequence[float], rows: float) -> list[float]:
 
 def count_own_values(options: Options, features: Array, targets: NDArray[np.int64]) -> ValueCounts:
     """Count the values in a site's encoded training rows."""
+    counts = _count_chunk(options, features[:_CHUNK_ROWS], targets[:_CHUNK_ROWS])
+    for start in range(_CHUNK_ROWS, len(features), _CHUNK_ROWS):
+        rows = slice(start, start + _CHUNK_ROWS)
+        for name, cells in _count_chunk(options, features[rows], targets[rows]).items():
+            counts[name] = np.add(counts[name], cells).tolist()
+    return counts
+
+
+def _count_chunk(options: Options, features: Array, targets: NDArray[np.int64]) -> ValueCounts:
     listed = _listed_values(options)
     rows = len(features)
     counts = {}
-    for name, values in zip([*options.numbers, *options.categories], features.T, strict=True):
+    for name, values in zip([*options.numbers, *options.categories], features.T.copy(), strict=True):
         if name not in listed:
             continue
 

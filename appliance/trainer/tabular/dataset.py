@@ -1,5 +1,6 @@
 """A site's labelled rows for the task ``tabular``, and their split into a training set and a validation set."""
 
+import functools
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,12 +16,13 @@ from appliance.tables.column_mapping import ColumnMapping, value_mapping_hint
 from appliance.tables.copies import copy_warnings
 from appliance.tables.errors import SmallCohortError
 from appliance.tables.identifiers import PersonKeys, count_persons
+from appliance.tables.memory import release_unused_memory
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.task_types.tabular_options import MAX_TARGET, Options, Split
-from appliance.trainer.evaluation.key_arrays import Keys, earlier_copies
+from appliance.trainer.evaluation.key_arrays import Keys, earlier_copies, is_in
 from appliance.trainer.evaluation.loaded_samples import LoadedSamples
 from appliance.trainer.evaluation.sample_identity import SampleIdentity, SampleKeys, Selection, are_serial_numbers
 from appliance.trainer.evaluation.sample_keys import content_keys, id_keys
@@ -41,7 +43,7 @@ Labels = NDArray[Any]
 """Class indices (uint8) or regression targets (float32)."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Dataset:
     """The labelled rows of one file.
 
@@ -91,9 +93,13 @@ class Dataset:
             return False
         return self.identified.copy_numbers is not None
 
+    @functools.cached_property
+    def _content_keys(self) -> Keys:
+        return row_keys(self.features, self.labels)
+
     def sample_keys(self, indices: NDArray[np.int64]) -> SampleKeys:
         """Return the keys of some rows, and of their groups."""
-        keys = self.identified.keys if self.identified else row_keys(self.features, self.labels)
+        keys = self.identified.keys if self.identified else self._content_keys
         if self.groups is None:
             return SampleKeys(rows=keys[indices])
 
@@ -131,11 +137,14 @@ def read_dataset(
     needs_rows = mode is ReadMode.INFERRED  # one row must not decide whether a private site trains
     if needs_rows and not keep.any() and not selects_rows(options):
         raise SmallCohortError(f"{path}: no row has a value of {escape_unprintable(options.label)}")
+
+    copies = copy_warnings(table)
+    release_unused_memory()
     features = feature_matrix(table, options)
 
     notes = format_report(table, options)
     notes += map(warning_line, lacking_column_warnings(table, split))
-    notes += map(warning_line, copy_warnings(table))
+    notes += map(warning_line, copies)
 
     keep, warnings = _select_splittable(table, keep, split_columns, needs_rows=needs_rows)
     notes += warnings
@@ -315,7 +324,7 @@ def overlap_warnings(training: Dataset, validation: Dataset, options: Options) -
             warnings.append(f"{shared} values of {split.group} also occur in the training file")
 
     if training.identified and validation.identified and training.identified.copy_numbers is None:
-        is_shared = np.isin(validation.identified.keys, training.identified.keys)
+        is_shared = is_in(validation.identified.keys, training.identified.keys)
         if is_shared.any():
             warnings.append(f"{is_shared.sum()} rows equal rows of the training file")
 
