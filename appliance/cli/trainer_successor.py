@@ -11,7 +11,8 @@ from appliance.cli.trainer_process import SuccessorRequest
 from appliance.jobs import messages
 from appliance.trainer.process.data_settings import DataSettings
 from appliance.trainer.process.export_signs import follow_writes
-from appliance.trainer.process.task_process import SharedStatus, serve
+from appliance.trainer.process.shared_status import SharedStatus
+from appliance.trainer.process.task_process import serve
 from appliance.trainer.programs.descendants import exit_with_parent
 
 

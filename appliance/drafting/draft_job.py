@@ -19,6 +19,10 @@ class DraftJob(Job[Draft], frozen=True):
     target: Target
 
     @property
+    def activity(self) -> str:
+        return "reading the data"
+
+    @property
     def code(self) -> None:
         return None
 

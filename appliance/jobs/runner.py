@@ -64,6 +64,8 @@ def execute_job(
                 return job.run(caller)
             with _open_output(job.output) as output:
                 return worker.execute(job, caller, output, caller.print_line)
+    except MemoryError:
+        raise OperatorError("out of memory; use less data, or a machine with more memory") from None
     except OperatorError as error:
         message = _add_remedy(str(error), job, site)
         error.args = (message,)

@@ -51,6 +51,10 @@ class ReviewJob(Job[Readiness], frozen=True):
     checks_only_budget: bool = False
 
     @property
+    def activity(self) -> str:
+        return "checking this site's data"
+
+    @property
     def code(self) -> None:
         return None  # the study's code is only hashed and parsed
 

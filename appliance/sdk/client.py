@@ -2,6 +2,8 @@
 
 import contextlib
 import http.client
+import select
+import time
 import urllib.parse
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -195,7 +197,7 @@ class NodeApi:
             digests["bundle"] = self._upload(code)
 
         query = urllib.parse.urlencode(digests)
-        self._post(f"{path}?{query}", msgspec.json.encode(study), LONG_TIMEOUT_S)
+        self._post(f"{path}?{query}", msgspec.json.encode(study), LONG_TIMEOUT_S, needs_trainer=True)
 
     def submit_request(self, request: Request) -> None:
         """Send a request to the leader through this node, and wait for it to complete."""
@@ -243,19 +245,23 @@ class NodeApi:
         """Store an initial model or a bundle at the node, and return its digest."""
         return self._post("/v1/models", content, LONG_TIMEOUT_S).decode()
 
-    def _post(self, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S) -> bytes:
-        with self._open("POST", path, content, timeout_s=timeout_s) as response:
+    def _post(
+        self, path: str, content: bytes | None = None, timeout_s: float = TIMEOUT_S, *, needs_trainer: bool = False
+    ) -> bytes:
+        with self._open("POST", path, content, timeout_s=timeout_s, needs_trainer=needs_trainer) as response:
             if response.status >= http.client.BAD_REQUEST:
                 raise OperatorError(_error_message(response))
             return response.read()
 
     @contextlib.contextmanager
     def _open(
-        self, method: str, path: str, content: bytes | None = None, *, timeout_s: float
+        self, method: str, path: str, content: bytes | None = None, *, timeout_s: float, needs_trainer: bool = False
     ) -> Iterator[http.client.HTTPResponse]:
         connection = UnixConnection(self.state / SOCKET_NAME, timeout_s)
         try:
             connection.request(method, path, content)
+            if needs_trainer:
+                self._await_trainer(connection, timeout_s)
             with connection.getresponse() as response:
                 yield response
         except PermissionError:
@@ -269,6 +275,19 @@ class NodeApi:
             ) from None
         finally:
             connection.close()
+
+    def _await_trainer(self, connection: UnixConnection, timeout_s: float) -> None:
+        """Wait for a response. The timeout begins again while the trainer loads its data. Raises TimeoutError."""
+        deadline = time.monotonic() + timeout_s
+        poller = select.poll()
+        poller.register(connection.sock, select.POLLIN)
+        interval_ms = 1000 * timeout_s / 10
+        while not poller.poll(interval_ms):
+            with contextlib.suppress(NodeGoneError):  # a busy node may still respond to the request
+                if self.active_status().loading:
+                    deadline = time.monotonic() + timeout_s
+            if time.monotonic() >= deadline:
+                raise TimeoutError("timed out")
 
 
 def _describe_failure(error: OSError | http.client.HTTPException) -> str:

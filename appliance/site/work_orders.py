@@ -23,6 +23,8 @@ WorkKind = Literal["first"] | RoundKind
 ScriptState = Literal["running", "finishing", "ended", "failed"]
 EXPORT_WAIT = "the trainer waits for a complete export of the data"
 """Begins the ``Assignment.problem`` of a trainer whose files are being written."""
+LOADING = "the trainer is loading the data"
+"""Begins the text in a progress report, and of the wait in the status."""
 EVALUATION_FAILURE = "the evaluation has failed"
 """Begins the ``Assignment.problem`` of a program that submits its work without metrics."""
 MAX_OUTCOME_LENGTH = 5000

@@ -99,6 +99,8 @@ def read_errors(path: Path) -> Iterator[None]:
     """Convert the errors of reading a missing or damaged file to OperatorError."""
     try:
         yield
+    except MemoryError:  # PyArrow's is also an ArrowException, but says nothing about the file
+        raise
     except OSError as error:
         reason = error.strerror or _first_line(error)
         raise OperatorError(f"{path} can't be read ({reason})") from None

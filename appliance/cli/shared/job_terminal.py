@@ -61,7 +61,8 @@ class _TerminalCaller:
         self.bar.update(text, done, total)
 
     def ask(self, question: str, answers: Sequence[str], default: str | None) -> str:
-        return prompt_choice(question, answers, default)
+        with self.bar.hidden():
+            return prompt_choice(question, answers, default)
 
     def writing(self, target: Path) -> AbstractContextManager[Path]:
         return contextlib.nullcontext(target)

@@ -46,6 +46,15 @@ class ProgressReporter:
             self._printed_at = now
             click.echo(text, err=True)
 
+    @contextlib.contextmanager
+    def hidden(self) -> Iterator[None]:
+        """Erase the bar for a while, since it would overwrite a question."""
+        if self._bar is not None:
+            self._bar.stop()
+        yield
+        if self._bar is not None:
+            self._bar.start()
+
     def log(self, line: str) -> None:
         """Print a line that stays, above the bar."""
         line = escape_unprintable(line)

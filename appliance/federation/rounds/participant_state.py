@@ -55,7 +55,7 @@ class TrainerStatus:
         absence: the reason why it can't train; None if it can.
         reason: an explanation and a remedy for this site's operator.
         unserved_study: the round's study, if the site's programs serve only other studies.
-        job_wait: the wait for a queued batch job, if there is one.
+        job_wait: the wait for a queued batch job or for the loading of data, if there is one.
     """
 
     absence: Absence | None = None

@@ -23,6 +23,7 @@ from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.site.connection import Ending, FailureKind, WorkHeldError
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.site.work_orders import (
+    LOADING,
     Assignment,
     IdlePolicy,
     ScriptReport,
@@ -93,6 +94,7 @@ class WorkQueue:
         self._work_available = asyncio.Event()
         self._is_closed = False
         self._process_failure = ""
+        self._loading: WaitReason | None = None
 
         self.idle_policy = IdlePolicy()
         self.info = SiteInfo()
@@ -132,7 +134,7 @@ class WorkQueue:
             return TrainerStatus(
                 absence="trainer", reason="no program serves this study", unserved_study=self.round_study
             )
-        return TrainerStatus(job_wait=self._queued_job_wait_reason())
+        return TrainerStatus(job_wait=self._loading or self._queued_job_wait_reason())
 
     @property
     def device(self) -> str:
@@ -237,6 +239,12 @@ class WorkQueue:
 
     def on_progress(self, number: int, fraction_done: float, problem: str) -> Ending:
         """Record the trainer's progress. Return "pause" or "stop" if the work must end, and "" if it continues."""
+        if problem.startswith(LOADING):
+            self._loading = self._loading or WaitReason(reason=problem, since=self._clock(), until=None)
+            problem = ""
+        else:
+            self._loading = None
+
         assignment = self.find(number)
         if assignment is not None:
             assignment.fraction_done = fraction_done
@@ -268,6 +276,7 @@ class WorkQueue:
             program = Program(caller=caller, study=study, contact_at=self._clock())
         else:
             program = self._register_holder(study, caller)
+            self._loading = None
         self._process_failure = ""
         if study is not None:
             self.readiness.on_own_program(study)
@@ -403,6 +412,7 @@ class WorkQueue:
 
     def on_failure(self, number: int | None, reason: str, kind: FailureKind = "task", pid: int = 0) -> None:
         """Record a failure of one assignment or, if ``number`` is None, of the process ``pid`` as a whole."""
+        self._loading = None
         if number is None:
             self._on_process_failure(pid, reason)
             return

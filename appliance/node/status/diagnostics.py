@@ -56,11 +56,15 @@ def diagnose(status: Status, faults: Sequence[Fault] = ()) -> Status:
     problems = list(_find_problems(status, faults))
     problems.sort(key=lambda problem: not problem.stops)  # the problems that stop training come first
 
+    underway = describe_activity(status)
+    if status.loading:
+        underway += " This site is loading its data."
+
     return replace(
         status,
         nodes=build_node_views(status),
         must_be_zero=count_problems(status, problems),
-        underway=describe_activity(status),
+        underway=underway,
         round_progress=describe_round_progress(status),
         verdict=summarize_health(status, problems),
         trend=describe_trend(status),

@@ -106,6 +106,10 @@ class AnalysisSession:
         self._state: _RunState | None = None
         self._logged: set[str] = set()
 
+    def load(self, order: WorkOrder, fetch: Callable[[], bytes]) -> None:
+        """Read the table ahead of ``execute``. Raises OperatorError or RemoteError."""
+        self._state = self._take_state(self._read_order(order, fetch))
+
     def execute(self, order: WorkOrder, fetch: Callable[[], bytes]) -> bytes:
         """Return the update to submit. ``fetch`` returns the order's base.
 

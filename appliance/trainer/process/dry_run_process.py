@@ -17,7 +17,9 @@ from appliance.common.ids import Monotonic
 from appliance.common.timing import Backoff
 from appliance.site.client import RESPONSE_TIMEOUT_S, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
-from appliance.trainer.process.supervisor import clean_up_child, describe_exit, fork_child, kill_group
+from appliance.task_types.registry import task_type
+from appliance.trainer.process.supervisor import clean_up_child, describe_exit, fork_child, is_killed, kill_group
+from appliance.trainer.process.table_memory import MAX_ATTEMPTS, TABLE_TOO_LARGE
 from appliance.trainer.process.task_process import ProcessSetup, init_process
 
 TIMEOUT_S = 600.0
@@ -37,6 +39,10 @@ class _Attempts:
 
     inputs: object
     retry: Backoff = field(default_factory=lambda: Backoff(initial_s=30.0, max_s=600.0))
+    memory_failures: int = 0
+
+    def may_repeat(self, now: Monotonic) -> bool:
+        return self.retry.is_due(now) and self.memory_failures < MAX_ATTEMPTS
 
 
 @dataclass(slots=True)
@@ -96,7 +102,7 @@ class DryRunProcess:
         if attempts is None or attempts.inputs != inputs:
             self._attempts[order.id] = _Attempts(inputs)
             self._report(order, DryRunResult(state="checking"))
-        elif not order.needs_result and not (order.has_failed and attempts.retry.is_due(now)):
+        elif not order.needs_result and not (order.has_failed and attempts.may_repeat(now)):
             return False
 
         try:
@@ -148,11 +154,15 @@ class DryRunProcess:
         self._child = None
         clean_up_child(child.pid)
         shutil.rmtree(child.directory, ignore_errors=True)
+        has_table = task_type(child.order.study.task).source == "table"
+        is_too_large = has_table and is_killed(status) and not child.is_killed
         if attempts := self._attempts.get(child.order.id):
             attempts.retry.record_attempt(now)
+            attempts.memory_failures += is_too_large
+
         has_crashed = os.waitstatus_to_exitcode(status) not in (_REPORTED_STATUS, -signal.SIGTERM)
         if has_crashed and not child.is_killed:
-            reason = f"in the dry run, {describe_exit(status)}"
+            reason = TABLE_TOO_LARGE if is_too_large else f"in the dry run, {describe_exit(status)}"
             self._report(child.order, DryRunResult(state="failed", reason=reason, problem="other"))
 
     def _kill_if_unwanted(self, child: _Child, orders: list[DryRunOrder] | None, now: Monotonic) -> None:

@@ -8,6 +8,7 @@ only then comes here to be killed, so the tasks of other nodes keep theirs.
 """
 
 import contextlib
+import dataclasses
 import gc
 import logging
 import math
@@ -15,6 +16,7 @@ import os
 import select
 import signal
 import socket
+from collections import Counter
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -26,7 +28,9 @@ from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, remove_abandoned
 from appliance.trainer.process.export_signs import follow_writes
-from appliance.trainer.process.task_process import REVOCATION_GRACE_S, ProcessSetup, SharedStatus, serve
+from appliance.trainer.process.shared_status import SharedStatus
+from appliance.trainer.process.table_memory import MAX_ATTEMPTS, TABLE_TOO_LARGE
+from appliance.trainer.process.task_process import REVOCATION_GRACE_S, ProcessSetup, serve
 from appliance.trainer.programs.descendants import (
     become_subreaper,
     exit_with_parent,
@@ -122,6 +126,8 @@ class SupervisedProcess:
         self._is_revoked = False
         self._terminated_at: float | None = None
         self._backoff = Backoff(initial_s=1.0, max_s=60.0)
+        self._memory_failures = Counter[bytes]()
+        """By ``SharedStatus.table``, how many processes in a row have run out of memory."""
 
     def poll(self, now: Monotonic, *, stopping: bool) -> bool:
         """Start, stop or restart the process as needed; return whether it or a predecessor is running."""
@@ -183,11 +189,23 @@ class SupervisedProcess:
             log.info("the task process was terminated; restarting it in %g s", self._backoff.next_at - now)
             return
 
+        self._count_memory_failure(status)
         has_failed = status != 0 or self._status.current_work is not None
         if has_failed and not self._is_revoked:
             self._report_exit(status, now)
         else:
             self._start(now)  # the process has exited to switch studies, or its study has lost its approval
+
+    def _count_memory_failure(self, status: int) -> None:
+        table = self._status.table
+        if self._status.has_submitted:
+            del self._memory_failures[table]
+
+        is_killed_here = self._is_revoked or self._kill_at != math.inf
+        lacks_memory = self._status.lacks_memory or (is_killed(status) and not is_killed_here)
+        if table and lacks_memory:
+            self._memory_failures[table] += 1
+            self._status.exit_reason = TABLE_TOO_LARGE
 
     def _start(self, now: float) -> None:
         self._status.clear()
@@ -200,7 +218,8 @@ class SupervisedProcess:
 
         self._pid = fork_child()
         if not self._pid:
-            serve(self._setup, self._status)
+            oversized = frozenset(table for table, count in self._memory_failures.items() if count >= MAX_ATTEMPTS)
+            serve(dataclasses.replace(self._setup, oversized_tables=oversized), self._status)
 
     def _record_heartbeats(self, now: float) -> bool:
         """Return whether the process has sent a heartbeat since the last call."""
@@ -218,7 +237,8 @@ class SupervisedProcess:
         if has_new_heartbeat and self._terminated_at is not None:
             self._kill_at = self._terminated_at + CHECKPOINT_TIMEOUT_S
         if now - self._last_heartbeat_at > HANG_TIMEOUT_S:
-            self._status.exit_reason = f"the task hangs: it has not finished a mini-batch for {HANG_TIMEOUT_S:g} s"
+            step = "advanced in loading its data" if self._status.is_loading else "finished a mini-batch"
+            self._status.exit_reason = f"the task hangs: it has not {step} for {HANG_TIMEOUT_S:g} s"
             self._kill_at = now
         if now >= self._kill_at:
             kill_group(pid)
@@ -277,6 +297,11 @@ def clean_up_child(pid: int) -> None:
 def kill_group(child: int) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(child, signal.SIGKILL)
+
+
+def is_killed(status: int) -> bool:
+    """Return whether a wait status shows SIGKILL, with which the kernel ends a process for lack of memory."""
+    return os.waitstatus_to_exitcode(status) == -signal.SIGKILL
 
 
 def describe_exit(status: int) -> str:

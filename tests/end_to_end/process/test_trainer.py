@@ -48,7 +48,7 @@ EXPECTED_ERRORS: Mapping[str, str] = {
 class Trainer:
     """A trainer process, its fake node, and the task's control file."""
 
-    def __init__(self, folder: Path, accept: Literal["ask", "all"] = "all") -> None:
+    def __init__(self, folder: Path, accept: Literal["ask", "all"] = "all", prelude: str = "") -> None:
         self.control_file = folder / "fault"
         self.control_file.write_text("")
         code = Path(__file__).with_name("tasks")
@@ -62,7 +62,7 @@ class Trainer:
         )
         self.study = Study("faulty", task=task, training=Training(batch_size=40))
         self.node = Node(self.config.state)
-        self._command = [sys.executable, "-c", MAIN_WITH_SHORT_TIMEOUTS, "trainer", "--config", str(file)]
+        self._command = [sys.executable, "-c", prelude + MAIN_WITH_SHORT_TIMEOUTS, "trainer", "--config", str(file)]
         self._log = folder / "log"
         self.process: subprocess.Popen[bytes] | None = None
 
