@@ -17,6 +17,8 @@ def task_errors(summary: str, code_dir: Path | None) -> Iterator[None]:
         yield
     except ApplianceError:
         raise
+    except MemoryError:
+        raise OperatorError(f"{summary}: out of memory; use less data, or give the trainer more memory") from None
     except ImportError as error:
         raise OperatorError(describe_import_error(error)) from None
     except (Exception, SystemExit) as error:  # a plug-in may raise anything

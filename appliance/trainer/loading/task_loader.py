@@ -76,6 +76,8 @@ def load(  # noqa: PLR0917 - most callers pass three
     except OperatorError:
         raise
     except Exception as error:
+        if is_tabular and isinstance(error, MemoryError):
+            raise
         # A plug-in may raise anything. Log the traceback for its author, and give the operator a one-line message.
         log.debug("the task %s can't be created", settings.name, exc_info=error)
         if isinstance(error, ImportError):

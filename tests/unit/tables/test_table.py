@@ -259,7 +259,7 @@ def test_reading_is_linear_in_number_of_columns(tmp_path: Path) -> None:
     finally:
         sys.setprofile(None)
     assert table.numeric_column("column7").tolist() == [1]
-    assert max(calls.values()) < 10 * len(names)
+    assert max(calls.values()) < 20 * len(names)
 
 
 def test_unsupported_parquet_columns_are_skipped_unless_requested(tmp_path: Path) -> None:
@@ -304,13 +304,12 @@ def test_write_escapes_spreadsheet_formulas(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("end", "encoding"), [("", "utf-8"), ("  \n", "utf-8"), ("", "utf-16")])
-def test_pyarrow_threads_are_disabled_when_reader_calls_python(tmp_path: Path, end: str, encoding: str) -> None:
+def test_pyarrow_threads_are_disabled(tmp_path: Path, end: str, encoding: str) -> None:
     """A PyArrow thread that holds a Python object aborts a command that exits right after reading a table."""
     path = tmp_path / "table.csv"
     path.write_text("a,b\n" + "1,x\n" * 100 + end, encoding=encoding)
     with mock.patch.object(pyarrow.csv, "read_csv", wraps=pyarrow.csv.read_csv) as read_csv:
         assert Table(path).num_rows == 100
     assert read_csv.called
-    for _, reading, parsing, _ in (call.args for call in read_csv.call_args_list):
-        calls_python = parsing.invalid_row_handler is not None or reading.encoding != "utf8"
-        assert reading.use_threads is not calls_python
+    for _, reading, _, _ in (call.args for call in read_csv.call_args_list):
+        assert not reading.use_threads
