@@ -121,12 +121,20 @@ def count_rows(forest: Forest, rows: Array) -> Integers:
     for feature, cell_count in cell_counts(forest).items():
         values = rows[:, feature]
         if feature < forest.numeric_features:
-            positions = np.searchsorted(edges[feature], values)
-            cells = np.where(np.isnan(values), 0, 1 + positions)
+            counts.append(_count_numbers(values, edges[feature]))
         else:
-            cells = values.astype(np.int64)
-        counts.append(np.bincount(cells, minlength=cell_count))
+            counts.append(np.bincount(values.astype(np.int64), minlength=cell_count))
     return np.concatenate(counts)
+
+
+def _count_numbers(values: Array, edges: Array) -> Integers:
+    """Return the number of missing values, and then the number of values in each cell, with its upper edge."""
+    # Sorting the values is several times faster than searching for each value's cell.
+    ordered = np.sort(values)
+    present = np.searchsorted(ordered, np.float32("nan"))  # missing values sort last
+    cell_ends = np.searchsorted(ordered, edges, side="right")
+    cell_rows = np.diff(cell_ends, prepend=0, append=present)
+    return np.append(len(values) - present, cell_rows)
 
 
 def split_by_feature(forest: Forest, counts: Floats) -> dict[int, Floats]:
