@@ -67,7 +67,7 @@ class LocalBoosting:
         while self._round <= min(last_round, self._best_round + PATIENCE):
             model = TreeModel(self._forest, self._trainer.options)
             if self._forest.finished_trees:
-                scores = self._sums.validation.update(model, task.held_out.features, check_stop)
+                scores = self._sums.validation.scores(model, check_stop)
                 self._record_validation(model.outputs(scores))
 
             sums, _ = self._sums.compute(model, check_stop)

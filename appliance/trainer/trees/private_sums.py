@@ -13,7 +13,7 @@ from appliance.aggregation.trees.private.queries import channel_scales, private_
 from appliance.trainer.privacy.secure_random import SecureRandom
 from appliance.trainer.task import Samples
 from appliance.trainer.trees.model import TreeModel
-from appliance.trainer.trees.score_cache import CHUNK_ROWS, ScoredRows
+from appliance.trainer.trees.score_cache import ScoredRows
 
 _GRID = 2.0**20
 """Contributions and noise are multiples of 1 / ``_GRID``. Their sums are then exact, so the low-order bits reveal
@@ -25,7 +25,7 @@ class PrivateSiteSums:
 
     def __init__(self, training: Samples) -> None:
         self._training = training
-        self._scored = ScoredRows()
+        self._scored = ScoredRows(training.features)
 
     def compute(self, model: TreeModel, heartbeat: Callable[[], object]) -> Floats:
         """Return the exact sums of the model's next round, as a flat array."""
@@ -44,14 +44,10 @@ class PrivateSiteSums:
         if not query.trees:
             return values
 
-        scores = self._scored.update(model, features, heartbeat).numpy()
-        bins = self._scored.bins.numpy()
-        for start in range(0, len(targets), CHUNK_ROWS):
-            heartbeat()
-            chunk = slice(start, start + CHUNK_ROWS)
-            channels = _channels(forest, scores[chunk], targets[chunk])
+        for rows, chunk in self._scored.chunks(model, heartbeat):
+            channels = _channels(forest, chunk.scores, targets[rows])
             for tree, totals in zip(query.trees, sums.leaves, strict=True):
-                leaves = tree.leaf_by_bin[bins[chunk, tree.feature]]
+                leaves = tree.leaf_by_bin[chunk.bins[tree.feature]]
                 by_channel = [np.bincount(leaves, channel, minlength=tree.leaf_count) for channel in channels]
                 totals[:] += np.reshape(by_channel, totals.shape)
         return values

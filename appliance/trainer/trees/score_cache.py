@@ -2,55 +2,70 @@
 
 import functools
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from appliance.aggregation.trees.forest import Forest
+from appliance.aggregation.trees.forest import Floats, Forest
 from appliance.trainer.trees.model import TreeModel
+from appliance.trainer.trees.traversal import Bins, sum_leaf_values
 
 CHUNK_ROWS = 8192
 
 
-class ScoredRows:
-    """The bins and scores of fixed rows, for the model of the latest ``update``."""
+class ScoredChunk:
+    """The bins and the scores [rows, outputs] of a fixed chunk of rows, for the model of the latest ``update``."""
 
     def __init__(self) -> None:
-        self._model: TreeModel | None = None
-        self.bins = torch.empty(0)
-        self.scores = torch.empty(0)
+        self._forest: Forest | None = None
+        self.bins: Bins = np.empty(0, np.uint8)
+        self.scores: Floats = np.empty(0)
 
-    def update(self, model: TreeModel, rows: Tensor, heartbeat: Callable[[], object] = lambda: None) -> Tensor:
-        """Return the rows' scores under ``model``, [rows, outputs]. If ``heartbeat`` raises, the cache is unchanged."""
-        old = self._model
-        common_trees = 0 if old is None else _common_trees(old.forest, model.forest)
-        if common_trees:
-            bins = self.bins
+    def update(self, model: TreeModel, rows: Tensor) -> None:
+        old = self._forest
+        new = model.forest
+        if old is not None and _have_common_prefix(old, new):
+            removed_trees = range(new.finished_trees, old.finished_trees)
+            added_trees = range(old.finished_trees, new.finished_trees)
+            change = sum_leaf_values(new, added_trees, self.bins)
+            change -= sum_leaf_values(old, removed_trees, self.bins)
+            self.scores += change
         else:
-            bins = torch.cat([model.bins(chunk) for chunk in torch.split(rows, CHUNK_ROWS)])
+            parts = [model.bins(part).T for part in torch.split(rows, CHUNK_ROWS)]
+            bins = torch.cat(parts, dim=1).contiguous().numpy()
+            self.scores = sum_leaf_values(new, range(new.finished_trees), bins)
+            self.bins = bins
+        self._forest = new
 
-        added_trees = range(common_trees, model.forest.finished_trees)
-        parts = []
-        for start in range(0, max(1, len(rows)), CHUNK_ROWS):  # a private site may have no rows
+
+class ScoredRows:
+    """The bins and scores of a site's rows. Each chunk has its own version, so an interrupted pass loses no work."""
+
+    def __init__(self, rows: Tensor, chunk_rows: int = CHUNK_ROWS) -> None:
+        self._rows = rows
+        starts = range(0, len(rows), chunk_rows)
+        self._chunks = [(slice(start, start + chunk_rows), ScoredChunk()) for start in starts]
+
+    def chunks(self, model: TreeModel, heartbeat: Callable[[], object]) -> Iterator[tuple[slice, ScoredChunk]]:
+        """Yield each chunk's position among the rows, and the chunk under ``model``."""
+        for rows, chunk in self._chunks:
             heartbeat()
-            chunk = slice(start, start + CHUNK_ROWS)
-            scores = model.scores(bins[chunk], added_trees)
-            if old is not None and common_trees:
-                removed_trees = range(common_trees, old.forest.finished_trees)
-                scores += self.scores[chunk] - old.scores(bins[chunk], removed_trees)
-            parts.append(scores)
+            chunk.update(model, self._rows[rows])
+            yield rows, chunk
 
-        self.scores = torch.cat(parts)
-        self.bins = bins
-        self._model = model
-        return self.scores
+    def scores(self, model: TreeModel, heartbeat: Callable[[], object]) -> Tensor:
+        """Return the scores of all rows under ``model``, [rows, outputs]."""
+        scores = np.empty((len(self._rows), model.forest.outputs))
+        for rows, chunk in self.chunks(model, heartbeat):
+            scores[rows] = chunk.scores
+        return torch.from_numpy(scores)
 
 
 @functools.lru_cache(maxsize=4)
-def _common_trees(one: Forest, other: Forest) -> int:
-    """Return the smaller forest's number of finished trees; 0 unless the larger begins with them, on the same bins."""
+def _have_common_prefix(one: Forest, other: Forest) -> bool:
+    """Return whether the larger forest begins with the finished trees of the smaller, on the same bins."""
     count = min(one.finished_trees, other.finished_trees)
     pairs = (
         (one.bin_counts, other.bin_counts),
@@ -59,8 +74,7 @@ def _common_trees(one: Forest, other: Forest) -> int:
         (one.right_bins[:count], other.right_bins[:count]),
         (one.values[:count], other.values[:count]),
     )
-    is_prefix = all(np.array_equal(left, right) for left, right in pairs)
-    return count if is_prefix else 0
+    return all(np.array_equal(left, right) for left, right in pairs)
 
 
 class CachingModel(nn.Module):
@@ -72,7 +86,7 @@ class CachingModel(nn.Module):
 
         # One cache for the global model's bins, and one for the local model's.
         @functools.lru_cache(maxsize=2)
-        def cache_for_bins(_bins: bytes) -> dict[bytes, ScoredRows]:
+        def cache_for_bins(_bins: bytes) -> dict[bytes, ScoredChunk]:
             return {}
 
         self._cache_for_bins = cache_for_bins
@@ -83,8 +97,8 @@ class CachingModel(nn.Module):
         key = hashlib.sha256(values.tobytes()).digest()
 
         # The entry leaves the cache while it is updated, because another thread may have an equal batch.
-        scored = batches.pop(key, None) or ScoredRows()
-        scores = scored.update(self.model, rows)
-        outputs = self.model.outputs(scores)
+        scored = batches.pop(key, None) or ScoredChunk()
+        scored.update(self.model, rows)
+        outputs = self.model.outputs(torch.from_numpy(scored.scores))
         batches[key] = scored
         return outputs

@@ -175,7 +175,7 @@ def test_large_table_samples_rows_for_splits_but_not_for_leaves(sites, monkeypat
     trainer = make_trainer(study, sites[0])
     model = load_model(trainer.options, simulate(study, sites, 4).last_model)
     monkeypatch.setattr("appliance.trainer.trees.site_sums._SPLIT_ROWS", 700)
-    monkeypatch.setattr("appliance.trainer.trees.site_sums.CHUNK_ROWS", 100)
+    monkeypatch.setattr("appliance.trainer.trees.site_sums._MAX_CHUNK_ROWS", 100)
     sums = round_query(model.forest).split(SiteSums(trainer.task, trainer.options).compute(model, lambda: None)[0])
     assert (sums.leaves[:, -1].sum(1) == trainer.samples).all()
     assert sum(root[1].sum() for root in sums.histograms[-3:]) == model.forest.features * trainer.samples
