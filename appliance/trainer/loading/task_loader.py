@@ -80,10 +80,7 @@ def load(  # noqa: PLR0917 - most callers pass three
             raise
         # A plug-in may raise anything. Log the traceback for its author, and give the operator a one-line message.
         log.debug("the task %s can't be created", settings.name, exc_info=error)
-        if isinstance(error, ImportError):
-            reason = describe_import_error(error)
-        else:
-            reason = f"{type(error).__name__}: {error}"
+        reason = _describe_error(error)
         raise OperatorError(f"task.name: {settings.name} can't be created ({reason}){advise(error)}") from error
 
     if not isinstance(task, Task):
@@ -128,3 +125,9 @@ def _is_warning(note: str, mode: ReadMode, *, marks_warnings: bool) -> bool:
     if marks_warnings:
         return isinstance(note, WarningLine)
     return is_warning_note(note)
+
+
+def _describe_error(error: Exception) -> str:
+    if isinstance(error, ImportError):
+        return describe_import_error(error)
+    return f"{type(error).__name__}: {error}"
