@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from appliance.tables.text_bytes import strip
 
+ENCODED_TEXT = pa.dictionary(pa.int32(), pa.string())
 _MAX_SLICES = 100
 _SAMPLE_CELLS = 100
 _MATCHED_CELLS = 2**16

@@ -7,6 +7,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from appliance.common.errors import OperatorError
+from appliance.drafting.descriptions.header import require_header
 from appliance.tables.cell_hashes import cell_hashes
 from appliance.tables.date_parsing import parse_days
 from appliance.tables.number_parsing import NotANumberError
@@ -68,3 +70,21 @@ def test_plain_column_beside_dates_settles_another_columns_mark(tmp_path):
     file = tmp_path / "t.csv"
     file.write_text('day,rate,amount\n2024-03-17,1.5,"1,234"\n2024-03-18,2.5,"2,000"\n')
     assert Table(file, ["day", "rate", "amount"], ()).numeric_column("amount").tolist() == [1234, 2000]
+
+
+def test_long_categories_keep_their_values_without_those_of_a_total(tmp_path):
+    answers = ["neither agree nor disagree", "strongly disagree", ""] * 20
+    lines = [f"{answer},{row}" for row, answer in enumerate(answers)]
+    file = tmp_path / "t.csv"
+    file.write_text("\n".join(["answer,amount", *lines, f"Total,{sum(range(60))}"]))
+
+    values, indices = Table(file, ["amount"], ["answer"]).categorical_column("answer")
+    assert values == answers[:3]
+    assert [values[index] for index in indices] == answers
+
+
+def test_missing_header_is_noticed_if_its_values_recur_late(tmp_path):
+    file = tmp_path / "t.csv"
+    file.write_text("".join(f"Town {row % 3000},Diagnosis {row % 3001}\n" for row in range(7000)))
+    with pytest.raises(OperatorError, match="--has-header"):
+        require_header(Table(file))
