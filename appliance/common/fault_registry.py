@@ -37,6 +37,8 @@ class Fault:
         problem = faults.ERRORS.get(area, faults.OTHER_ERROR)
         if area == "training" and isinstance(error, DiskFullError | TrainerDiskFullError):
             problem = faults.TRAINING_DISK_FULL  # the trainer's log does not show the node's disk
+        elif area == "training" and str(error) == faults.TABLE_TOO_LARGE:
+            problem = faults.TRAINING_MEMORY
 
         if isinstance(error, ApplianceError):
             reason = str(error)

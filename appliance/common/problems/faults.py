@@ -99,6 +99,12 @@ NO_SANDBOX = _error_fault(
     line="the trainer runs without its file system sandbox, so /home and /tmp are not hidden from a study's code",
 )
 TRAINING_DISK_FULL = ABSENCES["disk"]._replace(kind="fault-training", message=OTHER_ERROR.message)
+TABLE_TOO_LARGE = "out of memory: the study's table needs more than the trainer may use (MemoryMax)"
+TRAINING_MEMORY = _error_fault(
+    area="training",
+    remedy="Export fewer rows or columns, or give the trainer of {node} more memory and restart it.",
+    service_command="systemctl edit p2pfl-trainer",
+)
 SUSPECT_DATA = Problem(
     kind="fault-data",
     message="The data of {node} may be wrong. {findings}",

@@ -17,13 +17,13 @@ def task_errors(summary: str, code_dir: Path | None) -> Iterator[None]:
         yield
     except ApplianceError:
         raise
-    except MemoryError:
-        raise OperatorError(f"{summary}: out of memory; use less data, or give the trainer more memory") from None
     except ImportError as error:
         raise OperatorError(describe_import_error(error)) from None
     except (Exception, SystemExit) as error:  # a plug-in may raise anything
         first_line, _, _ = str(error).partition("\n")
         location = _error_location(error, code_dir)
+        if isinstance(error, MemoryError) and not location:
+            raise
         raise OperatorError(f"{summary}: {type(error).__name__}: {first_line}{location}{advise(error)}") from None
 
 

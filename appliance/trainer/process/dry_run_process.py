@@ -14,12 +14,13 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Monotonic
+from appliance.common.problems.faults import TABLE_TOO_LARGE
 from appliance.common.timing import Backoff
 from appliance.site.client import RESPONSE_TIMEOUT_S, Site
 from appliance.site.dry_runs import DryRunOrder, DryRunResult
 from appliance.task_types.registry import task_type
 from appliance.trainer.process.supervisor import clean_up_child, describe_exit, fork_child, is_killed, kill_group
-from appliance.trainer.process.table_memory import MAX_ATTEMPTS, TABLE_TOO_LARGE
+from appliance.trainer.process.table_memory import MAX_ATTEMPTS
 from appliance.trainer.process.task_process import ProcessSetup, init_process
 
 TIMEOUT_S = 600.0
@@ -141,6 +142,8 @@ class DryRunProcess:
             logging.disable(logging.WARNING)  # the task's messages would read like those of a round
             self._report(order, self._check(order), RESPONSE_TIMEOUT_S)
             os._exit(_REPORTED_STATUS)
+        except MemoryError:
+            signal.raise_signal(signal.SIGKILL)  # the parent then reports it like the kernel's kill
         except BaseException:  # it must not unwind into the parent's code
             log.exception("the dry run failed")
         finally:

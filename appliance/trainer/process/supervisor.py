@@ -23,13 +23,14 @@ from typing import Protocol
 from appliance.common.clock import system_clock
 from appliance.common.errors import OperatorError
 from appliance.common.ids import Monotonic
+from appliance.common.problems.faults import TABLE_TOO_LARGE
 from appliance.common.timing import Backoff
 from appliance.site.client import Site
 from appliance.system.sd_notify import Notifier
 from appliance.trainer.loading.scratch_directory import SCRATCH_DIR, remove_abandoned
 from appliance.trainer.process.export_signs import follow_writes
 from appliance.trainer.process.shared_status import SharedStatus
-from appliance.trainer.process.table_memory import MAX_ATTEMPTS, TABLE_TOO_LARGE
+from appliance.trainer.process.table_memory import MAX_ATTEMPTS
 from appliance.trainer.process.task_process import REVOCATION_GRACE_S, ProcessSetup, serve
 from appliance.trainer.programs.descendants import (
     become_subreaper,

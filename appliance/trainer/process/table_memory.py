@@ -7,10 +7,6 @@ from appliance.trainer.process.dataset_watch import DatasetWatch
 
 MAX_ATTEMPTS = 3
 """Another program may have needed the memory only for a while."""
-TABLE_TOO_LARGE = (
-    "out of memory: the study's table does not fit. Export fewer rows or columns, or give the trainer more memory "
-    "(MemoryMax) and restart it"
-)
 
 
 class TableTooLargeError(OperatorError):

@@ -7,11 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from appliance.common.errors import OperatorError
+from appliance.common.problems.faults import TABLE_TOO_LARGE
 from appliance.config import template
 from appliance.protocol.settings import Data, TaskSettings
 from appliance.protocol.study import Study
 from appliance.site.work_orders import WorkOrder
-from appliance.trainer.process.table_memory import MAX_ATTEMPTS, TABLE_TOO_LARGE
+from appliance.trainer.process.table_memory import MAX_ATTEMPTS
 from tests.end_to_end.process.test_trainer import HANG_TIMEOUT_S, Trainer
 from tests.end_to_end.process.waiting import until
 
