@@ -47,7 +47,8 @@ def _prepare_load(table: Path) -> Callable[[], object]:
         session = _create_session(study, None, watch, file=CONFIG, config=config, folder=folder)
         assert isinstance(session, Session)
         assert session.history is not None
-        session.data_report(order)
+        assert session.data is not None
+        session.data.report  # noqa: B018 - it hashes the file
         session.history.record(order, trains=True)
         return session
 

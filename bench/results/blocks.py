@@ -118,6 +118,32 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for name in dict.fromkeys((*MAIN, "nine", *TABLES))
         ),
     ),
+    "reading": _table(
+        ("", "0.6", "0.5"),
+        (
+            (title, f"{{reading[current {key}]:{form}}}", f"{{reading[baseline {key}]:{form}}}")
+            for title, key, form in (
+                ("first load of a million rows, to PyArrow's read", "load", ".1f"),
+                ("the same after a restart", "second_load", ".1f"),
+                ("load of 100,000 rows in German notation, to plain CSV", "german", ".1f"),
+                ("`data publish` of 100,000 rows, to PyArrow's read", "publish", ".1f"),
+                ("`study new` on 100,000 rows, to PyArrow's read", "new", ".1f"),
+                ("memory after loading a million rows, GB", "gb", ".2f"),
+                ("its peak, GB", "peak_gb", ".2f"),
+            )
+        ),
+    ),
+    "large_site": _table(
+        ("Rows at the large site", "1 million", "10 million"),
+        (
+            (title, f"{{large_site[small {key}]:{form}}}", f"{{large_site[large {key}]:{form}}}")
+            for title, key, form in (
+                ("from `study start` to round 3, s", "start_s", ".0f"),
+                ("from its restart to round 5, s", "restart_s", ".0f"),
+                ("peak memory of the largest process, GB", "peak_gb", ".1f"),
+            )
+        ),
+    ),
     "unedited": _table(
         ("Of 40 tables", "0.6", "0.5"),
         (

@@ -213,6 +213,8 @@ def _by_case_and_release(output: Any) -> Results:
 BENCHMARKS: Mapping[str, Benchmark] = {
     "trees": Benchmark("python -m bench.tabular", _by_case, opt_in=True),
     "network": Benchmark("python -m bench.tabular --model network --splits 1 --nine", _by_case, opt_in=True),
+    "reading": Benchmark("python -m bench.large_table reading --baseline e975137d", _by_case, opt_in=True),
+    "large_site": Benchmark("python -m bench.large_table site --rows 10000000", _by_case, opt_in=True),
     "data_check": Benchmark("python -m bench.data_check", _by_case),
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
     "unedited": Benchmark("python -m bench.unedited --baseline e975137d", _by_case, opt_in=True),
