@@ -54,6 +54,7 @@ def draft_evaluation(
 
     obstacle = _find_obstacle(trained, cluster.protocol)
     task = replace(trained.task, data=_validate_dataset(dataset or trained.task.data))
+    task = _without_tree_settings(task)
     cohort_report: list[tuple[str, str]] = []
     if where:
         task, cohort_report = _narrow_cohort(task, where, obstacle)
@@ -88,6 +89,15 @@ def draft_evaluation(
 
     files = api.bundle(study.task.bundle).files
     return with_bundle(draft, files, source=None, omitted=[])
+
+
+def _without_tree_settings(task: TaskSettings) -> TaskSettings:
+    """Remove the settings of trees, which only affect training, unless they have constraints to verify."""
+    if not task_type(task).has_feature_columns or parse_options(task.options).monotone:
+        return task
+
+    options = {key: value for key, value in task.options.items() if key != "trees"}
+    return replace(task, options=options)
 
 
 def _narrow_cohort(

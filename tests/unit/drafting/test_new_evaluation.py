@@ -83,6 +83,13 @@ def cluster(tmp_path, monkeypatch):
     return cluster
 
 
+@pytest.mark.parametrize(("trees", "is_kept"), [({"max_depth": 4}, False), ({"monotone": {"x": "increasing"}}, True)])
+def test_draft_keeps_tree_settings_only_with_constraints(cluster, trees, is_kept):
+    options = TREES["options"] | {"trees": trees}
+    study = cluster.draft(task=TREES | {"options": options})
+    assert ("trees" in study.task.options) == is_kept
+
+
 @pytest.mark.parametrize(
     "changes",
     [
