@@ -59,7 +59,8 @@ def measure(folder, label, monotone):
     pd.concat(map(pd.read_csv, sorted(folder.glob("test*.csv")))).to_csv(test_file, index=False)
 
     free = generate_study(files[0], label, "trees")
-    options = free.task.options | {"trees": {"monotone": monotone}}
+    trees = free.task.options.get("trees", {}) | {"monotone": monotone}
+    options = free.task.options | {"trees": trees}
     constrained = replace(free, task=replace(free.task, options=options))
     directions = constrained.monotone_directions
 

@@ -42,6 +42,9 @@ _PRIVATE_BATCH_SIZES = ((3000, 128), (30_000, 512), (300_000, 2048))
 """The batch size for tables below each size. Each step of DP-SGD adds noise, so a round has few steps."""
 _LARGE_PRIVATE_BATCH_SIZE = 8192
 _PRIVATE_TREE_RATE = 0.25
+_SHALLOW_TREE_DEPTH = 4
+_DEEP_TREE_ROWS = 10_000
+"""If all sites together have fewer rows, deeper trees send more for about the same loss."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,8 +352,14 @@ def _render_model(plan: TabularPlan, target: Target, *, has_lists: bool) -> Iter
         )
         if not has_trees and not plan.label.classes and not is_private:
             yield pair("calibrate", True, "fits the prediction interval to the validation rows")
+
+    # A site with a privacy budget does not describe its size.
+    is_small = not plan.has_budget and plan.rows * target.members < _DEEP_TREE_ROWS
     if has_trees and is_private:
         yield f"trees.learning_rate = {_PRIVATE_TREE_RATE}\n"
+    elif has_trees and is_small:
+        yield comment(f"Remove max_depth if all sites together have {_DEEP_TREE_ROWS:,} rows or more.")
+        yield f"trees.max_depth = {_SHALLOW_TREE_DEPTH}\n"
 
 
 def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:

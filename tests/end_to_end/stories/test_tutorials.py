@@ -93,7 +93,7 @@ def test_first_project_leads_from_founding_to_an_external_validation(tmp_path: P
     script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", r"sed -i 's/^last = 100/last = 6/' \2\n\1", script)
     printed = _run_script(script + "wait", tmp_path, within_s=470)
 
-    as_shown = printed.replace("it has trained 6 rounds", "loss has not improved for 15 rounds, by the sites' vote")
+    as_shown = printed.replace("it has trained 6 rounds", "loss has not improved for 8 rounds, by the sites' vote")
     assert _missing_output(page, as_shown) == [], printed
     assert re.search(r"(?m)^all +509$", printed), printed
     assert re.search(r"(?m)^Rows +154 of 720 +200 of 200$", printed), printed

@@ -275,6 +275,13 @@ def test_codes_that_are_equal_only_as_numbers_stay_apart():
     assert sorted(new()[0]["categories"]["icd"]) == codes
 
 
+@pytest.mark.parametrize(("rows", "depth"), [(ROWS, 4), (3400, 6)])
+def test_trees_are_shallow_only_for_a_small_table(rows, depth):
+    write_table({"x": draw(random.Random.random, rows), "y": ["no", "yes"] * (rows // 2)})
+    new("--model", "trees")
+    assert load_study(Path("s.toml")).tree_settings.max_depth == depth
+
+
 def test_model_selects_its_options_and_an_older_cluster_gets_none():
     write_table({"y": range(ROWS), "job": ["a", "b"] * 100, "site": ["A"] * ROWS})
     options, output = new()
