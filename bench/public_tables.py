@@ -33,6 +33,8 @@ TABLES = MAIN | {
     "saratoga": ("mosaicData/SaratogaHouses", "price", "age"),
 }
 REGRESSIONS = ("ames", "diamonds", "wages", "concrete", "saratoga")
+FLOWER_TABLES = ("caravan", "churn", "credit")
+"""The tables on which the results compare trees with Flower's XGBoost."""
 
 
 def load(source):

@@ -6,7 +6,7 @@ from typing import get_args
 from appliance.protocol.model_metadata import Encoding
 from appliance.protocol.settings import StrategyName
 from bench.peers import flower, flower_legacy
-from bench.public_tables import MAIN, REGRESSIONS, TABLES
+from bench.public_tables import FLOWER_TABLES, MAIN, REGRESSIONS, TABLES
 from bench.results.parts import SKEWED_ROUNDS
 
 ATTACKS = {
@@ -213,6 +213,17 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             for rows in (5000, 250_000, 1_000_000)
         ),
     ),
+    "tree_sums": _table(
+        ("Rows", "CPU seconds", "LightGBM's", "Ratio", "Ratio of 0.5"),
+        (
+            (
+                f"{rows:,}",
+                *(f"{{tree_sums[{rows} current {key}]:.3f}}" for key in ("sums_s", "lightgbm_s")),
+                *(f"{{tree_sums[{rows} {release} ratio]:.1f}}" for release in ("current", "baseline")),
+            )
+            for rows in (5000, 100_000, 1_000_000)
+        ),
+    ),
     "tree_round": """
 | Seconds per round | MB sent by the busiest site |
 |---|---|
@@ -220,7 +231,8 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
 """,
     "tree_study": _table(
         (
-            "",
+            "Table",
+            "Method",
             "Rounds",
             "Seconds",
             "Seconds to the best model",
@@ -231,11 +243,13 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
         ),
         (
             (
+                f"`{table}`",
                 label,
-                *(f"{{tree_study[{run} {key}]:.0f}}" for key in ("rounds", "seconds")),
-                *(f"{{tree_study[{run} {key}]:.1f}}" for key in ("best_s", "total_mb", "busiest_mb")),
-                *(f"{{tree_study[{run} {key}]:.4f}}" for key in ("validation_loss", "test_loss")),
+                *(f"{{tree_study[{table} {run} {key}]:.0f}}" for key in ("rounds", "seconds")),
+                *(f"{{tree_study[{table} {run} {key}]:.1f}}" for key in ("best_s", "total_mb", "busiest_mb")),
+                *(f"{{tree_study[{table} {run} {key}]:.4f}}" for key in ("validation_loss", "test_loss")),
             )
+            for table in FLOWER_TABLES
             for run, label in TREE_STUDIES.items()
         ),
     ),

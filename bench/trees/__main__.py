@@ -8,6 +8,7 @@ import bench.trees
 from appliance.common.errors import OperatorError
 from bench import isolation
 from bench.arguments import add_baseline_option, add_process_options, at_least
+from bench.public_tables import FLOWER_TABLES
 from bench.releases import select_releases
 from bench.trees import flower, ours, whole_study
 
@@ -33,11 +34,15 @@ def _run_round(options: argparse.Namespace) -> dict[str, dict[str, float]]:
     return output
 
 
-def _run_study(options: argparse.Namespace) -> dict[str, dict[str, float]]:
+def _run_study(options: argparse.Namespace) -> dict[str, dict[str, dict[str, float]]]:
     if not isolation.is_isolated():
         flower.ENVIRONMENT.create()
     isolation.enter_namespaces("bench.trees")
-    return whole_study.compare(options.table, options.timeout, options.logs)
+    output = {}
+    for table in options.tables:
+        logs = options.logs and options.logs / table
+        output[table] = whole_study.compare(table, options.timeout, logs)
+    return output
 
 
 def _parse_arguments() -> argparse.Namespace:
@@ -54,7 +59,9 @@ def _parse_arguments() -> argparse.Namespace:
 
     study = benchmarks.add_parser("study")
     study.set_defaults(run=_run_study)
-    study.add_argument("--table", choices=whole_study.TABLES, default="caravan", help=f"a public table{default}")
+    study.add_argument(
+        "--tables", nargs="+", choices=whole_study.TABLES, default=FLOWER_TABLES, help=f"public tables{default}"
+    )
     add_process_options(study)
     return parser.parse_args()
 
