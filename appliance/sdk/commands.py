@@ -30,19 +30,27 @@ def run_command(config: Path, command: str, arguments: Sequence[object], options
     Raises:
         OperatorError: the command has failed.
     """
+    return pipe_command(config, command, arguments, options, content=b"").decode(errors="replace")
+
+
+def pipe_command(
+    config: Path, command: str, arguments: Sequence[object], options: Mapping[str, object], content: bytes
+) -> bytes:
+    """Like ``run_command``, with ``content`` as standard input."""
     words = [*_find_program(config), *command.split(), f"--config={config}"]
     for name, value in options.items():
         words += _format_option(name, value)
     words += ["--", *map(str, arguments)]
 
     process = subprocess.run(  # noqa: S603 - this product's own command, without a shell
-        words, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
+        words, input=content, capture_output=True, check=False
     )
+    stderr = process.stderr.decode(errors="replace")
     if process.returncode == 0:
-        _log_notes(process.stderr)
+        _log_notes(stderr)
         return process.stdout
 
-    notes, _, error = f"\n{process.stderr}".rpartition(_ERROR_PREFIX)
+    notes, _, error = f"\n{stderr}".rpartition(_ERROR_PREFIX)
     if not notes.startswith("\nUsage: "):
         _log_notes(notes)
     raise OperatorError(error.strip() or f"p2pfl-node {command} ended with the status {process.returncode}")

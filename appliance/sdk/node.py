@@ -20,6 +20,7 @@ import msgspec
 from msgspec import UNSET
 
 from appliance.common.errors import NodeGoneError, OperatorError
+from appliance.common.frames import FRAME_SEPARATOR, decode_frame, encode_frame
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.config.config import DEFAULT_PATH, load
 from appliance.protocol.bundle import Bundle
@@ -31,8 +32,9 @@ from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
 from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
-from appliance.sdk.commands import run_command
+from appliance.sdk.commands import pipe_command, run_command
 from appliance.sdk.comparisons import compare_studies
+from appliance.sdk.metrics_dict import MetricsDict
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
 from appliance.sdk.readiness import await_readiness
 from appliance.sdk.summary_tables import summary_tables
@@ -62,6 +64,7 @@ def model_row(entry: LineageEntry) -> Row:
         **margin_columns(entry.margins),
         **fields,
         **_guarantee_columns(entry.guarantee),
+        "answer": None if entry.answer is None else MetricsDict(entry.answer),
         "absent": "; ".join(f"{node}: {reason}" for node, reason in entry.absent.items()),
         "committed_at": datetime.fromtimestamp(entry.committed_at, UTC),
     }
@@ -453,15 +456,35 @@ class Node:
         return Path(out)
 
     def predict(
-        self, study: str, table: Path | str, out: Path | str, version: int | VersionAlias = "best", **options: object
-    ) -> Path:
-        """Write the predictions for a table, or for a directory of images, to ``out``, and return that path.
+        self,
+        study: str,
+        table: Any,
+        out: Path | str | None = None,
+        version: int | VersionAlias = "best",
+        **options: object,
+    ) -> Any:
+        """Predict the rows of a pandas DataFrame or of a file, or a directory of images.
 
+        Without ``out``, return a DataFrame of predictions with the index of ``table``, and write nothing to disk.
+        With ``out``, write the rows and their predictions to that file, and return its path.
         ``options`` are those of ``p2pfl-node model predict``, such as ``threshold=0.2`` or ``common=True``.
         """
-        summary = run_command(self._file, "model predict", [version, table], {"study": study, "out": out, **options})
-        log.info("%s", summary.strip())
-        return Path(out)
+        is_frame = not isinstance(table, str | os.PathLike)
+        source = "the frame" if is_frame else table
+        content = encode_frame(table) if is_frame else b""
+        target = "the predictions" if out is None else out
+        options = {"study": study, "out": target, "frame_in": is_frame, "frame_out": out is None, **options}
+
+        output = pipe_command(self._file, "model predict", [version, source], options, content)
+        summary, _, encoded = output.partition(FRAME_SEPARATOR)
+        log.info("%s", summary.decode(errors="replace").strip())
+        if out is not None:
+            return Path(out)
+
+        predictions = decode_frame(encoded)
+        if is_frame:
+            predictions.index = table.index.copy()
+        return predictions
 
 
 def _read_study(study: Path | str | Mapping[str, Any]) -> tuple[Study, bytes | None, Bundle | None]:

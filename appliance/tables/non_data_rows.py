@@ -38,6 +38,9 @@ def find_data_rows(
         probe: the columns that ``probe_columns`` names, by index.
         keep_empty: whether empty rows count as data.
     """
+    if file.has_only_data:
+        return np.ones(len(probe[0]), np.bool_)
+
     blank = {index: is_blank(column).to_numpy() for index, column in probe.items()}
     is_blank_in_probe = np.logical_and.reduce(list(blank.values()))
     is_empty = _empty_rows(file, is_blank_in_probe)

@@ -32,6 +32,7 @@ class TableFile(ABC):
         likely_dates: the columns of a CSV file that have a date in their first rows.
         default_decimal: the decimal mark to assume if the values are ambiguous; empty if there is no default.
         decimal_mark: the decimal mark that the file appears to use.
+        has_only_data: whether every row counts, even if it is empty or looks like a total.
         origin: a sentence that says which part of the file is read, if it has several.
         unit: the word for a position in messages, "row" or "line".
         warnings: what was left out or assumed so far.
@@ -40,6 +41,7 @@ class TableFile(ABC):
     """
 
     unit = "row"
+    has_only_data = False
     origin = ""
     default_decimal = ""
     decimal_mark = "."

@@ -52,15 +52,18 @@ def check_target(source: Path, target: Path) -> None:
         raise OperatorError(f"{target}: the name must end in .csv, .tsv, .csv.gz, .parquet or .xlsx")
 
 
+def align_with_file(table: Table, columns: Mapping[str, pa.Array]) -> pa.Table:
+    """Return columns of a table's rows with a null for each row of the file that is not data."""
+    rows = pa.array(np.cumsum(table.is_data) - 1, mask=~table.is_data)
+    return pa.table({name: column.take(rows) for name, column in columns.items()})
+
+
 def write_table(table: Table, target: Path, extra_columns: Mapping[str, pa.Array]) -> None:
     """Write all rows and columns of a table's file, followed by ``extra_columns``. Raises OperatorError.
 
     The extra columns have a value for each of the table's rows, and stay empty in totals and empty rows.
     """
-    # For each row of the file, its index in the table, or null if it is not data.
-    rows = pa.array(np.cumsum(table.is_data) - 1, mask=~table.is_data)
-    extra = pa.table({name: column.take(rows) for name, column in extra_columns.items()})
-
+    extra = align_with_file(table, extra_columns)
     file = table.file
     suffix, _ = _format_and_compression(target)
     if suffix in _BINARY_SUFFIXES and file.encoding.ambiguous_line is not None:

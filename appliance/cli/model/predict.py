@@ -1,6 +1,7 @@
 """``p2pfl-node model predict``: batch prediction for a table or a directory of images."""
 
 import math
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +22,12 @@ from appliance.cli.shared.model_options import (
 from appliance.cli.shared.options import config_option
 from appliance.cli.shared.progress import show_progress
 from appliance.common.errors import OperatorError
+from appliance.common.frames import FRAME_SEPARATOR
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
 from appliance.config.config import load
 from appliance.jobs.local_site import LocalSite
-from appliance.jobs.model.predict_job import PredictJob
+from appliance.jobs.model.predict_job import Predictions, PredictJob
 from appliance.jobs.row_counts import wrap_warning
 from appliance.protocol.settings import Data
 from appliance.protocol.study import Study
@@ -70,6 +72,8 @@ _MAX_COVERAGE = 0.85
 )
 @click.option("--common", is_flag=True, help="Use the global model only, without personalization.")
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
+@click.option("--frame-in", is_flag=True, hidden=True, help="For Node: read a frame from standard input.")
+@click.option("--frame-out", is_flag=True, hidden=True, help="For Node: append the predictions to standard output.")
 @label_options
 @study_option
 def predict(
@@ -82,6 +86,8 @@ def predict(
     threshold: float | None,
     common: bool,
     force: bool,
+    frame_in: bool,
+    frame_out: bool,
     **label_parameters: Any,
 ) -> None:
     """Write the rows of TABLE with the predictions of model VERSION (a number, best or latest).
@@ -95,10 +101,11 @@ def predict(
     """
     if threshold is not None and math.isnan(threshold):
         raise click.BadParameter("nan is not a probability.", param_hint="--threshold")
-    check_overwrite(out, force=force)
     from appliance.tables.table_writer import check_target  # noqa: PLC0415 - needs PyArrow
 
-    check_target(table, out)
+    if not frame_out:
+        check_overwrite(out, force=force)
+        check_target(table, out)
 
     config = load(file)
     api = model_api(config, study)
@@ -110,6 +117,9 @@ def predict(
             f"the study {entry.study} does not use tabular data or the built-in task for images; export its model "
             "instead"
         )
+
+    if (frame_in or frame_out) and task_type(task).source == "images":
+        raise OperatorError(f"the study {entry.study} predicts images; pass their directory, and a file as out")
 
     labels = LabelOptions.parse(label_parameters)
     labelled = None
@@ -135,18 +145,25 @@ def predict(
         entry=entry,
         model=model,
         source=table,
-        target=out,
+        target=None if frame_out else out,
         threshold=threshold,
         is_personalized=not common,
         labelled=labelled,
+        frame=sys.stdin.buffer.read() if frame_in else None,
     )
     result = run_job(job, site)
 
     by_model = f", by {description}" if isinstance(version, str) else ""
     click.echo(f"{out}: {result.rows} rows{by_model}")
+    _print_summary(result, details.study, entry)
+    if frame_out:
+        click.echo(FRAME_SEPARATOR + result.frame, nl=False)
+
+
+def _print_summary(result: Predictions, study: Study, entry: LineageEntry) -> None:
     for name, value in result.summary.items():
         click.echo(f"{value:8.15g} {escape_unprintable(name)}")
-    if warning := _interval_warning(details.study, entry):
+    if warning := _interval_warning(study, entry):
         click.echo(wrap_warning(warning_line(warning)), err=True)
     for line in result.lines:
         click.echo(escape_lines(line.text), err=line.is_warning)

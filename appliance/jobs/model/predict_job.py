@@ -2,7 +2,7 @@
 # ruff: noqa: PLC0415 - the trainer's modules import PyTorch
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
@@ -11,6 +11,7 @@ from msgspec import Struct, field
 
 from appliance.common.data_problems import DataError
 from appliance.common.errors import OperatorError
+from appliance.common.frames import encode_table
 from appliance.config.config import Config
 from appliance.jobs.job import Caller, Inputs, Job
 from appliance.jobs.row_counts import wrap_warning
@@ -38,8 +39,8 @@ class _Predict(Protocol):
     def __call__(
         self,
         model: bytes,
-        source: Path,
-        target: Path,
+        source: Any,
+        target: Any,
         data: Data | None,
         *,
         personalized: "PersonalizedModel | None",
@@ -61,6 +62,8 @@ class Predictions(Struct, frozen=True):
     summary: dict[str, float]
     lines: list[ReportLine]
     predictor: str
+    frame: bytes = b""
+    """The predictions, if the job has no ``target``."""
 
 
 class PredictJob(Job[Predictions], frozen=True):
@@ -74,13 +77,15 @@ class PredictJob(Job[Predictions], frozen=True):
     entry: LineageEntry
     model: bytes
     source: Path
-    target: Path
+    target: Path | None
     threshold: float | None
     is_personalized: bool
     labelled: Data | None = None
     """``source`` with the table of --labels; None without that option."""
     origins: dict[str, bool] = field(default_factory=dict)
     """See ``SampleHistory.find_trained``."""
+    frame: bytes | None = None
+    """A notebook's rows, in place of the file ``source``."""
 
     @property
     def code(self) -> None:
@@ -92,15 +97,18 @@ class PredictJob(Job[Predictions], frozen=True):
 
     @property
     def inputs(self) -> Inputs:
+        if self.frame is not None:
+            return Inputs()
         if self.labelled is not None:
             return Inputs.of_data([self.labelled])
         return Inputs(paths=(self.source,))
 
     @property
-    def output(self) -> Path:
+    def output(self) -> Path | None:
         return self.target
 
     def run(self, caller: Caller) -> Predictions:
+        from appliance.tables.frame_reader import FrameFile
         from appliance.trainer.evaluation.sample_history import SampleHistory
         from appliance.trainer.tabular.calibration import recalibrate
 
@@ -117,10 +125,12 @@ class PredictJob(Job[Predictions], frozen=True):
         predict = self._select_predict_function()
 
         caller.progress(f"predicting the rows of {self.source.name}")
-        with caller.writing(self.target) as target, self._missing_column_errors():
+        returned: list[object] = []
+        writing = nullcontext(returned.append) if self.target is None else caller.writing(self.target)
+        with writing as target, self._missing_column_errors():
             rows, summary = predict(
                 model=recalibrate(self.model, self.entry.metrics),
-                source=self.source,
+                source=self.source if self.frame is None else FrameFile(self.frame),
                 target=target,
                 data=self.labelled or self.config.data.get(self.study.task.data),
                 personalized=personalized,
@@ -130,7 +140,8 @@ class PredictJob(Job[Predictions], frozen=True):
             )
 
         report = [ReportLine(text=wrap_warning(line), is_warning=isinstance(line, WarningLine)) for line in lines]
-        return Predictions(rows=rows, summary=summary, lines=report, predictor=predictor)
+        frame = encode_table(returned[0]) if returned else b""
+        return Predictions(rows=rows, summary=summary, lines=report, predictor=predictor, frame=frame)
 
     @contextmanager
     def _missing_column_errors(self) -> Iterator[None]:

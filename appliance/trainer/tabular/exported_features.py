@@ -1,15 +1,19 @@
 """Encodes a table for an exported model, without a node."""
 
+import os
 import warnings
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from appliance.aggregation.serialization import Array
 from appliance.common.errors import OperatorError
+from appliance.common.frames import encode_frame
 from appliance.config.config import load
 from appliance.protocol.settings import TaskSettings
 from appliance.tables.column_mapping import ColumnMapping
+from appliance.tables.frame_reader import FrameFile
 from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.cohort_limits import outside_warning
@@ -20,13 +24,14 @@ class _ExportMetadata(msgspec.Struct):
     task: TaskSettings
 
 
-def read_features(model: str | Path, table: str | Path, config: str | Path | None = None) -> Array:
+def read_features(model: str | Path, table: Any, config: str | Path | None = None) -> Array:
     """Return a table's rows as the inputs of an exported model, float32 [rows, features]. Raises OperatorError.
 
     The rows outside the study's cohort are included, with a ``UserWarning``. Invalid values cause one too.
 
     Args:
         model: the file from ``model export --format lightgbm``, ``onnx`` or ``torch``. Only its ``FILE.json`` is read.
+        table: the path of a table, or a pandas DataFrame.
         config: a ``node.toml``, whose mapping of column names and values then applies.
     """
     path = Path(f"{model}.json")
@@ -48,7 +53,8 @@ def read_features(model: str | Path, table: str | Path, config: str | Path | Non
             raise OperatorError(f"{config}: has no dataset {task.data}")
         mapping = ColumnMapping(data)
 
-    rows = read_table(Path(table), options, mapping, needs_label=False)
+    source = Path(table) if isinstance(table, str | os.PathLike) else FrameFile(encode_frame(table))
+    rows = read_table(source, options, mapping, needs_label=False)
     if options.expect or options.derived:  # these keys turn values into missing values
         for text in rows.warnings:
             warnings.warn(text, stacklevel=2)

@@ -22,7 +22,8 @@ from appliance.tables.file_formats import read_errors
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
-from appliance.tables.table_writer import write_table
+from appliance.tables.table_file import TableFile
+from appliance.tables.table_writer import align_with_file, write_table
 from appliance.tables.value_matching import is_missing, listed_keys, normalize_value
 from appliance.task_types.tabular_options import Options, parse_options
 from appliance.trainer.evaluation.unseen_samples import FindTrained, find_unseen, leave_out_trained
@@ -47,8 +48,8 @@ _SIGNIFICANT_DIGITS = 7
 def predict(
     options: Mapping[str, object],
     model: bytes,
-    source: Path,
-    target: Path,
+    source: Path | TableFile,
+    target: Path | Callable[[pa.Table], None],
     data: Data | None = None,
     *,
     mode: ReadMode = ReadMode.INFERRED,
@@ -63,6 +64,7 @@ def predict(
     and the bounds of the prediction interval.
 
     Args:
+        target: a file, or a function that takes only the additional columns.
         data: provides this site's mapping of column names and values.
         personalized: this site's local model, which is ensembled with ``model``.
         threshold: for two classes, the probability from which the last class is predicted.
@@ -117,9 +119,13 @@ def predict(
     lines += map(warning_line, _renaming_warnings(wanted, names))
     if outside := outside_warning(table, settings):
         lines.append(warning_line(f"{outside}; {escape_unprintable(names[-1])} is false for them"))
-    with read_errors(source):
-        extra_columns = {name: pa.array(column) for name, column in zip(names, columns, strict=True)}
-        write_table(table, target, extra_columns)
+
+    extra_columns = {name: pa.array(column) for name, column in zip(names, columns, strict=True)}
+    if callable(target):
+        target(align_with_file(table, extra_columns))
+    else:
+        with read_errors(table.file.path):
+            write_table(table, target, extra_columns)
 
     for line in lines:
         report(line)
@@ -127,7 +133,7 @@ def predict(
 
 
 def _read_source(
-    source: Path, settings: Options, data: Data | None, mode: ReadMode, report: Callable[[str], None]
+    source: Path | TableFile, settings: Options, data: Data | None, mode: ReadMode, report: Callable[[str], None]
 ) -> Table:
     """Read the table to predict. If a private mode fails and no decimal mark is declared, infer the format instead."""
     mapping = ColumnMapping()

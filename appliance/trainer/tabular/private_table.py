@@ -34,7 +34,7 @@ class PrivateTable(Table):
 
     def __init__(
         self,
-        path: Path,
+        source: Path | TableFile,
         numeric_columns: Collection[str],
         text_columns: Collection[str],
         mapping: ColumnMapping | None,
@@ -51,7 +51,7 @@ class PrivateTable(Table):
         self.dates: set[str] = set()  # only for warnings, because it depends on all rows
         self._required = {*numeric_columns, *text_columns, *times} - {optional}
         self._required -= options.optional_sources
-        super().__init__(path, numeric_columns, text_columns, mapping, times=times, optional=optional)
+        super().__init__(source, numeric_columns, text_columns, mapping, times=times, optional=optional)
 
     def _open(self) -> TableFile:
         site_names = [self.mapping.name_at_site(column) for column in self._required]

@@ -14,7 +14,7 @@ import pytest
 from appliance.local.cluster import LocalCluster, cli_command
 from appliance.local.cluster_checks import agreed_leader, wait_until
 from appliance.sdk.client import NodeApi
-from p2pfl_node import read_features
+from p2pfl_node import Node, read_features
 from tests.ports import free_ports
 
 ROOT = Path(__file__).parents[3]
@@ -60,9 +60,12 @@ def test_trees_survive_failover_and_predict_without_node(tmp_path, monkeypatch):
         run("evidence loans")
         run("model diff best latest")
         run("model predict best bank1.csv --common --out scored.csv")
+        frame = pd.read_csv("bank1.csv").sample(200, replace=True, random_state=0)
+        predictions = Node().predict("loans", frame, common=True)
         run(blocks["sh"].removeprefix("p2pfl-node"))
     subprocess.run([sys.executable, "-c", blocks["python"] + "probabilities.tofile('served')"], check=True)
     scored = pd.read_csv("scored.csv")
+    pd.testing.assert_frame_equal(predictions, scored.loc[frame.index, predictions.columns], atol=1e-6)
     assert (scored.repaid == scored.repaid_predicted).mean() > 0.85
     np.testing.assert_allclose(np.fromfile("served"), scored.repaid_yes, atol=1e-5)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+import pandas as pd
 import pytest
 import safetensors.torch
 import torch
@@ -21,6 +22,7 @@ from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.summary.performance import build_performance
 from appliance.protocol.settings import Data, TaskSettings, Training
 from appliance.protocol.study import Study
+from appliance.sdk.node import Node
 from appliance.sdk.views.data import DataView
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.summary import ResultSummary
@@ -240,6 +242,21 @@ def local_model(folder: Path, loans: FakeNode) -> LocalModelRecord:
     record = LocalModelRecord(study, model=model, parts={loans.entries[1].digest: EnsembleWeights(0.9, [0.0, 0.0])})
     files.put(record)
     return record
+
+
+@pytest.mark.slow
+async def test_predictions_for_a_frame_have_its_index_and_leave_no_file(folder, loans, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    frame = pd.DataFrame({"income": [-1.5, None, 3], "note": [7, None, "Total"]}, index=[9, 2, 9])
+
+    async with served(loans, folder / "state"):
+        files = set(tmp_path.rglob("*"))
+        predictions = await asyncio.to_thread(Node(folder / "node.toml").predict, "digits", frame, version=1)
+        assert set(tmp_path.rglob("*")) == files
+
+    assert predictions.index.tolist() == [9, 2, 9]
+    assert predictions.repaid_yes.tolist() == pytest.approx([0, 0.5, 1], abs=1e-3)
 
 
 async def test_predict_uses_personalized_model_unless_common_is_given(

@@ -99,4 +99,7 @@ def test_data_frame_of_raw_values_is_rejected_and_read_features_encodes_every_ro
     frame.to_parquet(tmp_path / "rows.parquet")
     rows = read_features(path, tmp_path / "rows.parquet")
     assert rows[:, 3].tolist() == [1, 1, 2, 3, 4, 0]
+    untidy = frame.assign(note=[1, "a", None, 2.5, [], b""]).set_index("town")
+    np.testing.assert_array_equal(read_features(path, untidy), rows)
+    assert len(read_features(path, frame.reindex(range(7)))) == 7
     assert (booster.predict(pd.DataFrame(rows)) == booster.predict(rows)).all()
