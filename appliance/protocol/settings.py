@@ -372,6 +372,16 @@ class TaskSettings(Section, frozen=True):
         return self.name == "tabular" and self.options.get("model") == "trees"
 
     @property
+    def threshold(self) -> float | None:
+        """The decision threshold of a built-in classifier; None if it states no valid one."""
+        if self.name not in ("tabular", IMAGE_TASK):
+            return None  # other code gives its options their meaning
+        value = self.options.get("threshold")
+        if isinstance(value, float) and 0 < value < 1:
+            return value
+        return None
+
+    @property
     def has_logarithm_columns(self) -> bool:
         """Whether the column statistics describe the numeric features, and then their signed logarithms."""
         return self.name == "tabular"

@@ -41,6 +41,7 @@ EXEMPT = {
     "matters when sites are absent or collude": ("rounds.quorum", "privacy.trusted_sites", "privacy.colluding"),
     "matters when a model gets worse": ("rounds.watch", "rounds.patience", "aggregation.most_drop"),
     "matters for incomplete or irregular tables": ("task.options.optional", "task.options.reader"),
+    "changes only the predicted class; see test_threshold.py": ("task.options.threshold",),
     "turns an error into a count": ("task.options.unlisted",),
     "matters when a site lacks the group column": ("task.options.split.fallback",),
     "changes only figures": ("task.options.labels", "privacy.site_calibration", "rounds.rows"),
