@@ -11,6 +11,7 @@ from appliance.common.config_errors import format_validation_error
 from appliance.common.errors import OperatorError
 from appliance.protocol.model_metadata import MAX_CLASSES
 from appliance.protocol.settings import Section, TaskSettings
+from appliance.task_types.threshold import Threshold, validate_threshold
 
 Augmentation = Literal["crop", "flip", "vertical-flip", "rotate", "color"]
 BatchNormMode = Literal["frozen", "adaptive"]
@@ -40,6 +41,7 @@ class ImageOptions(Section, frozen=True):
         copies: with ``together``, an image's content decides its side of the split, and otherwise its path.
         batch_norm: ``frozen`` normalizes with the initial model's running statistics, also in training. ``adaptive``
             estimates them again in each round. If unset, they follow the architecture's own momentum.
+        threshold: the probability from which the second of two classes is predicted. The default is the likelier class.
     """
 
     classes: Annotated[tuple[Annotated[str, Meta(min_length=1)], ...], Meta(min_length=2, max_length=MAX_CLASSES)]
@@ -54,6 +56,7 @@ class ImageOptions(Section, frozen=True):
     label: Annotated[str, Meta(min_length=1)] | UnsetType = UNSET
     copies: Literal["together", "separate"] | UnsetType = UNSET
     batch_norm: BatchNormMode | UnsetType = UNSET
+    threshold: Threshold | UnsetType = UNSET
 
 
 def has_batch_norm(architecture: str) -> bool:
@@ -77,6 +80,7 @@ def parse_image_options(task: TaskSettings, *, is_private: bool = False) -> Imag
     distinct_classes = {unicodedata.normalize("NFC", name) for name in options.classes}
     if len(distinct_classes) < len(options.classes):
         raise OperatorError("task.options.classes: a name is repeated")
+    validate_threshold(options.threshold, options.classes)
 
     if options.weights is not None and options.weights not in task.files:
         raise OperatorError(f"task.options.weights: pin {options.weights} in task.files, as study new --weights does")

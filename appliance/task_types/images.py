@@ -7,7 +7,7 @@ from appliance.protocol.study import Study
 from appliance.protocol.versioning import DATASET_RULES_VERSION
 from appliance.task_types.base import TaskType
 from appliance.task_types.image_options import DEFAULT_ARCHITECTURE, has_batch_norm, parse_image_options
-from appliance.task_types.study_keys import NEEDS_TRAINING, KeyRule, KeyRules, option_keys
+from appliance.task_types.study_keys import NEEDS_TRAINING, PRIVATE_THRESHOLD, KeyRule, KeyRules, option_keys
 
 _PROTOCOL_4_KEYS = ("label", "copies", "batch_norm")
 _NEEDS_BATCH_NORM = KeyRule(
@@ -65,6 +65,7 @@ class Images(TaskType):
         rules = super().key_rules()
         rules |= option_keys("classes", "architecture", "weights", "freeze", "size", "bit_depth", "held_out", "group")
         rules |= option_keys(*_PROTOCOL_4_KEYS)
+        rules["task.options.threshold"] = (PRIVATE_THRESHOLD,)
         rules["task.options.augment"] = (NEEDS_TRAINING,)
         rules["task.options.batch_norm"] = (NEEDS_TRAINING, _NEEDS_BATCH_NORM, _NEEDS_LOW_RATE)
         return rules

@@ -52,6 +52,11 @@ NEEDS_TRAINING = KeyRule(
     text="has no effect with rounds.last = 0, where no site trains",
     holds=lambda study: study.is_evaluation_only,
 )
+PRIVATE_THRESHOLD = KeyRule(
+    text="applies to the accuracy and to predictions; with privacy.epsilon, sites report no sensitivity or specificity",
+    holds=lambda study: study.privacy.epsilon is not None,
+    is_warning=False,
+)
 _NEEDS_UPDATES = KeyRule(
     text="aggregates nothing with rounds.last = 0, where no site trains",
     holds=lambda study: study.is_evaluation_only,

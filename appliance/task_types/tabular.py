@@ -6,7 +6,7 @@ from appliance.protocol.settings import SourceName
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import DATASET_RULES_VERSION, SCHEMA_VERSION, TABULAR_MODELS_VERSION
 from appliance.task_types.base import TaskType
-from appliance.task_types.study_keys import KeyRule, KeyRules, option_keys
+from appliance.task_types.study_keys import PRIVATE_THRESHOLD, KeyRule, KeyRules, option_keys
 from appliance.task_types.tabular_options import find_cohort_conflict, find_privacy_conflict, parse_options
 
 
@@ -90,6 +90,7 @@ class Tabular(TaskType):
         rules = super().key_rules()
         rules |= option_keys("label", "classes", "numbers", "categories", "optional", "reader", "expect")
         rules |= option_keys("model", "held_out", "split", "class_weights", "range", "where")
+        rules["task.options.threshold"] = (PRIVATE_THRESHOLD,)
         rules["task.options.derived"] = (_NEEDS_USE,)
         rules["task.options.unlisted_buckets"] = (_NEEDS_LIST,)
         rules["aggregation.most_drop"] += (_NEEDS_CLASSES,)

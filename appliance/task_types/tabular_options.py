@@ -25,6 +25,7 @@ from appliance.task_types.cohort_options import (
     source_columns,
 )
 from appliance.task_types.monotone_constraints import monotone_errors
+from appliance.task_types.threshold import Threshold, validate_threshold
 
 _Values = Annotated[list[str], Meta(min_length=1, max_length=1000)]
 MAX_TABLE_CLASSES = 256
@@ -115,6 +116,7 @@ class Options(Section, frozen=True):
         reader: the version of the rules for reading tables. If unset, the rules of release 0.3 apply.
         expect: the unit and the range of numeric columns. A value outside its range is missing.
         where, derived: the conditions on the study's rows, and its derived columns, as in an analysis; see ``cohort``.
+        threshold: the probability from which the second of two classes is predicted. The default is the likelier class.
     """
 
     label: str
@@ -138,6 +140,7 @@ class Options(Section, frozen=True):
     expect: dict[str, Expectation] | UnsetType = UNSET
     where: dict[str, Any] | UnsetType = UNSET
     derived: dict[str, Any] | UnsetType = UNSET
+    threshold: Threshold | UnsetType = UNSET
 
     @property
     def mixed_type_columns(self) -> list[str]:
@@ -310,6 +313,7 @@ def parse_options(options: Mapping[str, object]) -> Options:
     if parsed.class_weights is not None and len(parsed.class_weights) != len(parsed.classes):
         raise OperatorError(f"task.options.class_weights: must be {len(parsed.classes)} numbers, one for each class")
 
+    validate_threshold(parsed.threshold, parsed.classes)
     _validate_cohort(parsed)
     if problem := next(monotone_errors(parsed.monotone, parsed.columns, parsed.cohort), ""):
         raise OperatorError(f"task.options.{escape_unprintable(problem)}")

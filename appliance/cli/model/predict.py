@@ -68,7 +68,8 @@ _MAX_COVERAGE = 0.85
     "--threshold",
     type=click.FloatRange(0, 1),
     metavar="P",
-    help="With two classes: predict the last one if its probability is at least P.  [default: the likelier class]",
+    help="With two classes: predict the last one if its probability is at least P.  "
+    "[default: the study's threshold, or else the likelier class]",
 )
 @click.option("--common", is_flag=True, help="Use the global model only, without personalization.")
 @click.option("--force", is_flag=True, help="Overwrite an existing file.")
@@ -155,14 +156,16 @@ def predict(
 
     by_model = f", by {description}" if isinstance(version, str) else ""
     click.echo(f"{out}: {result.rows} rows{by_model}")
-    _print_summary(result, details.study, entry)
+    _print_summary(result, details.study, entry, threshold)
     if frame_out:
         click.echo(FRAME_SEPARATOR + result.frame, nl=False)
 
 
-def _print_summary(result: Predictions, study: Study, entry: LineageEntry) -> None:
+def _print_summary(result: Predictions, study: Study, entry: LineageEntry, threshold: float | None) -> None:
     for name, value in result.summary.items():
         click.echo(f"{value:8.15g} {escape_unprintable(name)}")
+    if threshold is None and study.task.threshold is not None:
+        click.echo(f"the study's decision threshold is {study.task.threshold:g}")
     if warning := _interval_warning(study, entry):
         click.echo(wrap_warning(warning_line(warning)), err=True)
     for line in result.lines:

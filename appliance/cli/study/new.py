@@ -75,6 +75,7 @@ _SECTIONS = [
             "--feature",
             "--exclude",
             "--hash-categories",
+            "--threshold",
             "--epsilon",
             "--range",
         ],
@@ -129,6 +130,13 @@ _SECTIONS = [
     "--model",
     type=click.Choice(["network", "trees"]),
     help="Train a neural network, or gradient-boosted trees.  [default: network]",
+)
+@click.option(
+    "--threshold",
+    type=float,
+    metavar="P",
+    help="With two classes: predict the last one if its probability is at least P, and report sensitivity and "
+    "specificity there. It also applies to images, --from and --evaluate.",
 )
 @click.option(
     "--epsilon",

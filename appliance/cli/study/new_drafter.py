@@ -18,8 +18,10 @@ from appliance.drafting.from_code import draft_from_study
 from appliance.drafting.from_result import draft_evaluation
 from appliance.drafting.site_choice import choose_sites
 from appliance.drafting.study_text import Target
+from appliance.drafting.threshold_choice import choose_threshold
 from appliance.jobs.local_site import LocalSite
 from appliance.protocol.settings import MIN_UPDATES, Data
+from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.readiness.start import StartCheck
 
 
@@ -53,7 +55,7 @@ class Drafter:
                 sites=options.sites,
                 where=options.where,
             )
-            return draft, other_data
+            return self._with_threshold(draft), other_data
 
         if options.source is not None:
             draft = self._from_study_file(options.source)
@@ -75,7 +77,10 @@ class Drafter:
         draft = choose_sites(
             draft, options.sites, self.out, validation_only=options.validation_only, are_all=options.all_sites
         )
-        return draft, other_data
+        return self._with_threshold(draft), other_data
+
+    def _with_threshold(self, draft: Draft) -> Draft:
+        return choose_threshold(draft, self.options.threshold, self.out, self._protocol)
 
     def _from_study_file(self, source: Path) -> Draft:
         code_dir = self._code_dir or source.absolute().parent
@@ -216,12 +221,16 @@ class Drafter:
         if cluster is None:
             return Target(data=dataset, members=len(self.options.sites) or MIN_UPDATES)
 
-        if cluster.is_node_running:
-            protocol = cluster.protocol
-        else:
-            protocol = cluster.config.cluster.protocol
         sites = self.options.sites or cluster.members
-        return Target(data=dataset, members=len(sites), protocol=protocol)
+        return Target(data=dataset, members=len(sites), protocol=self._protocol)
+
+    @property
+    def _protocol(self) -> int:
+        if self.cluster is None:
+            return PROTOCOL_VERSION
+        if self.cluster.is_node_running:
+            return self.cluster.protocol
+        return self.cluster.config.cluster.protocol
 
     def _find_descriptions(self) -> DescribedSites | None:
         """Return the descriptions to draft from; None if the draft reads tables."""

@@ -36,7 +36,18 @@ _STATISTICS_OPTIONS = (
 )
 _FEATURE_OPTIONS = ("features", "excluded", "as_categories", "as_numbers")
 _SPLIT_OPTIONS = ("group", "time", "no_group")
-_EVALUATION_OPTIONS = ("file", "name", "evaluated", "datasets", "where", "sites", "all_sites", "yes", "force")
+_EVALUATION_OPTIONS = (
+    "file",
+    "name",
+    "evaluated",
+    "datasets",
+    "where",
+    "threshold",
+    "sites",
+    "all_sites",
+    "yes",
+    "force",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +66,7 @@ class NewOptions:
     label: str | None
     model: str | None
     epsilon: float | None
+    threshold: float | None
     bounds: tuple[float, float] | None
     template: str | None
     task: str | None
@@ -92,6 +104,7 @@ class NewOptions:
             label=values["label"],
             model=values["model"],
             epsilon=values["epsilon"],
+            threshold=values["threshold"],
             bounds=values["bounds"],
             template=values["template"],
             task=values["task"],
@@ -149,6 +162,8 @@ def _is_any_given(options: Sequence[str]) -> bool:
 
 def validate_options(options: NewOptions, *, has_images: bool) -> None:
     """Raise UsageError if an option lacks another option that it needs, or two options exclude each other."""
+    if options.threshold is not None and not 0 < options.threshold < 1:
+        raise click.UsageError("--threshold takes a probability above 0 and below 1, such as 0.05")
     if options.evaluated is not None:
         _validate_evaluation_options(options)
         return

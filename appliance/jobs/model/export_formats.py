@@ -313,6 +313,8 @@ class Export:
         }
         if self._schema:
             metadata["schema"] = self._schema
+        if self.study.task.threshold is not None:
+            metadata["threshold"] = self.study.task.threshold
         if self._expected_inputs:
             metadata["expect"] = self._expected_inputs
         if self._monotone and self.form != "committed":

@@ -62,6 +62,12 @@ def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
     elif study.is_evaluation_only:
         yield _VALIDATION_STATISTICS
 
+    if study.task.threshold is not None:
+        yield (
+            f"The counts of right and wrong predictions use a decision threshold of {study.task.threshold:g}. Two "
+            "studies of one model with different thresholds reveal the outcomes of the rows between them, as counts."
+        )
+
     if site not in study.validation_sites:
         yield from _column_statistics(details)
 

@@ -27,6 +27,7 @@ from appliance.trainer.tensors.classification import (
     class_indices,
     is_missing_label,
     main_output,
+    predict_classes,
     require_logits,
 )
 from appliance.trainer.tensors.forward_pass import compute_loss, ignores_all_targets, run_network
@@ -363,10 +364,19 @@ class Evaluator:
         if labels is None:
             counts = Counts.of(count, correct, loss)
         else:
-            logits = main_output(outputs).float()
-            build_counts = Counts.of_labels if task.multi_label else Counts.of_classes
-            counts = build_counts(logits.cpu().numpy(), labels.cpu().numpy(), correct, loss)
+            counts = self._count_classes(main_output(outputs), labels, correct, loss)
         return Scored(counts=counts.with_own(means, defined), is_finite=is_finite, has_loss=has_loss)
+
+    def _count_classes(self, logits: Tensor, labels: Tensor, correct: int, loss: float) -> Counts:
+        scores = logits.float().cpu().numpy()
+        actual = labels.cpu().numpy()
+        if self._task.multi_label:
+            return Counts.of_labels(scores, actual, correct, loss)
+
+        predicted = None
+        if self._task.study_threshold is not None:
+            predicted = predict_classes(logits, self._task.study_threshold).cpu().numpy()
+        return Counts.of_classes(scores, actual, correct, loss, predicted=predicted)
 
     def _loss(self, outputs: Nested, targets: Nested) -> float | None:
         """Return a batch's loss, or None if the loss function ignores all of the batch's targets."""

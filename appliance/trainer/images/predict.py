@@ -71,6 +71,8 @@ def predict_images(
     directory, names = _list_with_classes(source, data, options)
     if threshold is not None and task.classes != 2:
         raise OperatorError(f"--threshold needs a study with two classes, and this one has {task.classes}")
+    if threshold is None:
+        threshold = task.study_threshold
 
     network = Network(task, study.training.seed).load(model)
     if personalized is not None:

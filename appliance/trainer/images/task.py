@@ -39,6 +39,7 @@ class ImageClassification(Task):
         self.options = options
         self.class_names = options.classes
         self.classes = len(options.classes)
+        self.study_threshold = options.threshold or None
 
         self._weights: Path | None = None
         if code_dir and options.weights:

@@ -5,6 +5,7 @@ from torch import Tensor
 from appliance.protocol.metrics import LOSS, MetricSpec
 from appliance.protocol.model_metadata import Metrics
 from appliance.trainer.personalization.study_loss import StudyLoss
+from appliance.trainer.tensors.classification import predict_classes
 from appliance.trainer.trainer import Trainer
 
 
@@ -35,12 +36,13 @@ def rejection_reason(
         if metric.improvement(value, global_value) < 0:
             return f"personalization worsens {metric.name} on this site's validation set"
 
+    threshold = trainer.task.study_threshold
     for label in loss.upweighted_classes:
         is_member = targets == label
         if not is_member.any():
             return "this site's validation set lacks an upweighted class"
-        is_correct = logits[is_member].argmax(dim=1) == label
-        is_global_correct = global_logits[is_member].argmax(dim=1) == label
+        is_correct = predict_classes(logits[is_member], threshold) == label
+        is_global_correct = predict_classes(global_logits[is_member], threshold) == label
         if is_correct.sum() < is_global_correct.sum():
             return "personalization lowers the recall of an upweighted class"
     return ""

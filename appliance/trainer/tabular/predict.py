@@ -35,12 +35,12 @@ from appliance.trainer.tabular.feature_encoder import Encoder, feature_matrix, r
 from appliance.trainer.tabular.regression import to_predictions
 from appliance.trainer.tabular.schema_check import prediction_warnings
 from appliance.trainer.tabular.task import build_network
+from appliance.trainer.tensors.classification import PROBABILITY_DECIMALS, predict_classes
 from appliance.trainer.trees.model import load_model
 
 _MAX_BATCH_ROWS = 10_000
 _BATCH_VALUES = 2**22
 """The number of values in a batch at the network's widest layer."""
-_PROBABILITY_DECIMALS = 6
 _SIGNIFICANT_DIGITS = 7
 """Significant decimal digits reported for a float32."""
 
@@ -67,7 +67,7 @@ def predict(
         target: a file, or a function that takes only the additional columns.
         data: provides this site's mapping of column names and values.
         personalized: this site's local model, which is ensembled with ``model``.
-        threshold: for two classes, the probability from which the last class is predicted.
+        threshold: for two classes, the probability from which the last class is predicted; None for the study's.
         report: receives each ``WarningLine``, and the results on the table's own labels.
         find_trained: says which rows did not train the model.
 
@@ -82,6 +82,8 @@ def predict(
     if threshold is not None and len(settings.classes) != 2:
         kind = f"has {len(settings.classes)}" if settings.classes else "is a regression"
         raise OperatorError(f"--threshold needs a study with two classes, and this one {kind}")
+    if threshold is None:
+        threshold = settings.threshold or None
 
     table = _read_source(source, settings, data, mode, report)
     rows = torch.from_numpy(feature_matrix(table, settings))
@@ -154,13 +156,10 @@ def _read_source(
 def _classify(outputs: Tensor, threshold: float | None) -> tuple[NDArray[np.int64], NDArray[np.float64]]:
     """Return each row's predicted class index, and the rounded probabilities [rows, classes]."""
     probabilities = torch.softmax(outputs, dim=1).numpy()
-    rounded = probabilities.astype(np.float64).round(_PROBABILITY_DECIMALS)
+    rounded = probabilities.astype(np.float64).round(PROBABILITY_DECIMALS)
     if threshold is None:
         return probabilities.argmax(axis=1), rounded
-
-    # Rounded as in the file, so that a threshold read from it selects the rows that it appears to.
-    is_last_class = rounded[:, 1] >= threshold
-    return is_last_class.astype(np.int64), rounded
+    return predict_classes(outputs, threshold).numpy(), rounded
 
 
 def _forward(network: nn.Module, rows: Tensor, settings: Options) -> Tensor:

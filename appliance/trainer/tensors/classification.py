@@ -10,6 +10,8 @@ from appliance.aggregation.counts import IGNORE_INDEX
 from appliance.common.errors import OperatorError
 from appliance.trainer.tensors.nested_tensors import Nested
 
+PROBABILITY_DECIMALS = 6
+"""The precision of the probabilities in a file of predictions."""
 _MAX_PROBABILITY = 1.001
 _SUM_TOLERANCE = 0.02
 """Class probabilities may have been rounded, as in 0.33, 0.33, 0.33."""
@@ -174,7 +176,20 @@ def binary_labels(targets: Tensor) -> Tensor:
     return targets.float()
 
 
-def count_correct(outputs: Nested, targets: Nested, *, has_classes: bool, multi_label: bool) -> int:
+def predict_classes(logits: Tensor, threshold: float | None) -> Tensor:
+    """Return the class indices for logits [samples, classes]. Without a threshold, they are the likeliest classes."""
+    if threshold is None:
+        return logits.argmax(dim=1)
+
+    probabilities = torch.softmax(logits.float(), dim=1)
+    # Rounded as in a file of predictions, so that a threshold read from it selects the rows that it appears to.
+    rounded = probabilities[:, 1].double().round(decimals=PROBABILITY_DECIMALS)
+    return (rounded >= threshold).long()
+
+
+def count_correct(
+    outputs: Nested, targets: Nested, *, has_classes: bool, multi_label: bool, threshold: float | None = None
+) -> int:
     """Return the number of correctly classified samples; 0 unless there is a logit for each sample and class."""
     logits = main_output(outputs)
     if not isinstance(logits, Tensor) or not isinstance(targets, Tensor):
@@ -196,5 +211,5 @@ def count_correct(outputs: Nested, targets: Nested, *, has_classes: bool, multi_
         labels = targets.reshape(-1)
     else:
         return 0
-    is_correct = logits.argmax(dim=1) == labels
+    is_correct = predict_classes(logits, threshold) == labels
     return int(is_correct.sum())
