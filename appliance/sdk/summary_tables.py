@@ -10,6 +10,7 @@ Cell = bool | int | float | str | None
 Table = dict[str, list[Cell]]
 """Lists of equal length, by the column's name."""
 
+_MODEL_COLUMNS = ("study", "version", "digest", "is_final", "event", "threshold", "source_study", "source_version")
 _ROW_COLUMNS = ("name", "role", "sites", "rows", "total_rows", "events")
 _ESTIMATE_COLUMNS = ("metric", "value", "lower", "upper", "method", "noise_margin")
 _ADJUSTMENT_COLUMNS = ("is_site_adjusted", "omitted_sites")
@@ -19,13 +20,13 @@ _SITE_COLUMNS = ("site", "role", "trained", "training", "evaluated", "reason")
 
 def summary_tables(summary: ResultSummary) -> dict[str, Table]:
     """Return the tables by name. A table without rows is omitted."""
-    model_row = (summary.study, summary.version, summary.digest, summary.is_final, summary.event)
+    model_row = [getattr(summary, column) for column in _MODEL_COLUMNS]
     site_rows = [[getattr(part, column) for column in _SITE_COLUMNS] for part in summary.sites]
     performance_columns = (*_ROW_COLUMNS, *_ESTIMATE_COLUMNS, *_ADJUSTMENT_COLUMNS)
     calibration_columns = ("name", *_POINT_COLUMNS)
 
     tables = {
-        "model": _table(("study", "version", "digest", "is_final", "event"), [model_row]),
+        "model": _table(_MODEL_COLUMNS, [model_row]),
         "performance": _table(performance_columns, list(_estimate_rows(summary, summary.groups))),
         "performance_by_site": _table(performance_columns, list(_estimate_rows(summary, summary.by_site))),
         "calibration": _table(calibration_columns, list(_calibration_rows(summary.groups))),

@@ -46,9 +46,7 @@ def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
         click.echo("no trained model was evaluated, so none is the best")
         return
 
-    so_far = "" if summary.is_final else " so far"
-    origin = ", the model that the study started from" if summary.version == 0 else ""
-    click.echo(f"best model{so_far}: version {summary.version}{origin}")
+    click.echo(_describe_model(summary))
     for heading, text in summary.participation.items():
         _print_wrapped(text, first_indent=heading.ljust(_HEADING_WIDTH))
 
@@ -64,6 +62,15 @@ def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
     click.echo()
     for note in summary.notes:
         _print_wrapped(note, first_indent="- ")
+
+
+def _describe_model(summary: ResultSummary) -> str:
+    if summary.source_study is not None and summary.source_version is not None:
+        return f"evaluated model: version {summary.source_version} of {summary.source_study}"
+
+    so_far = "" if summary.is_final else " so far"
+    origin = ", the model that the study started from" if summary.version == 0 else ""
+    return f"best model{so_far}: version {summary.version}{origin}"
 
 
 def _print_wrapped(text: str, first_indent: str) -> None:
@@ -84,15 +91,17 @@ def _print_groups(summary: ResultSummary, groups: Sequence[Performance], metrics
     if any(group.events is not None for group in groups):
         label = f"Events ({summary.event})" if summary.event else "Events"
         rows.append([label, *map(_format_events, groups)])
+    if summary.threshold is not None:
+        rows.append(["Threshold", *(f"{summary.threshold:g}" for _ in groups)])
 
     for metric in metrics:
         if not any(metric in group.estimates for group in groups):
             continue
         rows.append([summary.metrics[metric], *(_format_estimate(group, metric) for group in groups)])
 
-        omissions = [_format_omission(group, metric) for group in groups]
-        if any(omissions):
-            rows.append(["", *omissions])
+        adjustments = [_format_adjustment(group, metric) for group in groups]
+        if any(adjustments):
+            rows.append(["", *adjustments])
     _print_table(rows)
 
 
@@ -136,13 +145,15 @@ def _format_sites(group: Performance) -> str:
     return f"{len(group.sites)} sites"
 
 
-def _format_omission(group: Performance, metric: str) -> str:
-    """Return how many of a group's sites an estimate covers; empty if it covers all."""
+def _format_adjustment(group: Performance, metric: str) -> str:
+    """Return over how many sites an estimate is a mean; empty if it describes the pooled rows."""
     estimate = group.estimates.get(metric)
-    if estimate is None or not estimate.omitted_sites:
+    if estimate is None or not estimate.is_site_adjusted:
         return ""
+    if not estimate.omitted_sites:
+        return f"mean of {len(group.sites)} sites"
     covered = len(group.sites) - len(estimate.omitted_sites)
-    return f"at {covered} of {len(group.sites)} sites"
+    return f"mean of {covered} of {len(group.sites)} sites"
 
 
 def _format_events(result: Performance) -> str:

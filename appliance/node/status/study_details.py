@@ -1,5 +1,7 @@
 """Builds the response of ``GET /v1/studies``."""
 
+from collections.abc import Iterable
+
 from appliance.common.errors import OperatorError
 from appliance.federation.storage.residuals import BinsByModel
 from appliance.federation.studies.lineage import Lineage
@@ -13,6 +15,7 @@ from appliance.task_types.registry import task_type
 
 def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, ancestry: Ancestry) -> StudyDetails:
     """Return a study's state and settings. ``ancestry`` is that of its initial model."""
+    origin = state.progress.origin
     return StudyDetails(
         view=view,
         study=state.study,
@@ -30,7 +33,17 @@ def study_details(view: StudyView, state: StudyState, residuals: BinsByModel, an
         approved_by=sorted(state.approvers(state.approvals)),
         refused_by=sorted(site for site, approves in state.approvals.items() if not approves),
         terms=state.progress.terms,
+        source_study=None if origin is None else origin.study,
+        source_version=None if origin is None else origin.version,
     )
+
+
+def find_source_settings(state: StudyState, studies: Iterable[StudyState]) -> Study | None:
+    """Return ``StudyDetails.source_settings``. The digest identifies them, because a name can be used again."""
+    origin = state.progress.origin
+    if origin is None or not state.study.is_evaluation_only:
+        return None
+    return next((other.study for other in studies if other.digest == origin.study_digest), None)
 
 
 def residuals_view(lineage: Lineage, residuals: BinsByModel) -> ResidualsView | None:

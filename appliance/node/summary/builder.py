@@ -35,11 +35,16 @@ _MAIN_METRICS: dict[Outcome, tuple[str, ...]] = {
     "other": (),
 }
 _MIN_MAIN_METRICS = 3
+_THRESHOLD_METRICS = frozenset({"sensitivity", "specificity", "precision", "accuracy", "f1"})
 
 
 def build_summary(view: StudyView, state: StudyState, history: VoterHistory | None) -> ResultSummary:
     """Return the summary of a study that trains or evaluates a model."""
-    summary = ResultSummary(study=view.name, is_final=view.state == "finished")
+    summary = ResultSummary(study=view.name, is_final=view.state == "finished", threshold=state.study.task.threshold)
+    origin = state.progress.origin
+    if state.study.is_evaluation_only and origin is not None:
+        summary = replace(summary, source_study=origin.study, source_version=origin.version)
+
     best = state.lineage.tracker.best
     model = None if best is None else state.lineage.get(best.version)
     if best is None or model is None:
@@ -147,9 +152,11 @@ def _group_performance(state: StudyState, name: str, role: Role, group: SiteGrou
     if outcome != "binary":
         return performance
 
-    estimates = dict(performance.estimates)
-    if auroc := group.site_adjusted_auroc():
-        estimates["auroc"] = auroc
+    auroc = group.site_adjusted_auroc()
+    if auroc is None or len(group.sites) - len(auroc.omitted_sites) < 2:
+        return performance  # one site's AUROC and calibration don't describe the group
+
+    estimates = {**performance.estimates, "auroc": auroc}
     return replace(performance, estimates=estimates, calibration=group.calibration())
 
 
@@ -172,11 +179,18 @@ def _watched_metric(study: Study) -> str:
     return watch if watch in BUILTIN_METRICS else CUSTOM_PREFIX + watch
 
 
+def _lacks_threshold(outcome: Outcome, study: Study) -> bool:
+    return outcome == "binary" and study.task.threshold is None
+
+
 def _metric_labels(results: Collection[Performance], outcome: Outcome, study: Study) -> dict[str, str]:
     """Return ``ResultSummary.metrics``."""
     available = {metric for performance in results for metric in performance.estimates}
     custom = sorted(metric for metric in available if metric.startswith(CUSTOM_PREFIX))
     preferred = [*_MAIN_METRICS[outcome], _watched_metric(study), *custom, *BUILTIN_LABELS]
+    if _lacks_threshold(outcome, study):
+        leading = [*_MAIN_METRICS[outcome], _watched_metric(study), "loss"]
+        preferred = [metric for metric in leading if metric not in _THRESHOLD_METRICS] + preferred
 
     labels = {}
     for metric in preferred:
@@ -199,6 +213,10 @@ def _label(metric: str, outcome: Outcome) -> str:
 def _main_metrics(labels: dict[str, str], outcome: Outcome, study: Study) -> list[str]:
     """Return the metrics that suit the task and the watched metric, or at least the first few that have a value."""
     wanted = {*_MAIN_METRICS[outcome], _watched_metric(study)}
+    if _lacks_threshold(outcome, study):
+        wanted = (wanted | {"loss"}) - _THRESHOLD_METRICS
+        return [metric for metric in labels if metric in wanted]
+
     main = [metric for metric in labels if metric in wanted]
     if len(main) < _MIN_MAIN_METRICS:
         return list(labels)[:_MIN_MAIN_METRICS]

@@ -23,6 +23,7 @@ def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppre
         *_role_notes(summary, state),
         *_rollback_notes(summary, state),
         *_row_notes(summary, state.study),
+        *_threshold_notes(summary, state.study),
         *_metric_notes(summary, state),
         *_suppression_notes(suppression),
         *_interval_notes(summary, state.study),
@@ -78,18 +79,40 @@ def _row_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
         yield "A site with very few validation rows adds none. Without results by site, it still counts as evaluating."
 
 
+def _threshold_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
+    if summary.threshold is not None:
+        yield f"A row is predicted as an event if its probability is at least {summary.threshold:g}."
+        if study.task.options.get("class_weights"):
+            yield "Class weights shift the probabilities, so the threshold is not a row's actual risk."
+    elif "sensitivity" in summary.metrics:
+        yield "The study states no decision threshold. Figures that need one, such as the sensitivity, use 0.5."
+
+
+def _has_site_means(summary: ResultSummary, state: StudyState) -> bool:
+    """Return whether several sites' programs have reported finished metrics, which can only be averaged."""
+    if not task_type(state.study.task).runs_program or len(summary.groups[-1].sites) < 2:
+        return False
+    return bool(state.initial.metrics)
+
+
 def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
     if task_type(state.study.task).supports_predict:
         yield "The figures describe the global model. A site's personalized model may predict otherwise."
 
     outcome = find_outcome(state.initial)
+    if _has_site_means(summary, state):
+        yield (
+            "A metric that the study's code computes is the mean of the sites' values, weighted by their rows. For "
+            "an AUROC or a C-index, that differs from the value of all rows together."
+        )
     if outcome == "classes" and "auroc" in summary.metrics:
         yield "AUROC and F1 are averages over the classes."
     if outcome != "binary":
         return
 
-    if "sensitivity" in summary.metrics:
-        yield "Sensitivity and specificity are at a probability of 0.5."
+    for group in summary.groups[:-1]:
+        if len(group.sites) > 1 and group.estimates and "auroc" not in group.estimates:
+            yield f"The {group.name} sites have no AUROC or calibration plot, because fewer than two show their own."
     for group in summary.groups:
         auroc = group.estimates.get("auroc")
         if auroc is None or not auroc.is_site_adjusted:

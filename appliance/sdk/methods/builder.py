@@ -1,5 +1,6 @@
 """Describes a study's methods from its settings."""
 
+import contextlib
 from collections.abc import Iterator
 
 from appliance.common.errors import OperatorError
@@ -29,10 +30,31 @@ def describe_methods(details: StudyDetails) -> Methods:
         cohort=[("Dataset", study.task.data), *task.cohort],
         split=[*data.evaluation_facts(study), *task.split, *data.site_split_facts(study)],
         predictors=task.predictors,
-        model=[*task.model, *model.training_facts(study)],
+        model=list(_model_facts(details, task)),
         privacy=list(privacy_facts(details)),
         digests=digests,
     )
+
+
+def _model_facts(details: StudyDetails, task: Methods) -> Iterator[Fact]:
+    study = details.study
+    if study.is_evaluation_only and details.source_version is not None:
+        yield "Evaluated model", f"version {details.source_version} of the study {details.source_study}"
+        yield from _source_facts(details.source_settings, task)
+    else:
+        yield from task.model
+        yield from model.training_facts(study)
+
+    if study.task.threshold is not None:
+        yield "Decision threshold", f"{study.task.threshold:g}"
+
+
+def _source_facts(source: Study | None, evaluation: Methods) -> list[Fact]:
+    """Return how the study ``source`` has trained an evaluated model. None is a study that was deleted."""
+    if source is not None:
+        with contextlib.suppress(OperatorError):
+            return [*_describe_task(source).model, *model.training_facts(source)]
+    return [*evaluation.model, ("Training", "in that study, whose settings are not available")]
 
 
 def _describe_task(study: Study) -> Methods:

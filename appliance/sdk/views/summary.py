@@ -102,6 +102,9 @@ class ResultSummary(Struct, frozen=True, kw_only=True):
         version, digest: the best model; None until a trained model has been evaluated.
         is_final: whether the study has finished.
         event: the name of a binary task's second class; empty for other tasks, or if the study does not name it.
+        threshold: the study's decision threshold; None if it states none.
+        source_study, source_version: in an evaluation, the study that had the model, and its version there. None in a
+            training, or if the model's origin is unknown.
         metrics: the label of each metric that has a value, by its key, most important first. The key of a task's
             custom metric begins with ``own.``.
         main_metrics: the first few keys of ``metrics``, for a short display.
@@ -118,6 +121,9 @@ class ResultSummary(Struct, frozen=True, kw_only=True):
     digest: Digest | None = None
     is_final: bool = False
     event: str = ""
+    threshold: float | None = None
+    source_study: str | None = None
+    source_version: Version | None = None
     metrics: dict[str, str] = {}
     main_metrics: list[str] = []
     groups: list[Performance] = []

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from appliance.aggregation.counts import Counts
 from appliance.cli.shared.summary_output import print_summary
 from appliance.common.errors import OperatorError
+from appliance.sdk.methods.builder import describe_methods
 from appliance.sdk.summary_tables import summary_tables
 from bench.intervals import count, delong, draw
 from tests.simulated.virtual import site_faults
@@ -60,6 +61,9 @@ async def test_summary_keeps_the_external_site_apart_and_names_the_missing_ones(
     assert "node2" in new.participation["missing"]
     assert "node4" in new.participation["missing"]
 
+    assert new.main_metrics == list(new.metrics)[:3] == ["auroc", "observed_expected", "loss"]
+    assert "sensitivity" in new.metrics
+
     internal, external, everyone = new.groups
     assert (internal.sites, internal.rows, external.sites, external.rows) == (["node0", "node1"], 600, ["node3"], 800)
     assert (everyone.role, everyone.rows, everyone.estimates["auroc"].value) == ("mixed", 1400, released.auroc)
@@ -93,12 +97,17 @@ async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_pat
             await start(cluster, "node2", replace(study, initial="study:s", rounds=replace(study.rounds, last=0)))
         await wait_until_finished(cluster, "a", "b")
         trained, with_external, alone = (cluster["node0"].summary(name) for name in ("s", "a", "b"))
+        (details,) = (each for each in cluster["node0"].studies() if each.study.name == "a")
+        methods = dict(describe_methods(details).model)
 
     assert [site.name for site in trained.by_site if not site.estimates] == ["node1", "node2"]
     assert trained.groups[0].events == ROWS["node0"][1].sum() + ROWS["node1"][1].sum() + 5
-    assert trained.groups[0].estimates["auroc"].omitted_sites == ["node1", "node2"]
-    print_summary(trained, is_complete=False)
-    assert capsys.readouterr().out.count("at 1 of 3 sites") == 1
+    assert "auroc" not in trained.groups[0].estimates, "it would be that of node0 alone"
+    assert not trained.groups[0].calibration
+    print_summary(with_external, is_complete=False)
+    assert f"version {trained.version} of s" in capsys.readouterr().out
+    assert f"version {trained.version} of" in methods["Evaluated model"]
+    assert "Local training" in methods
 
     assert [group.name for group in with_external.groups if group.estimates] == ["external"]
     assert [(part.site, part.trained) for part in with_external.sites] == [("node2", True), ("node3", False)]

@@ -7,7 +7,7 @@ import { count, number, percent, plural } from "./format.js";
 import { formatMetric, hasMetric } from "./metrics.js";
 import { extent, linearScale, percentScale } from "./scales.js";
 import { importanceOf, store } from "./store.js";
-import { pooledSites } from "./summary.js";
+import { pooledSites, thresholdText } from "./summary.js";
 import { table } from "./tables.js";
 import { bar, card, disclosure, note } from "./widgets.js";
 
@@ -112,7 +112,8 @@ export function classCard(study, result, details, summary) {
 
   const classes = classResults(metrics.by_class, details.classes);
   const headings = ["Class", "Rows", "Precision", "Recall", "F1", "AUROC"];
-  const subtitle = `${modelName(study, result.version)}, ${pooledSites(summary)}`;
+  let subtitle = `${modelName(study, result.version)}, ${pooledSites(summary)}`;
+  if (summary) subtitle += thresholdText(summary);
   return card(
     { ...header, subtitle },
     table("Metrics of each class", headings, classes.map(classRow)),

@@ -20,6 +20,8 @@ import {
   participationCard,
   participationFacts,
   performanceCard,
+  thresholdText,
+  versionText,
 } from "./summary.js";
 import { table } from "./tables.js";
 import { timingCard } from "./timing.js";
@@ -73,9 +75,11 @@ function spentEpsilonFigure(study, details) {
   return figure("Epsilon spent", formatEpsilon(study.epsilon), remarks.join(", "));
 }
 
-function modelTitle(study, points, version) {
+function modelTitle(study, points, summary) {
+  if (summary.source_study) return `Evaluated model: ${versionText(summary)}`;
   if (study.only_judges) return "Evaluated model";
 
+  const { version } = summary;
   const round = findVersion(points, version)?.study_round;
   if (round) return `Best model: version ${version}, round ${count(round)}`;
   return `Best model: version ${version}`;
@@ -85,7 +89,8 @@ function summaryFigures(study, points, summary, maxMetrics) {
   let remark = "";
   if (study.epsilon !== null) remark = ", with DP noise and its 99 % margin";
   if (hasIntervals(summary)) remark = ", with 95 % confidence intervals";
-  return [note(h("b", {}, modelTitle(study, points, summary.version)), remark), headline(summary, maxMetrics)];
+  const title = h("b", {}, modelTitle(study, points, summary));
+  return [note(title, thresholdText(summary) + remark), headline(summary, maxMetrics)];
 }
 
 /** Show the pooled metrics of a study that has no best model, such as those of its initial model. */

@@ -63,6 +63,15 @@ export function eventsText({ events }) {
   return events === null ? "–" : count(events);
 }
 
+/** Name a summary's model. In an evaluation, that is a version of the study that had it. */
+export function versionText({ version, source_study, source_version }) {
+  return source_study ? `version ${source_version} of ${source_study}` : `version ${version}`;
+}
+
+export function thresholdText({ threshold }) {
+  return threshold ? `, at the threshold ${threshold}` : "";
+}
+
 // --- the headline ---
 
 function groupFacts(group) {
@@ -73,10 +82,10 @@ function groupFacts(group) {
   return facts.filter(Boolean).join(" · ");
 }
 
-/** Says that an estimate is site-adjusted, and whether it omits sites of its group. */
+/** Say over how many sites of its group a site-adjusted estimate is a mean. */
 function adjustmentText({ sites }, { omitted_sites = [] }) {
-  if (omitted_sites.length === 0) return "site-adjusted";
-  return `site-adjusted, at ${sites.length - omitted_sites.length} of ${sites.length} sites`;
+  if (omitted_sites.length === 0) return `mean of ${sites.length} sites`;
+  return `mean of ${sites.length - omitted_sites.length} of ${sites.length} sites`;
 }
 
 function groupFigures(summary, group, maxMetrics) {
@@ -162,7 +171,7 @@ export function performanceCard(study, summary) {
     return { key: metric, cells: [label, ...texts] };
   });
 
-  let subtitle = `Version ${summary.version}`;
+  let subtitle = capitalize(versionText(summary)) + thresholdText(summary);
   if (hasIntervals(summary)) {
     subtitle += ", with 95 % confidence intervals";
     headings.push("Interval");
