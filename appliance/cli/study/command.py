@@ -29,7 +29,6 @@ from appliance.cli.study.wait import (
     start_when_ready,
     wait,
 )
-from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
@@ -39,14 +38,19 @@ from appliance.node.status.formatting import (
     describe_command,
     describe_result,
     describe_study,
+    format_metric_value,
     format_study_metric,
+    metric_display_name,
 )
+from appliance.node.summary.estimates import metric_key
 from appliance.protocol.bundle import Bundle
+from appliance.protocol.metrics import LOSS, MetricSpec
 from appliance.protocol.operator_requests import SetStudyState
 from appliance.protocol.study import Study
 from appliance.readiness.start import find_origin
 from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
+from appliance.sdk.compared_results import fetch_compared_result
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.views.studies import StudyView
 from appliance.study_setup.initial_schema import missing_schema_warning
@@ -219,13 +223,10 @@ def list_(file: Path, *, as_json: bool) -> None:
         best = "-" if view.best is None else str(view.best.version)
         parts = (describe_study(view), view.approvals, describe_absent_sites(view))
         state = "; ".join(part for part in parts if part)
-        listing.add_row(view.name, best, Text(format_study_metric(view)), Text(state))
+        listing.add_row(view.name, best, Text(_format_compared_metric(api, view)), Text(state))
     console().print(listing)
 
     notes = list(compare_studies(studies).values())
-    if mixed := [view.name for view in views if view.best is not None and view.may_mix_external_rows]:
-        names = format_names(mixed)
-        notes.append(f"{names}: the metric may mix internal and external rows. study result shows them apart.")
     for view in views:
         notes += [problem.what for problem in view.problems if problem.node]
     for note in notes:
@@ -233,6 +234,24 @@ def list_(file: Path, *, as_json: bool) -> None:
 
     # Outside the table, whose cells wrap, so that the commands can be copied.
     _print_commands(views)
+
+
+def _format_compared_metric(api: NodeApi, view: StudyView) -> str:
+    """Format the best model's monitored metric, or else its loss, and name its sites if they have several roles."""
+    group = fetch_compared_result(api, view)
+    if group is None:
+        return format_study_metric(view)
+
+    for metric in (MetricSpec(name=view.watch, better=view.better), LOSS):
+        estimate = group.estimates.get(metric_key(metric.name))
+        if estimate is None:
+            continue
+        value = estimate.text if estimate.noise_margin else format_metric_value(metric, estimate.value, {})
+        sites = f"{group.name} sites"
+        if estimate.is_site_adjusted:
+            sites = f"mean of {len(group.sites) - len(estimate.omitted_sites)} {sites}"
+        return f"{metric_display_name(metric.name)}: {value} ({sites})"
+    return "withheld"
 
 
 def _print_commands(views: list[StudyView]) -> None:

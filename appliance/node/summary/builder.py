@@ -11,14 +11,19 @@ from appliance.federation.studies.best_model import EvaluatedModel
 from appliance.federation.studies.state import StudyState
 from appliance.node.status.privacy_views import pooled_metrics
 from appliance.node.status.study_details import class_names
-from appliance.node.summary.estimates import BUILTIN_LABELS, CUSTOM_PREFIX, OBSERVED_EXPECTED, REGRESSION_LABELS
+from appliance.node.summary.estimates import (
+    BUILTIN_LABELS,
+    CUSTOM_PREFIX,
+    OBSERVED_EXPECTED,
+    REGRESSION_LABELS,
+    metric_key,
+)
 from appliance.node.summary.notes import summary_notes
 from appliance.node.summary.performance import Outcome, build_performance, find_outcome
 from appliance.node.summary.site_groups import SiteGroup
 from appliance.node.summary.site_parts import describe_participation, site_parts
 from appliance.node.summary.suppression import Suppression, plan_suppression
 from appliance.protocol.metric_noise import with_margins
-from appliance.protocol.metrics import BUILTIN_METRICS
 from appliance.protocol.model_metadata import GlobalModel, Metrics
 from appliance.protocol.study import Study
 from appliance.sdk.summary_tables import describe_averaged_labels
@@ -174,11 +179,6 @@ def _with_total_rows(performance: Performance, data: DataView) -> Performance:
     return replace(performance, total_rows=total, rows_text=f"{performance.rows:,} of {total:,}")
 
 
-def _watched_metric(study: Study) -> str:
-    watch = study.rounds.watch
-    return watch if watch in BUILTIN_METRICS else CUSTOM_PREFIX + watch
-
-
 def _lacks_threshold(outcome: Outcome, study: Study) -> bool:
     return outcome == "binary" and study.task.threshold is None
 
@@ -187,9 +187,9 @@ def _metric_labels(results: Collection[Performance], outcome: Outcome, study: St
     """Return ``ResultSummary.metrics``."""
     available = {metric for performance in results for metric in performance.estimates}
     custom = sorted(metric for metric in available if metric.startswith(CUSTOM_PREFIX))
-    preferred = [*_MAIN_METRICS[outcome], _watched_metric(study), *custom, *BUILTIN_LABELS]
+    preferred = [*_MAIN_METRICS[outcome], metric_key(study.rounds.watch), *custom, *BUILTIN_LABELS]
     if _lacks_threshold(outcome, study):
-        leading = [*_MAIN_METRICS[outcome], _watched_metric(study), "loss"]
+        leading = [*_MAIN_METRICS[outcome], metric_key(study.rounds.watch), "loss"]
         preferred = [metric for metric in leading if metric not in _THRESHOLD_METRICS] + preferred
 
     labels = {}
@@ -212,7 +212,7 @@ def _label(metric: str, outcome: Outcome) -> str:
 
 def _main_metrics(labels: dict[str, str], outcome: Outcome, study: Study) -> list[str]:
     """Return the metrics that suit the task and the watched metric, or at least the first few that have a value."""
-    wanted = {*_MAIN_METRICS[outcome], _watched_metric(study)}
+    wanted = {*_MAIN_METRICS[outcome], metric_key(study.rounds.watch)}
     if _lacks_threshold(outcome, study):
         wanted = (wanted | {"loss"}) - _THRESHOLD_METRICS
         return [metric for metric in labels if metric in wanted]

@@ -33,6 +33,11 @@ _FRACTIONS = frozenset({"auroc", "f1", "average_precision", "calibration_error"}
 _SIGNIFICANT_DIGITS = 4
 
 
+def metric_key(watch: str) -> str:
+    """Return the key that a value of ``rounds.watch`` has in a summary."""
+    return watch if watch in BUILTIN_METRICS else CUSTOM_PREFIX + watch
+
+
 def build_estimate(
     metric: str, value: float, interval: Interval | None = None, noise_margin: float | None = None
 ) -> Estimate:

@@ -84,11 +84,11 @@ async def test_group_that_withholds_the_main_metrics_shows_its_others(browser: B
 
 
 @pytest.mark.parametrize(("address", "part"), [("", "#studies"), ("/compare?study=mortality&study=rare", "#group-0")])
-async def test_other_pages_say_that_a_value_includes_external_sites(
-    validated: ConsolePage, address: str, part: str
-) -> None:
+async def test_other_pages_show_the_internal_value(validated: ConsolePage, address: str, part: str) -> None:
     await validated.open(address)
-    await expect(validated.page.locator(part)).to_contain_text("includes external sites")
+    internal = validated.node.summaries["mortality"].groups[0]
+    await expect(validated.page.locator(part)).to_contain_text("internal sites")
+    await expect(validated.page.locator(part)).to_contain_text(internal.estimates["auroc"].text)
 
 
 async def test_calibration_plot_places_the_summary_points_on_equal_axes(validated: ConsolePage) -> None:

@@ -4,19 +4,11 @@ import { chart, dot, isOffScale, legend, legendEntry, line, pointing, rule, slid
 import { findVersion, metricScale, plottedMetrics, series, setCursor } from "./curves.js";
 import { h, memo } from "./elements.js";
 import { count, listed } from "./format.js";
-import {
-  availableMetrics,
-  formatMetricOf,
-  hasMetric,
-  metricLabel,
-  metricValue,
-  studyResult,
-  watchedMetric,
-} from "./metrics.js";
+import { availableMetrics, formatMetricOf, hasMetric, metricLabel, metricValue, watchedMetric } from "./metrics.js";
 import { setQuery } from "./routes.js";
 import { extent, roundScale } from "./scales.js";
 import { curvesOf, detailsOf, store } from "./store.js";
-import { hasMixedMetrics } from "./summary.js";
+import { comparedResult, hasMixedMetrics } from "./summary.js";
 import { table } from "./tables.js";
 import { card, linkTo, metricChoice, note, pending, roundsText } from "./widgets.js";
 
@@ -135,7 +127,7 @@ function modelText(study, result) {
 function resultRow({ study, color, result }, metrics) {
   const name = [h("span", { class: `swatch series ${color}` }), linkTo(study.name)];
   if (study.epsilon !== null) name.push(h("small", {}, " with DP noise"));
-  if (hasMixedMetrics(study)) name.push(h("small", {}, " includes external sites"));
+  if (result?.scope) name.push(h("small", {}, ` ${result.scope}`));
 
   const values = metrics.map((metric) => formatMetricOf(result, metric));
   const validationRows = result ? count(result.metrics.samples) : "–";
@@ -192,7 +184,7 @@ function externalSitesCaveat(entries) {
   if (mixed.length === 0) return null;
 
   const names = listed(mixed.map(({ study }) => study.name));
-  return note(`The values of ${names} pool internal and external sites. A study's page shows them apart.`);
+  return note(`The curves of ${names} include external sites. Choose a model by the table below.`);
 }
 
 function missingCurvesNote(entries, metric) {
@@ -221,9 +213,9 @@ function groupCard(entries, index, wantedMetric) {
     { id: `group-${index}`, title, subtitle },
     definitionCaveat(entries, metric),
     plottedEntries.length > 0 && overlay(key, plottedEntries, metric),
+    externalSitesCaveat(plottedEntries),
     missingCurvesNote(entries, metric),
     resultTable(entries, metric ?? watchedMetric(entries[0].study)),
-    externalSitesCaveat(entries),
     validationCaveat(entries),
   );
 }
@@ -371,7 +363,7 @@ function loadedEntries(studies) {
       color: `color-${index}`,
       target: predictionTarget(details),
       metrics: plottedMetrics(study, points),
-      result: studyResult(study),
+      result: comparedResult(study),
     });
   }
   return entries;

@@ -5,11 +5,11 @@ import { demoRemedy, eventCard, healthCard, hostCard, membershipCard, operationC
 import { mainCurve, noCurveReason, plottedMetrics } from "./curves.js";
 import { h } from "./elements.js";
 import { capitalize } from "./format.js";
-import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
+import { formatMetricOf, metricLabel } from "./metrics.js";
 import { studyLink } from "./routes.js";
 import { curvesOf, detailsOf, store } from "./store.js";
 import { curveScope, resultFigures } from "./study.js";
-import { hasMixedMetrics } from "./summary.js";
+import { comparedResult } from "./summary.js";
 import {
   card,
   linkTo,
@@ -108,12 +108,12 @@ function resultColumn(study) {
     content.push(h("a", { href: studyLink(study.name), "aria-label": `Result of ${study.name}` }, "Result"));
   }
 
-  const result = studyResult(study);
+  const result = comparedResult(study);
   if (result) {
     const value = h("b", {}, formatMetricOf(result, result.metric));
     content.push(h("p", {}, `${metricLabel(result.metric)} `, value));
     if (result.version !== null) content.push(note(`best: version ${result.version}`));
-    if (hasMixedMetrics(study)) content.push(h("small", {}, "includes external sites"));
+    if (result.scope) content.push(h("small", {}, result.scope));
   }
   return h("div", { class: "best" }, content);
 }

@@ -2,6 +2,7 @@
 
 import { h } from "./elements.js";
 import { capitalize, count, listed, percent } from "./format.js";
+import { availableMetrics, studyResult, watchedMetric } from "./metrics.js";
 import { summaryOf } from "./store.js";
 import { table } from "./tables.js";
 import { card, factList, figure, figures, note, siteName } from "./widgets.js";
@@ -12,6 +13,7 @@ const ROLE_TEXTS = new Map([
   ["external", "neither trained nor selected the model"],
 ]);
 const MAX_LISTED_SITES = 6;
+const CUSTOM_PREFIX = "own.";
 
 export function groupName({ name }) {
   return name === "all" ? "All sites together" : `${capitalize(name)} sites`;
@@ -33,10 +35,46 @@ function isMixed(summary) {
   return Boolean(hasExternalRows) && summary.groups.at(-1)?.role === "mixed";
 }
 
+function canHaveExternalSites(study) {
+  return study.only_judges || study.validation_only.length > 0;
+}
+
 /** Like `isMixed`, but request the summary only of a study that can have external sites. */
 export function hasMixedMetrics(study) {
-  const canHaveExternalSites = study.only_judges || study.validation_only.length > 0;
-  return canHaveExternalSites && isMixed(summaryOf(study).value);
+  return canHaveExternalSites(study) && isMixed(summaryOf(study).value);
+}
+
+/** Return a group's estimates in the form of pooled metrics, with the margins of their noise. */
+function groupMetrics(group) {
+  const metrics = { samples: group.rows, own: {} };
+  const margins = {};
+  for (const [key, estimate] of Object.entries(group.estimates)) {
+    if (key.startsWith(CUSTOM_PREFIX)) {
+      metrics.own[key.slice(CUSTOM_PREFIX.length)] = estimate.value;
+    } else {
+      metrics[key] = estimate.value;
+    }
+    if (estimate.noise_margin) margins[key] = estimate.noise_margin;
+  }
+  return { metrics, margins };
+}
+
+/** Like `studyResult`, but for the sites that `fetch_compared_result` selects. `scope` then names them. */
+export function comparedResult(study) {
+  if (!study.best || !canHaveExternalSites(study)) return studyResult(study);
+  const summary = summaryOf(study).value;
+  if (!summary) return null;
+  if (summary.groups.at(-1)?.role !== "mixed") return studyResult(study);
+
+  const role = study.only_judges ? "external" : "internal";
+  const group = summary.groups.find((candidate) => candidate.role === role) ?? summary.groups.at(-1);
+  let scope = `${group.name} sites`;
+  if (group.is_withheld) scope += ", figures withheld";
+  if (group.estimates.auroc?.is_site_adjusted) scope += `; AUROC: ${adjustmentText(group, group.estimates.auroc)}`;
+
+  const result = { version: summary.version, scope, ...groupMetrics(group) };
+  const names = availableMetrics([result], watchedMetric(study));
+  return { ...result, names, metric: names[0] ?? watchedMetric(study) };
 }
 
 /** Return whom the study's pooled metrics describe. */

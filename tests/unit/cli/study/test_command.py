@@ -25,6 +25,7 @@ from appliance.trainer.loading.task_code import code_digest
 from tests.ports import free_ports
 from tests.unit.node.api.entries import LOANS, details, entry
 from tests.unit.node.api.fake import FakeNode, served
+from tests.unit.node.api.summaries import summary_of
 
 
 @pytest.fixture
@@ -80,6 +81,18 @@ async def test_list_shows_state_of_each_study(folder: Path, fake: FakeNode) -> N
     assert msgspec.json.decode(as_json, type=list[StudyDetails]) == fake.details
     fake.details = []
     assert "study start FILE" in (await _invoke(folder, fake, "study", "list")).stdout
+
+
+async def test_list_with_an_external_site_shows_the_internal_metric(folder: Path, fake: FakeNode) -> None:
+    best = EvaluationView(9, Metrics(0.9, 0.1373, 800))
+    view = msgspec.structs.replace(details().view, best=best, watch="loss", validation_only=["node1"])
+    fake.details = [msgspec.structs.replace(details(), view=view)]
+    groups = {"internal": Metrics(0.9, 0.1332, 400), "external": Metrics(0.9, 0.1414, 400)}
+    fake.summaries["loans"] = summary_of(view, groups)
+
+    output = (await _invoke(folder, fake, "study", "list")).stdout
+    assert "0.1332" in output
+    assert "0.1373" not in output
 
 
 async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNode) -> None:
