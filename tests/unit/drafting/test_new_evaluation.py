@@ -192,3 +192,15 @@ def test_where_only_narrows_the_models_cohort(cluster, condition, change):
     study = cluster.draft("--force", "--where", condition, task=task)
     assert study.task.options["where"] == where | change
     assert study.evaluates_cohort_of(cluster.study) == (not change)
+
+
+@pytest.mark.parametrize(("arguments", "expected"), [((), 0.2), (("--threshold", "0.05"), 0.05)])
+def test_draft_keeps_the_threshold_or_states_another(cluster, arguments, expected):
+    cluster.protocol = 5
+    task = TASK | {"options": TASK["options"] | {"threshold": 0.2}}
+    assert cluster.draft(*arguments, task=task).task.threshold == expected
+
+
+def test_threshold_is_not_drafted_before_protocol_5(cluster):
+    assert cluster.new("--threshold", "0.05").exit_code == 1
+    assert not Path("exam.toml").exists()
