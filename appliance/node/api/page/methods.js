@@ -2,6 +2,7 @@
 
 import { h } from "./elements.js";
 import { plural } from "./format.js";
+import { versionText } from "./summary.js";
 import { table } from "./tables.js";
 import { card, factList } from "./widgets.js";
 
@@ -54,7 +55,7 @@ export function digestCard(methods, summary) {
   if (!methods) return null;
 
   const digests = [...methods.digests];
-  if (summary?.digest) digests.unshift([`Model, version ${summary.version}`, summary.digest]);
+  if (summary?.digest) digests.unshift([`Model, ${versionText(summary)}`, summary.digest]);
   const facts = digests.map(([label, text]) => [label, text.startsWith("sha256:") ? h("code", {}, text) : text]);
   return factCard("digests", "Digests", facts);
 }
