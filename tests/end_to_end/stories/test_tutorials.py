@@ -97,7 +97,8 @@ def test_first_project_leads_from_founding_to_an_external_validation(tmp_path: P
     assert _missing_output(page, as_shown) == [], printed
     assert re.search(r"(?m)^all +509$", printed), printed
     assert re.search(r"(?m)^Rows +154 of 720 +200 of 200$", printed), printed
-    internal, external = re.findall(r"(?m)^AUROC +(\S+) \(.*\) +(\S+) \(", printed)[0]
+    internal = re.findall(r"(?m)^AUROC +(\S+) \(", printed)[0]
+    external = re.findall(r"(?m)^AUROC +- +(\S+) \(", printed)[0]
     assert float(internal) > float(external) > 0.55
     assert "long-beach" in (tmp_path / "demo/heart/report/report.html").read_text(encoding="utf-8")
     assert "max_heart_rate" in (tmp_path / "demo/heart/risk.txt").read_text(encoding="utf-8")
