@@ -238,7 +238,11 @@ def list_(file: Path, *, as_json: bool) -> None:
 
 def _format_compared_metric(api: NodeApi, view: StudyView) -> str:
     """Format the best model's monitored metric, or else its loss, and name its sites if they have several roles."""
-    group = fetch_compared_result(api, view)
+    try:
+        group = fetch_compared_result(api, view)
+    except OperatorError as error:  # the other studies can still be listed
+        click.echo(format_warning(f"the result of {view.name} is not available: {error}"), err=True)
+        return ""
     if group is None:
         return format_study_metric(view)
 

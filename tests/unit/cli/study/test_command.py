@@ -85,8 +85,9 @@ async def test_list_shows_state_of_each_study(folder: Path, fake: FakeNode) -> N
 
 async def test_list_with_an_external_site_shows_the_internal_metric(folder: Path, fake: FakeNode) -> None:
     best = EvaluationView(9, Metrics(0.9, 0.1373, 800))
-    view = msgspec.structs.replace(details().view, best=best, watch="loss", validation_only=["node1"])
+    view = msgspec.structs.replace(details().view, best=best, watch="loss", better="lower", validation_only=["node1"])
     fake.details = [msgspec.structs.replace(details(), view=view)]
+    fake.entries = [entry(9, 0.9, study="loans")]
     groups = {"internal": Metrics(0.9, 0.1332, 400), "external": Metrics(0.9, 0.1414, 400)}
     fake.summaries["loans"] = summary_of(view, groups)
 
