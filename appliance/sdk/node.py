@@ -33,6 +33,7 @@ from appliance.protocol.study import Study
 from appliance.sdk import approval, proposals
 from appliance.sdk.client import NodeApi
 from appliance.sdk.commands import pipe_command, run_command
+from appliance.sdk.compared_results import fetch_compared_result
 from appliance.sdk.comparisons import compare_studies
 from appliance.sdk.metrics_dict import MetricsDict
 from appliance.sdk.model_versions import VersionAlias, describe_version, require_training, resolve_alias
@@ -41,6 +42,7 @@ from appliance.sdk.summary_tables import summary_tables
 from appliance.sdk.views.datasets import description_rows
 from appliance.sdk.views.models import LineageEntry
 from appliance.sdk.views.studies import StudyDetails, StudyView
+from appliance.sdk.views.summary import Performance
 from appliance.site.payloads import decode_weights
 from appliance.study_setup.bundle_files import changed_source_warning, read_study_bundle
 from appliance.study_setup.key_notices import find_key_notices
@@ -126,6 +128,17 @@ def study_row(details: StudyDetails, validation_note: str = "") -> Row:
     }
 
 
+def _compared_columns(row: Row, group: Performance | None) -> Row:
+    """Return the metrics by which ``study list`` compares a study. Without a group, they are those of all sites."""
+    names = [name for name in row if name in BUILTIN_METRICS or name.startswith("own.")]
+    values = row
+    if group is not None:
+        values = {name: estimate.value for name, estimate in group.estimates.items()}
+
+    columns = {f"compared.{name}": values.get(name) for name in names}
+    return {"compared_sites": "all" if group is None else group.name, **columns}
+
+
 def _guarantee_columns(guarantee: Guarantee | None) -> Row:
     if guarantee is None:
         return {"guarantee": None, "model_epsilon": None, "model_delta": None}
@@ -191,7 +204,12 @@ class Node:
         """Return one row per study, with its state, its progress and the metrics of its best model."""
         studies = self._api.studies(proposed=True)
         notes = compare_studies(studies)
-        return [study_row(details, notes.get(details.view.name, "")) for details in studies]
+
+        rows = []
+        for details in studies:
+            row = study_row(details, notes.get(details.view.name, ""))
+            rows.append(row | _compared_columns(row, fetch_compared_result(self._api, details.view)))
+        return rows
 
     def datasets(self) -> list[dict[str, Any]]:
         """Return one row per site, published dataset and column. A site without any has one row, with its ``state``."""

@@ -150,7 +150,8 @@ def _may_repeat(study: Study, other: Study) -> bool:
     if (study.task.name, study.task.data) != (other.task.name, other.task.data):
         return False
     if study.initial is None:
-        return other.initial is None and study.task.options == other.task.options
+        ignored = {"threshold": None}  # it does not affect training
+        return other.initial is None and (study.task.options | ignored) == (other.task.options | ignored)
 
     # A file's name says nothing about its content, which may be any model of the other study.
     is_file = not study.initial.startswith(STUDY_REF_PREFIX)
