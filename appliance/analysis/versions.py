@@ -4,11 +4,11 @@ A study keeps the version with which it started, as part of its task's fingerpri
 """
 
 from appliance.protocol.settings import TaskSettings
-from appliance.protocol.versioning import ANALYSIS_2_VERSION, DATASET_RULES_VERSION
+from appliance.protocol.versioning import ANALYSIS_2_VERSION, ANALYSIS_4_VERSION, DATASET_RULES_VERSION
 
-VERSION = 3
+VERSION = 4
 """Increase this with every change of a sum, a result or a rule. Keep the earlier versions: evidence is recomputed."""
-VERSIONS = (3, 2, 1)
+VERSIONS = (4, 3, 2, 1)
 LOCAL_TIME_VERSION = 3
 """The first version that compares a date in its column's time zone instead of UTC."""
 DIAGNOSTICS_VERSION = 3
@@ -17,12 +17,16 @@ TIED_TIMES_VERSION = 3
 """The first version in which a Cox model ties times that differ only by rounding errors."""
 WITHHOLDING_VERSION = 3
 """The first version that withholds a small group, instead of failing the study."""
+COLLINEAR_TERMS_VERSION = 4
+"""The first version whose error names all collinear terms, instead of the first."""
 
 
 def version_for_protocol(protocol: int) -> int:
     """Return the version that all members know."""
-    if protocol >= DATASET_RULES_VERSION:
+    if protocol >= ANALYSIS_4_VERSION:
         return VERSION
+    if protocol >= DATASET_RULES_VERSION:
+        return 3
     return 2 if protocol >= ANALYSIS_2_VERSION else 1
 
 

@@ -24,10 +24,10 @@ _MAX_INFLATION = 1e13
 
 
 class SingularError(Exception):
-    """The column ``index`` is a linear combination of the columns before it."""
+    """Each column in ``indices`` is a linear combination of the columns before it."""
 
-    def __init__(self, index: int) -> None:
-        self.index = index
+    def __init__(self, indices: list[int]) -> None:
+        self.indices = indices
 
 
 class DivergenceError(Exception):
@@ -77,11 +77,13 @@ def multiply(matrix: Floats, vector: Floats) -> Floats:
 def invert(matrix: Floats) -> Floats:
     """Invert a positive definite matrix by Gauss-Jordan elimination. Raises SingularError, regardless of units."""
     result = matrix.copy()
+    dependent = []
     for k in range(len(result)):
         pivot = result[k, k]
         is_independent = pivot > _MIN_PIVOT * abs(matrix[k, k])
         if not is_independent:
-            raise SingularError(k)
+            dependent.append(k)
+            continue
 
         row = result[k] / pivot
         column = result[:, k].copy()
@@ -89,6 +91,9 @@ def invert(matrix: Floats) -> Floats:
         result[k] = row
         result[:, k] = -column / pivot
         result[k, k] = 1 / pivot
+
+    if dependent:
+        raise SingularError(dependent)
     return result
 
 

@@ -42,7 +42,12 @@ from appliance.analysis.statistics.newton import (
 )
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.suppression import HIDDEN
-from appliance.analysis.versions import DIAGNOSTICS_VERSION, TIED_TIMES_VERSION, WITHHOLDING_VERSION
+from appliance.analysis.versions import (
+    COLLINEAR_TERMS_VERSION,
+    DIAGNOSTICS_VERSION,
+    TIED_TIMES_VERSION,
+    WITHHOLDING_VERSION,
+)
 from appliance.common.small_counts import MIN_ROWS
 
 _LOG_2 = 0.6931471805599453
@@ -398,10 +403,15 @@ def _explain_errors(fit: Sums[Fit], names: list[str], options: Options, *, has_i
     try:
         return (yield from fit)
     except SingularError as error:
-        name = names[error.index - intercepts]
+        collinear = [names[index - intercepts] for index in error.indices]
         scope = "" if has_intercept else " within every site"
+        if len(collinear) > 1 and options.version >= COLLINEAR_TERMS_VERSION:
+            raise AnalysisError(
+                f"collinearity: each of {', '.join(collinear)} is constant{scope}, or (almost) a linear combination "
+                f"of the terms before it; for each, {collinearity_remedy}"
+            ) from None
         raise AnalysisError(
-            f"collinearity: {name} is constant{scope}, or (almost) a linear combination "
+            f"collinearity: {collinear[0]} is constant{scope}, or (almost) a linear combination "
             f"of the terms before it; {collinearity_remedy}"
         ) from None
     except DivergenceError as error:

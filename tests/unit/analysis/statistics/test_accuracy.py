@@ -229,6 +229,16 @@ def test_model_without_estimate_names_the_term_and_spares_other_tables(method, k
     assert tables["count"].columns["count"] == [len(frame)]
 
 
+@pytest.mark.parametrize("method", OUTCOMES)
+@pytest.mark.parametrize(("version", "named"), [(3, "twice"), (4, "each of twice, fixed, both")])
+def test_error_names_all_collinear_terms_from_version_4(method, version, named):
+    frame = PATIENTS.assign(twice=2 * PATIENTS.x, fixed=0.1, both=PATIENTS.x - PATIENTS.z)
+    declared = DECLARED | {"numbers": [*DECLARED["numbers"], "twice", "fixed", "both"]}
+    analysis = model(method, ["x", "twice", "fixed", "z", "both", "arm"])
+    table = analyze(frame, analysis, **declared, version=version).tables[method]
+    assert table.error.startswith(f"collinearity: {named} is ")
+
+
 @pytest.mark.parametrize("method", ["linear", "logistic", "poisson"])
 def test_term_that_is_constant_within_sites_is_refused_by_site(method):
     table = analyze(PATIENTS.assign(z=PATIENTS.site * 0.1), model(method, by_site=True), **DECLARED).tables[method]
