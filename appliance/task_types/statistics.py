@@ -4,6 +4,7 @@ from appliance.analysis.statistics.option_parsing import parse_options, version_
 from appliance.protocol.study import Study
 from appliance.protocol.versioning import (
     ANALYSIS_2_VERSION,
+    ANALYSIS_4_VERSION,
     DATASET_RULES_VERSION,
     PERSONS_VERSION,
     UNLISTED_VALUES_VERSION,
@@ -31,6 +32,9 @@ class Statistics(Analysis):
             features["task.options.per_person"] = PERSONS_VERSION
         if "unlisted" in self.task.options:
             features["task.options.unlisted"] = UNLISTED_VALUES_VERSION
+        for index, entry in enumerate(self.task.options["analyses"]):
+            if "validate" in entry:
+                features[f"task.options.analyses[{index}].validate"] = ANALYSIS_4_VERSION
         if parse_options(self.task.options).where_only:
             features["task.options.where on a column outside numbers and categories"] = DATASET_RULES_VERSION
         return features

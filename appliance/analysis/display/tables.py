@@ -27,6 +27,7 @@ from appliance.analysis.display.charts import (
 from appliance.analysis.display.numbers import format_cell, format_estimate, format_p, format_percent, format_spread
 from appliance.analysis.result import Cell, Layout, ResultTable, TermTest
 from appliance.analysis.result_view import ResultView
+from appliance.analysis.statistics.inference import CONCORDANCES
 from appliance.analysis.statistics.model_tests import PROPORTIONAL_HAZARDS
 from appliance.analysis.statistics.subgroups import HETEROGENEITY
 
@@ -259,8 +260,31 @@ def _regression(shown: DisplayTable, table: ResultTable, rows: list[_Row], overa
         forest = replace(forest, note="\n".join(notes), subject=subject)
     if has_other_terms:
         notes.append("The files of study result --out have the other terms too.")
-    notes += _notes(table, omitted=_SETTINGS)
+
+    omitted = set(_SETTINGS)
+    if "validation_note" in table.details:
+        notes += _describe_validation(table)
+        omitted.add("validation_note")
+        omitted.update(key for key in table.details if key.startswith(CONCORDANCES))
+    notes += _notes(table, omitted)
     return replace(shown, headings=headings, rows=cells, notes=notes, forest=forest)
+
+
+def _describe_validation(table: ResultTable) -> list[str]:
+    details = table.details
+    measure = "C-index" if table.method == "cox" else "AUROC"
+    lines = []
+    for name, label in zip(CONCORDANCES, ("apparent", "each site left out"), strict=True):
+        if name not in details:
+            continue
+
+        line = f"{measure}, {label}: {details[name]:.3f}"
+        if f"{name}_lower" in details:
+            lower = details[f"{name}_lower"]
+            upper = details[f"{name}_upper"]
+            line += f" (95 % interval {lower:.3f} to {upper:.3f})"
+        lines.append(line)
+    return [*lines, format_cell(details["validation_note"])]
 
 
 def _group_rows(rows: list[_Row], terms: list[Cell], overall: ResultTable | None) -> list[_Row]:

@@ -13,6 +13,7 @@ from appliance.analysis.statistics.methods import (
     Summary,
     Survival,
     columns_by_key,
+    is_validated,
     outcome_column,
 )
 from appliance.analysis.statistics.options import Options
@@ -155,6 +156,13 @@ def _describe_regression(analysis: Glm | Cox, version: int) -> str:
 
     if version >= DIAGNOSTICS_VERSION:
         parts += _describe_diagnostics(analysis)
+    if is_validated(analysis):
+        parts.append(
+            "To validate the overall fit, each site compares pairs of its own rows. The totals: how many rows and "
+            "sites have such pairs; how many pairs there are; how many the model ranks correctly, with and without "
+            "the site in the fit; for the intervals, the squares and products of each row's counts of pairs; and how "
+            "many sites can't be left out, for each of three reasons. No row's risk and no site's estimates are sent."
+        )
     return " ".join(parts)
 
 
@@ -205,6 +213,7 @@ def _describe_table_risks(options: Options) -> list[str]:
     if names(Count, Summary):
         comparable_with_counts = names(Glm, Cox, Survival)
 
+    validated = [analysis.name for analysis in options.analyses if is_validated(analysis)]
     with_site_estimates = []
     stratified_by_site = []
     for analysis in options.analyses:
@@ -246,6 +255,12 @@ def _describe_table_risks(options: Options) -> list[str]:
             names(Logistic, Poisson, Cox),
             "a few rows can make up almost all of a sum, and so be visible in it: rows with extreme values, or the "
             "borderline rows if one predictor tells the outcome perfectly.",
+        ),
+        (
+            validated,
+            "with few sites, a member may work out each site's numbers of rows and events from the counts of pairs, "
+            "without the sites' names. The validated figure mostly describes the largest sites. The result says if "
+            "an unnamed site has most rows, or all events of a category value.",
         ),
         (
             stratified_by_site,

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from appliance.analysis.result import Cell, ResultTable
 
+CONCORDANCES = ("c_index_apparent", "c_index_validated")
+"""The details of a validated model. Each has further details that end in ``_std_error``, ``_lower`` and ``_upper``."""
 _Z = 1.959963984540054
 """The 97.5 % quantile of the normal distribution."""
 _MAX_EXPONENT = 709
@@ -28,7 +30,7 @@ def with_inference(table: ResultTable) -> ResultTable:
     if "std_error" not in table.columns:
         return table
     if table.method in _REGRESSIONS and "estimate" in table.columns:
-        return _with_wald_tests(table)
+        return _with_concordance_intervals(_with_wald_tests(table))
     if table.method == "survival" and "survival" in table.columns:
         return _with_survival_intervals(table)
     return table
@@ -83,6 +85,19 @@ def _with_wald_tests(table: ResultTable) -> ResultTable:
         added["ratio_lower"] = _cells([_exp(bound) for bound in lower])
         added["ratio_upper"] = _cells([_exp(bound) for bound in upper])
     return replace(table, columns=table.columns | added)
+
+
+def _with_concordance_intervals(table: ResultTable) -> ResultTable:
+    """Add intervals that are symmetric in the logit, and therefore stay between 0 and 1."""
+    details = dict(table.details)
+    for name in CONCORDANCES:
+        value = _number(details.get(name))
+        error = _number(details.get(f"{name}_std_error"))
+        if 0 < value < 1 and error > 0:
+            half_width = _Z * error / value / (1 - value)
+            details[f"{name}_lower"] = value / (value + (1 - value) * _exp(half_width))
+            details[f"{name}_upper"] = value / (value + (1 - value) * _exp(-half_width))
+    return replace(table, details=details)
 
 
 def _residual_dfs(table: ResultTable) -> list[float]:

@@ -92,6 +92,7 @@ class Cox(Regression, frozen=True):
     time: str
     event: str
     ph_test: bool = False
+    validate: bool = False
 
 
 class Glm(Regression, frozen=True):
@@ -104,7 +105,7 @@ class Linear(Glm, frozen=True):
 
 
 class Logistic(Glm, frozen=True):
-    pass
+    validate: bool = False
 
 
 class Poisson(Glm, frozen=True):
@@ -112,6 +113,11 @@ class Poisson(Glm, frozen=True):
 
 
 METHODS = {method.__name__.lower(): method for method in (Count, Summary, Linear, Logistic, Poisson, Survival, Cox)}
+
+
+def is_validated(analysis: Method) -> bool:
+    """Return whether an analysis is a model that is validated with each site left out."""
+    return isinstance(analysis, Cox | Logistic) and analysis.validate
 
 
 def table_names(analysis: Method) -> list[str]:

@@ -367,6 +367,8 @@ def _method_errors(analysis: Method, options: Options) -> Iterator[str]:
         yield "method: a summary needs a column in numbers or categories"
     if isinstance(analysis, Cox) and analysis.ph_test and analysis.weights:
         yield "ph_test: is not available with weights"
+    if isinstance(analysis, Cox | Logistic) and analysis.validate and analysis.weights:
+        yield "validate: is not available with weights"
 
     if isinstance(analysis, Survival):
         if analysis.step > analysis.until:

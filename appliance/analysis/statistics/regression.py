@@ -42,6 +42,7 @@ from appliance.analysis.statistics.newton import (
 )
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.suppression import HIDDEN
+from appliance.analysis.statistics.validation import fit_and_validate
 from appliance.analysis.versions import (
     COLLINEAR_TERMS_VERSION,
     DIAGNOSTICS_VERSION,
@@ -82,9 +83,9 @@ def plan_regression(
 
     sets = list(_summed_sets(analysis, columns, counts.rows, coded, scope=scope or analysis.name, present=present))
     if isinstance(analysis, Cox):
-        compute = partial(_cox_table, analysis, columns, counts.rows, counts.events)
+        compute = partial(_cox_table, analysis, columns, counts)
     else:
-        compute = partial(_glm_table, analysis, columns, counts.rows, counts.events, is_group=bool(scope))
+        compute = partial(_glm_table, analysis, columns, counts, is_group=bool(scope))
     findings = count_findings(analysis, columns, counts)
     return RegressionPlan(sets=sets, compute=compute, findings=findings, counts=counts)
 
@@ -160,7 +161,9 @@ def _total_weight(analysis: Regression, columns: Columns, rows: int) -> Sums[flo
     return float(total)
 
 
-def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[ResultTable]:
+def _cox_table(analysis: Cox, columns: Columns, counts: ModelCounts) -> Sums[ResultTable]:
+    rows = counts.rows
+    events = counts.events
     options = columns.options
     weights = _weights(analysis, columns)
     names = options.coefficients(analysis.terms)
@@ -175,7 +178,10 @@ def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[
     mean_weight = total_weight / rows
 
     fitting = maximize(likelihood, start=np.zeros(len(names)), weight=events * mean_weight)
-    fit = yield from _explain_errors(fitting, names, options, has_intercept=False)
+    fitting = _explain_errors(fitting, names, options, has_intercept=False)
+    fit, validation = yield from fit_and_validate(
+        fitting, analysis, columns, counts, likelihood=likelihood, design=design
+    )
     covariance = fit.covariance
     if analysis.is_robust:
         covariance = yield from sandwich(likelihood, fit)
@@ -187,7 +193,7 @@ def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[
         "events": events if censored >= MIN_ROWS else HIDDEN,
         "log_likelihood": fit.likelihood,
     }
-    table = _table(analysis, options, fit.estimates, covariance, details)
+    table = _table(analysis, options, fit.estimates, covariance, details | validation)
 
     if not analysis.ph_test:
         return table
@@ -206,11 +212,12 @@ def _cox_table(analysis: Cox, columns: Columns, rows: int, events: int) -> Sums[
     return table
 
 
-def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int, *, is_group: bool) -> Sums[ResultTable]:
+def _glm_table(analysis: Glm, columns: Columns, counts: ModelCounts, *, is_group: bool) -> Sums[ResultTable]:
     """Fit on centered columns, so that a large offset costs no digits, and transform the intercept back.
 
     ``is_group`` means a subgroup's or a site's fit, of which only the estimates are shown.
     """
+    rows = counts.rows
     options = columns.options
     by_site = analysis.by_site
     weights = _weights(analysis, columns)
@@ -235,7 +242,10 @@ def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int, *, is_gr
     likelihood, fitting = yield from _prepare_glm(
         analysis, columns, design, rows, mean=outcome_mean, total_weight=total_weight
     )
-    fit = yield from _explain_errors(fitting, names, options, has_intercept=not by_site)
+    fitting = _explain_errors(fitting, names, options, has_intercept=not by_site)
+    fit, validation = yield from fit_and_validate(
+        fitting, analysis, columns, counts, likelihood=likelihood, design=design
+    )
     estimates = fit.estimates.copy()
     covariance = fit.covariance.copy()
     if analysis.is_robust:
@@ -258,7 +268,7 @@ def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int, *, is_gr
         details["residual_sd"] = math.sqrt(variance)
     else:
         if isinstance(analysis, Logistic):
-            details["events"] = events
+            details["events"] = counts.events
         details["log_likelihood"] = fit.likelihood
 
     if isinstance(analysis, Poisson) and analysis.exposure:
@@ -267,7 +277,7 @@ def _glm_table(analysis: Glm, columns: Columns, rows: int, events: int, *, is_gr
     has_dispersion = isinstance(analysis, Poisson) and options.version >= DIAGNOSTICS_VERSION and not is_group
     if has_dispersion and residual_df > 0:
         details |= yield from poisson_dispersion(likelihood, fit, residual_df, mean_weight=total_weight / rows)
-    return _table(analysis, options, estimates, covariance, details)
+    return _table(analysis, options, estimates, covariance, details | validation)
 
 
 def _uncenter_intercept(estimates: Floats, covariance: Floats, column_means: Floats, outcome_shift: float) -> None:

@@ -15,7 +15,15 @@ from appliance.analysis.interface import AnalysisError, Sums, together, with_err
 from appliance.analysis.result import Cell, ResultTable, TermTest
 from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.differencing import Plan
-from appliance.analysis.statistics.methods import Cox, Glm, Linear, Regression, columns_by_key, outcome_column
+from appliance.analysis.statistics.methods import (
+    Cox,
+    Glm,
+    Linear,
+    Regression,
+    columns_by_key,
+    is_validated,
+    outcome_column,
+)
 from appliance.analysis.statistics.model_counts import ModelCounts, count_model_rows, find_count_error
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.statistics.regression import RegressionPlan, describe_model, plan_regression
@@ -114,6 +122,8 @@ def _count_each(
     """Count the rows of each group, and plan its fit. A small group is not counted in more detail."""
     if isinstance(analysis, Cox):
         analysis = replace(analysis, ph_test=False)
+    if is_validated(analysis):
+        analysis = replace(analysis, validate=False)
 
     counting: dict[str, Sums[Any]] = {"sizes": _count_sizes(rows_by_group)}
     if columns.options.version >= WITHHOLDING_VERSION:
