@@ -35,6 +35,7 @@ class AnalysisChoices:
         where: the conditions on the rows, as --where takes them.
         until: the time at which survival curves end; None to infer it.
         is_count: whether the study only counts rows.
+        validate: whether the model is validated with each site left out.
         group, no_group: the column that identifies a person, or the choice to keep all rows.
         first, last: the column by which the first or the last row of each person is kept.
     """
@@ -51,6 +52,7 @@ class AnalysisChoices:
     where: Sequence[str] = ()
     until: float | None = None
     is_count: bool = False
+    validate: bool = False
     group: str | None = None
     no_group: bool = False
     first: str | None = None

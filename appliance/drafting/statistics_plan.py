@@ -19,7 +19,7 @@ from appliance.drafting.draft import Draft
 from appliance.drafting.per_person import choose_per_person
 from appliance.drafting.study_text import Target, comment, pair, render_analysis, render_table
 from appliance.drafting.tabular_plan import format_columns
-from appliance.protocol.versioning import UNLISTED_VALUES_VERSION
+from appliance.protocol.versioning import ANALYSIS_4_VERSION, UNLISTED_VALUES_VERSION
 
 _MAX_COLUMNS = 40
 """The number of columns that are used if the user names none."""
@@ -69,6 +69,8 @@ def draft_analyses(name: str, columns: AnalysisColumns, choices: AnalysisChoices
         analyses = [_count(by, choices)]
     else:
         analyses = _analyses(modelled, time, terms, by=by, grid=grid, target=target)
+    if choices.validate:
+        _add_validation(analyses[-1], target)
 
     decisive = [column.name for column in responses]
     if outcome and choices.terms:  # the first term is the exposure
@@ -142,6 +144,14 @@ def _count(by: str | None, choices: AnalysisChoices) -> _Analysis:
     return _Analysis(options=options, note="The number of rows. by = a category divides it into groups.")
 
 
+def _add_validation(model: _Analysis, target: Target) -> None:
+    if model.options["method"] not in ("cox", "logistic"):
+        raise OperatorError("--validate needs a Cox or logistic model: a --label with two values, and a --term")
+    if target.protocol < ANALYSIS_4_VERSION:
+        raise OperatorError(f"--validate needs protocol {ANALYSIS_4_VERSION}; finalize the cluster's upgrade first")
+    model.options["validate"] = True
+
+
 def _time_grid(until: float) -> dict[str, Value]:
     """Return the options ``step`` and ``until`` of survival curves."""
     exact_step = until / _TIME_STEPS
@@ -171,6 +181,8 @@ def _report(
     methods = ", ".join(str(analysis.options["method"]) for analysis in analyses)
     if by:
         methods += f"; by {by}"
+    if choices.validate:
+        methods += "; validated with each site left out"
     yield "analyses", methods
     if choices.is_count:
         return

@@ -83,7 +83,7 @@ _SECTIONS = [
     ),
     Section(
         title="Statistics (--template statistics)",
-        names=["--count", "--term", "--event", "--reference", "--until", "--first", "--last"],
+        names=["--count", "--term", "--event", "--reference", "--until", "--validate", "--first", "--last"],
         text="The analysis has a summary table. --label adds a regression, which is logistic if the label has two "
         "values. With --time too, you get survival curves and a Cox regression. If the event or a term's type is "
         "ambiguous, the command asks on a terminal, and otherwise names the option that you need.",
@@ -194,6 +194,7 @@ _SECTIONS = [
 )
 @click.option("--count", "is_count", is_flag=True, help="Only count the rows.")
 @click.option("--until", type=float, metavar="TIME", help="The time at which the survival curves end.")
+@click.option("--validate", is_flag=True, help="Add the C-index or AUROC of the model, with each site left out.")
 @click.option(
     "--term",
     "terms",

@@ -32,6 +32,7 @@ _STATISTICS_OPTIONS = (
     "as_numbers",
     "until",
     "is_count",
+    "validate",
     *_PERSON_OPTIONS,
 )
 _FEATURE_OPTIONS = ("features", "excluded", "as_categories", "as_numbers")
@@ -243,6 +244,8 @@ def _validate_row_options(options: NewOptions, *, has_images: bool) -> None:
     is_statistics = options.template == "statistics"
     if is_given("is_count") and (not is_statistics or options.label is not None):
         raise click.UsageError("--count needs --template statistics, and no --label")
+    if is_given("validate") and (not is_statistics or options.label is None):
+        raise click.UsageError("--validate needs --template statistics and --label")
     until = options.for_statistics["until"]
     if until is not None and not (is_statistics and is_given("time") and 0 < until < math.inf):
         raise click.UsageError("--until takes a positive number, and needs --template statistics and --time")
