@@ -19,6 +19,7 @@ ATTACKS = {
 }
 POPULATIONS = {"common": "800 rows, 15 % events", "rare": "10,000 rows, 1 % events", "few": "2,000 rows, 1 % events"}
 COVERED_METRICS = ("auroc", "observed_expected", "sensitivity", "accuracy")
+VALIDATED_TABLES = {"lung": "Cox", "rotterdam": "Cox", "gbsg": "Cox", "flchain": "logistic", "heart": "logistic"}
 BEAR_ATTACKS = ("median", "trimmed-mean", "krum", "norm-clipping")
 EXACTNESS = {
     "resnet": "pretrained ResNet-18",
@@ -165,6 +166,33 @@ secure aggregation | {links[base flower-start_server round_s]:.1f} s without it 
             (model, f"{{monotone[{model} log loss]:.4f}}", f"{{monotone[{model} violating rows]:.0f}}")
             for model in ("trees", "trees, constrained", "pooled LightGBM", "pooled LightGBM, constrained")
         ),
+    ),
+    "validation": _table(
+        ("Table, model", "Rows", "Sites", "Apparent", "Each site left out", "Exact refits"),
+        (
+            (
+                f"{name}, {model}",
+                *(f"{{validation[{name} {key}]:,.0f}}" for key in ("rows", "sites")),
+                *(f"{{validation[{name} {key}]:.4f}}" for key in ("apparent", "validated", "exact")),
+            )
+            for name, model in VALIDATED_TABLES.items()
+        ),
+    ),
+    "validation_coverage": _table(
+        ("Model, terms", "Samples with a figure", "Apparent", "Each site left out", "New rows", "Coverage, %"),
+        (
+            (
+                name,
+                f"{{validation[{name} samples]:.0f}}",
+                *(f"{{validation[{name} {key}]:.3f}}" for key in ("apparent", "validated", "true")),
+                f"{{validation[{name} coverage]:.1f}}",
+            )
+            for name in ("Cox, noise", "Cox, signal", "logistic, noise", "logistic, signal")
+        ),
+    ),
+    "validation_time": (
+        "For one figure, a site counts the pairs of 10,000 rows in {validation[seconds 10000]:.3f} s of CPU time, of "
+        "100,000 in {validation[seconds 100000]:.2f} s, and of a million in {validation[seconds 1000000]:.1f} s."
     ),
     "intervals": _table(
         ("Table", "Rows", "Events", "AUROC", "95 % interval", "Largest difference from DeLong's"),

@@ -219,6 +219,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
     "intervals": Benchmark("python -m bench.intervals", _by_case, opt_in=True),
     "unedited": Benchmark("python -m bench.unedited --baseline e975137d", _by_case, opt_in=True),
     "monotone": Benchmark("python -m bench.monotone", _by_case, opt_in=True),
+    "validation": Benchmark("python -m bench.validation", _by_case, opt_in=True),
     "tree_cost": Benchmark("python -m bench.tree_cost", _by_case),
     "tree_sums": Benchmark("python -m bench.tree_sums --baseline e975137d", _by_case_and_release),
     "tree_round": Benchmark("python -m bench.trees round", _by_case, opt_in=True),
