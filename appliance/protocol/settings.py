@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from appliance.common.ids import DataName, Digest, NodeName
+from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.protocol.metrics import BUILTIN_METRICS, REGRESSION_METRICS, MetricDirection, MetricSpec
 from appliance.protocol.model_metadata import ENCODING_BITS, MAX_SAMPLES, Encoding, MetricName
 from appliance.protocol.strategies import OPTIMIZER_KEYS, STRATEGIES, StrategySpec
@@ -538,6 +539,7 @@ class Privacy(Section, frozen=True):
         sites: the members that take part in the study, and control it; any member if unset.
         site_calibration: with ``site_metrics``, ``shared`` adds each site's calibration and the standard error of its
             AUROC, if the task has two classes.
+        min_validation_samples: lowers the number of validation samples that a site needs to share its metrics.
     """
 
     exchange: ExchangeName = "sealed"
@@ -549,6 +551,16 @@ class Privacy(Section, frozen=True):
     site_metrics: Literal["shared"] | UnsetType = UNSET
     sites: Annotated[tuple[NodeName, ...], Meta(min_length=1, max_length=1000)] | UnsetType = UNSET
     site_calibration: Literal["shared"] | UnsetType = UNSET
+    min_validation_samples: Annotated[int, Meta(ge=1, le=MIN_VALIDATION_SAMPLES - 1)] | UnsetType = UNSET
+
+    @property
+    def lowers_validation_minimum(self) -> bool:
+        return self.min_validation_samples is not UNSET
+
+    @property
+    def validation_minimum(self) -> int:
+        """The fewest validation samples whose statistics a site shares."""
+        return self.min_validation_samples or MIN_VALIDATION_SAMPLES
 
     @property
     def shares_site_metrics(self) -> bool:

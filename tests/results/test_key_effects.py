@@ -44,6 +44,7 @@ EXEMPT = {
     "changes only the predicted class; see test_threshold.py": ("task.options.threshold",),
     "turns an error into a count": ("task.options.unlisted",),
     "matters when a site lacks the group column": ("task.options.split.fallback",),
+    "matters when a site has few validation samples": ("privacy.min_validation_samples",),
     "changes only figures": ("task.options.labels", "privacy.site_calibration", "rounds.rows"),
 }
 EXEMPT_KEYS = {key for keys in EXEMPT.values() for key in keys}
