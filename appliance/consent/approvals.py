@@ -84,15 +84,21 @@ class Approvals:
             return False
         return content.endswith(b"+00:00\n")  # the time of the approval, with no ``_FORMAT_SUFFIX`` after it
 
-    def covers(self, study: Digest, *, has_bundle: bool) -> bool:
+    def covers_study(self, study: Study) -> bool:
+        """Return whether the configuration or an operator has approved the study."""
+        lowers_minimum = study.privacy.lowers_validation_minimum
+        return self.covers(study.digest, has_bundle=bool(study.task.bundle), lowers_minimum=lowers_minimum)
+
+    def covers(self, study: Digest, *, has_bundle: bool, lowers_minimum: bool) -> bool:
         """Return whether the configuration or an operator has approved the study with this digest."""
-        if _accepts(self._settings, has_bundle=has_bundle) and not self.is_refused(study):
+        is_accepted = _accepts(self._settings, has_bundle=has_bundle, lowers_minimum=lowers_minimum)
+        if is_accepted and not self.is_refused(study):
             return True
         return self._path(study).is_file()
 
     def require(self, study: Study) -> None:
         """Raise OperatorError unless the study is approved with exactly these settings."""
-        if not self.covers(study.digest, has_bundle=bool(study.task.bundle)):
+        if not self.covers_study(study):
             name = study.name
             raise OperatorError(
                 f"this site has not approved the study {name}; review it (p2pfl-node study show {name}), then "
@@ -223,11 +229,12 @@ def is_superseded(directory: Path, relative: str) -> bool:
 
 def is_automatic(study: Study, settings: StudiesSettings) -> bool:
     """Return whether these settings approve a study without an operator."""
-    return _accepts(settings, has_bundle=bool(study.task.bundle))
+    lowers_minimum = study.privacy.lowers_validation_minimum
+    return _accepts(settings, has_bundle=bool(study.task.bundle), lowers_minimum=lowers_minimum)
 
 
-def _accepts(settings: StudiesSettings, *, has_bundle: bool) -> bool:
-    if settings.accept != "all":
+def _accepts(settings: StudiesSettings, *, has_bundle: bool, lowers_minimum: bool) -> bool:
+    if settings.accept != "all" or lowers_minimum:
         return False
     return settings.accept_code or not has_bundle
 

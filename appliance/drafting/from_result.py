@@ -171,7 +171,8 @@ def _privacy(details: StudyDetails, sites: Sequence[NodeName], cluster: StartChe
     trained = details.study.privacy
 
     # An evaluation has a single round, so it must wait for approvals before it begins.
-    waits_for_approvals = cluster.config.studies.accept == "ask" and cluster.protocol >= STUDY_SITES_VERSION
+    needs_approvals = cluster.config.studies.accept == "ask" or trained.lowers_validation_minimum
+    waits_for_approvals = needs_approvals and cluster.protocol >= STUDY_SITES_VERSION
     if not sites and waits_for_approvals:
         sites = sorted(cluster.members)
 

@@ -128,7 +128,8 @@ def _is_allowed(origin: CodeOrigin, code: Code, site: LocalSite) -> bool:
 
     settings = StudiesSettings() if site.config is None else site.config.studies
     approvals = Approvals.of_node(site.file, settings)
-    return approvals.covers(origin.study, has_bundle=origin.has_bundle)
+    # A local command shares no metrics, so only the code needs consent.
+    return approvals.covers(origin.study, has_bundle=origin.has_bundle, lowers_minimum=False)
 
 
 def _require_digest(origins: list[CodeOrigin], digest: str) -> None:

@@ -26,6 +26,7 @@ class AutoApprover:
     """Approves every study on behalf of a site with ``studies.accept = "all"``.
 
     A study with a bundle is approved only with ``accept_code``, and once the bundle's digest is in ``stored``.
+    A study with ``privacy.min_validation_samples`` is left to the operator.
     """
 
     def __init__(self, node: NodeName, stored: Set[Digest] = frozenset(), *, accept_code: bool = False) -> None:
@@ -39,7 +40,7 @@ class AutoApprover:
     ) -> list[SubmitRequest]:
         """Return the request for the first missing approval that the site has not refused, if an attempt is due."""
         for state in studies.queue():
-            if self._node in state.approvals:
+            if self._node in state.approvals or state.study.privacy.lowers_validation_minimum:
                 continue
             can_accept_bundle = self._accept_code and state.initial.bundle in self._stored
             if state.study.task.bundle and not can_accept_bundle:

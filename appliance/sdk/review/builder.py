@@ -11,7 +11,13 @@ from appliance.protocol.study import Study
 from appliance.sdk.review.analysis import analysis_risks, shared_totals
 from appliance.sdk.review.code import code_risks, describe_failure, describe_task
 from appliance.sdk.review.cohort import cohort_risks, table_topics
-from appliance.sdk.review.risks import may_sum_other_sites, privacy_risks, repetition_warning, result_risks
+from appliance.sdk.review.risks import (
+    may_sum_other_sites,
+    privacy_risks,
+    repetition_warning,
+    result_risks,
+    validation_minimum_risks,
+)
 from appliance.sdk.review.shared_data import shared_data
 from appliance.sdk.review.sites import NOT_APPROVED, site_topics
 from appliance.sdk.views.review import ReviewCommand, ReviewSection, SectionKey, StudyReview, Topic
@@ -179,6 +185,7 @@ def _risks(details: StudyDetails, studies: list[StudyDetails], site: NodeName, l
 
     if study.kind.has_model:
         others = [other.study for other in studies]
+        yield Topic("few samples", list(validation_minimum_risks(study)))
         yield Topic("to privacy", list(privacy_risks(study, site)))
         yield from cohort_risks(study, others)
         comparable = [other.study for other in studies if may_sum_other_sites(details, other)]

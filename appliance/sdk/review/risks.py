@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
+from appliance.common.small_counts import MIN_SHARED_SAMPLES, MIN_VALIDATION_SAMPLES
 from appliance.protocol.expectations import RANGE_RISK
 from appliance.protocol.guarantee import AS_REPORTED
 from appliance.protocol.settings import MIN_UPDATES, Aggregation
@@ -47,6 +48,37 @@ def privacy_risks(study: Study, site: NodeName) -> Iterator[str]:
             yield RANGE_RISK
     if study.rounds.uses_unseen_rows:
         yield "Comparing two evaluations of one model can reveal the rows that only one of them uses."
+
+
+def validation_minimum_risks(study: Study) -> Iterator[str]:
+    """Yield what ``privacy.min_validation_samples`` reveals; nothing if the study lacks that key."""
+    privacy = study.privacy
+    if not privacy.lowers_validation_minimum:
+        return
+
+    yield (
+        "The study lowers the number of validation samples that a site needs to share its metrics from "
+        f"{MIN_VALIDATION_SAMPLES} to {privacy.validation_minimum} (privacy.min_validation_samples)."
+    )
+    if privacy.validation_minimum == 1:
+        yield "A metric can then be the exact result of one person."
+    else:
+        yield (
+            "A mean of so few samples can reveal one person's result, such as a missed tumour. Whoever knows the "
+            "other samples can compute that result exactly."
+        )
+
+    if privacy.shares_site_metrics:
+        yield "All members see these metrics under this site's name, for every model."
+    elif privacy.exchange == "sum":
+        yield "A member can work out these metrics by comparing two sums, of which only one includes this site."
+    else:
+        yield "The leader reads these metrics, and may recognize this site by its number of samples."
+    yield (
+        "If the task has classes, the totals for each class include these samples. A site's own metrics of a class "
+        f"still need {MIN_SHARED_SAMPLES} samples to appear under its name."
+    )
+    yield 'An operator must approve this study, even at a site with accept = "all".'
 
 
 def _update_risks(study: Study) -> Iterator[str]:

@@ -45,6 +45,7 @@ class SharedStatus(ctypes.Structure):
         ("table", ctypes.c_char * _DIGEST_BYTES),
         ("_study", ctypes.c_char * _DIGEST_BYTES),
         ("_has_bundle", ctypes.c_bool),
+        ("_lowers_minimum", ctypes.c_bool),
         ("_work", ctypes.c_int64),
         ("_reason_length", ctypes.c_int32),
         ("_reason", ctypes.c_ubyte * _REASON_BYTES),
@@ -82,6 +83,7 @@ class SharedStatus(ctypes.Structure):
     def set_study(self, study: Study) -> None:
         """Record the study whose code the process is about to load."""
         self._has_bundle = bool(study.task.bundle)
+        self._lowers_minimum = study.privacy.lowers_validation_minimum
         self._study = study.digest.encode()
 
     def is_revoked(self, approvals: Approvals) -> bool:
@@ -91,7 +93,7 @@ class SharedStatus(ctypes.Structure):
             return False
 
         try:
-            return not approvals.covers(digest, has_bundle=self._has_bundle)
+            return not approvals.covers(digest, has_bundle=self._has_bundle, lowers_minimum=self._lowers_minimum)
         except OSError:  # an unreadable approval counts as missing
             return True
 

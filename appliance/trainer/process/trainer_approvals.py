@@ -91,7 +91,7 @@ class TrainerApprovals:
     def require(self, study: Study) -> None:
         """Require that a study is approved, or is an admitted variant whose approval still holds."""
         digest = study.digest
-        if self._approvals.covers(digest, has_bundle=bool(study.task.bundle)):
+        if self._approvals.covers_study(study):
             return
 
         original = None
@@ -107,7 +107,7 @@ class TrainerApprovals:
         """Return whether the site has approved or refused this very study."""
         if self._approvals.is_refused(study.digest):
             return True
-        return self._approvals.covers(study.digest, has_bundle=bool(study.task.bundle))
+        return self._approvals.covers_study(study)
 
     def _find_original(self, study: Study) -> Digest | None:
         """Return the original under which this process or an earlier one has admitted a study; None if none has."""

@@ -87,7 +87,7 @@ def test_restore_of_the_configuration_keeps_a_later_refusal(site, tmp_path):
     run("restore", site, tmp_path / "backup.zip")
 
     assert approvals.read_variants(lost.digest).count == 3
-    assert not approvals.covers(refused.digest, has_bundle=False)
+    assert not approvals.covers_study(refused)
     approvals.add(refused, "root")
     assert approvals.read_variants(refused.digest) is None
 
@@ -121,7 +121,7 @@ def test_restore_keeps_a_refusal_that_was_made_while_the_node_was_down(site, tmp
 
     run("restore", site, tmp_path / "backup.zip")
 
-    assert not approvals.covers(study.digest, has_bundle=False)
+    assert not approvals.covers_study(study)
 
 
 def test_keys_of_a_new_cluster_with_the_same_names_are_replaced(site, archive, tmp_path):

@@ -177,7 +177,7 @@ async def test_refusal_overrides_accept_all_until_an_approval(site, is_deleted):
     else:
         site.propose(BUILT_IN)
     await site.study("refuse", "loans")
-    assert not site.approvals.covers(BUILT_IN.digest, has_bundle=False)
+    assert not site.approvals.covers_study(BUILT_IN)
 
     site.propose(BUILT_IN)
     await site.study("approve", "loans")
