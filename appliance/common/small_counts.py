@@ -5,9 +5,10 @@ MIN_ROWS = 10
 MIN_VALUE_ROWS = MIN_ROWS
 """A rarer value is never copied into a draft or a description, because it could identify a person."""
 MIN_VALIDATION_SAMPLES = MIN_ROWS
-"""A site with fewer validation samples reports no statistics, because they could identify an individual sample."""
+"""A site with fewer validation samples reports no statistics, because they could identify an individual sample.
+``privacy.min_validation_samples`` lowers this minimum, and no other."""
 MIN_SHARED_SAMPLES = MIN_ROWS
-"""A metric that depends on fewer validation samples, in all or in one class, is not shared by a site's name."""
+"""A metric that depends on fewer validation samples of one class is not shared by a site's name."""
 MIN_BIN_ROWS = MIN_ROWS
 """The fewest rows in a bin of a tree's histogram."""
 MAX_INVALID_ROWS = MIN_ROWS

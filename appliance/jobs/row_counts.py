@@ -61,8 +61,10 @@ def noisy_metrics_warning(study: Study, validation: int) -> str:
     )
 
 
-def no_metrics_warning(privacy: Privacy, validation: int, minimum: int) -> str:
-    """Return a warning if fewer than ``minimum`` validation rows count; otherwise an empty string."""
+def no_metrics_warning(study: Study, validation: int) -> str:
+    """Return a warning if too few validation rows count; otherwise an empty string."""
+    privacy = study.privacy
+    minimum = privacy.validation_minimum
     counted = round_down_count(validation) if _rounds_counts(privacy) else validation
     if counted >= minimum:
         return ""
@@ -70,6 +72,6 @@ def no_metrics_warning(privacy: Privacy, validation: int, minimum: int) -> str:
     rounding = "" if counted == validation else f", rounded down to {counted}"
     remedy = ', or set privacy.site_metrics = "shared"' if validation >= minimum else ""
     return format_warning(
-        f"this site will share no metrics: it has {validation} validation rows{rounding}, and needs {minimum}. "
-        f"Add validation rows{remedy}."
+        f"this site will share no metrics: it has {validation} validation rows{rounding}, and needs {minimum}"
+        f"{study.validation_minimum_hint}. Add validation rows{remedy}."
     )

@@ -84,6 +84,16 @@ class Study(Section, frozen=True, dict=True):
         return self.rounds.uses_unseen_rows and self.privacy.shares_site_metrics and self.privacy.epsilon is None
 
     @property
+    def can_lower_validation_minimum(self) -> bool:
+        """Whether the study may have ``privacy.min_validation_samples``."""
+        return self.kind is TRAINING and not self.task.is_built_in and self.privacy.epsilon is None
+
+    @property
+    def validation_minimum_hint(self) -> str:
+        """The end of a message about too few validation samples; empty if the study can't lower their minimum."""
+        return " (privacy.min_validation_samples sets the minimum)" if self.can_lower_validation_minimum else ""
+
+    @property
     def interval_s(self) -> float:
         """The minimum time between the starts of two rounds. In an analysis, the default interval counts as 0."""
         if not self.kind.has_model and self.rounds.interval_s == Rounds().interval_s:

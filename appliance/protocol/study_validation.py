@@ -95,6 +95,11 @@ def _study_errors(study: Study, members: int | None, protocol: int = PROTOCOL_VE
         yield 'privacy.site_metrics: needs privacy.exchange = "sum", because sealed updates are anonymous'
     if privacy.epsilon is not None:
         yield from _privacy_budget_errors(rounds)
+    if privacy.lowers_validation_minimum and not study.can_lower_validation_minimum:
+        yield (
+            "privacy.min_validation_samples: is available only in a study with its own code, and without "
+            "privacy.epsilon; remove this key"
+        )
 
     yield from _metric_errors(rounds)
     yield from _aggregation_errors(study)

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from appliance.aggregation.column_counts import empty_column_report
 from appliance.common.errors import OperatorError, StateError
-from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.common.wrapping import format_warning
 from appliance.federation.secagg.encoding import estimate_histogram_bytes, incompressible_bytes
 from appliance.jobs.row_counts import no_metrics_warning, noisy_metrics_warning, rounding_report
@@ -128,7 +127,7 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     validation_rows = len(trainer.task.held_out)
     lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))
     if trainer.account is None:
-        lines.append(no_metrics_warning(study.privacy, validation_rows, MIN_VALIDATION_SAMPLES))
+        lines.append(no_metrics_warning(study, validation_rows))
     else:
         lines.append(noisy_metrics_warning(study, validation_rows))
     if site.history.rows:

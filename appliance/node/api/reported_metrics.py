@@ -14,7 +14,6 @@ from msgspec import Struct
 from appliance.aggregation.count_rounding import round_down_count
 from appliance.aggregation.counts import MAX_EVALUATED_SAMPLES, Counts
 from appliance.common.errors import RemoteError
-from appliance.common.small_counts import MIN_SHARED_SAMPLES
 from appliance.protocol.metrics import EXACT_ACCURACY, NO_ACCURACY, REPORTED_PROPORTIONS, without_internal_metrics
 from appliance.protocol.model_metadata import MAX_METRICS, MetricName, SampleCount
 from appliance.protocol.versioning import MISSING_LABELS_VERSION
@@ -30,8 +29,6 @@ _EPOCH_SUFFIX = r"(?: epoch)?"
 _ALIASES = {name: _SPLIT_PREFIX + pattern + _EPOCH_SUFFIX for name, pattern in _BUILTIN_PATTERNS.items()}
 """For each built-in metric, the pattern of its other names, such as "val acc" or "eval/loss epoch"."""
 _FLOAT32_TOLERANCE = 1e-6
-_MIN_ROUNDED_SAMPLES = 12
-"""The smallest number of samples that ``round_down_count`` leaves at or above ``MIN_SHARED_SAMPLES``."""
 
 
 class MetricsReport(Struct, frozen=True, forbid_unknown_fields=True):
@@ -134,14 +131,16 @@ def _shared_sample_count(total: int, order: WorkOrder) -> int:
     shared = total
     if order.study.privacy.hides_row_counts:
         shared = round_down_count(total)
-    return 0 if shared < MIN_SHARED_SAMPLES else shared
+    return 0 if shared < order.study.privacy.validation_minimum else shared
 
 
 def _describe_too_few_samples(total: int, order: WorkOrder) -> str:
-    needed = MIN_SHARED_SAMPLES
-    if order.study.privacy.hides_row_counts:
-        needed = _MIN_ROUNDED_SAMPLES
-    return f"the metrics stay at this site: sharing needs {needed} validation samples, and it has {total}"
+    needed = order.study.privacy.validation_minimum
+    while not _shared_sample_count(needed, order):  # rounding can take a count below the minimum
+        needed += 1
+
+    hint = order.study.validation_minimum_hint
+    return f"the metrics stay at this site: sharing needs {needed} validation samples, and it has {total}{hint}"
 
 
 def _allowed_custom_metrics(order: WorkOrder) -> tuple[MetricName, ...]:

@@ -16,7 +16,6 @@ from appliance.aggregation.count_rounding import round_down_count
 from appliance.common.data_problems import DataError, Overlap
 from appliance.common.errors import StateError
 from appliance.common.ids import start_id
-from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.protocol.data_reports import EvaluatedRows
 from appliance.protocol.model_metadata import INITIAL_MODEL
 from appliance.protocol.settings import Data
@@ -325,11 +324,12 @@ class SampleHistory:
     def _check_evaluation_size(self, task: Task) -> None:
         """Let a site with too few rows take part in an evaluation without metrics, so that the others need not wait."""
         task.needs_validation_set = False
-        self.lacks_validation = self._count_shared(task) < MIN_VALIDATION_SAMPLES
+        self.lacks_validation = self._count_shared(task) < self._study.privacy.validation_minimum
         if self._obstacle:
             self._warn(f"no row is evaluated, because {self._obstacle}. {_UNSEEN_REMEDY}")
         elif self.lacks_validation:
-            self._warn(f"{len(task.held_out)} rows can be evaluated, too few for this site's metrics")
+            hint = self._study.validation_minimum_hint
+            self._warn(f"{len(task.held_out)} rows can be evaluated, too few for this site's metrics{hint}")
 
     def _count_shared(self, task: Task) -> int:
         """Return the number of validation samples whose statistics other sites receive."""
@@ -384,8 +384,8 @@ class SampleHistory:
         removed = int(samples.own(sides.other_split).sum())
 
         required = 1
-        if not self._is_private and held_out >= MIN_VALIDATION_SAMPLES:
-            required = MIN_VALIDATION_SAMPLES
+        if not self._is_private and held_out >= self._study.privacy.validation_minimum:
+            required = self._study.privacy.validation_minimum
         if removed and held_out - removed < required:
             raise DataError(
                 f"{removed} of {held_out} validation rows trained the initial model of {self._study.name}, so too few "
@@ -422,11 +422,12 @@ class SampleHistory:
         """Let a task train although changed data leaves it too few validation samples."""
         task.needs_validation_set = False
         has_lost_samples = self.revision.validation > 0 or self.removed_samples > 0 or not len(task.held_out)
-        self.lacks_validation = has_lost_samples and self._count_shared(task) < MIN_VALIDATION_SAMPLES
+        self.lacks_validation = has_lost_samples and self._count_shared(task) < self._study.privacy.validation_minimum
         if self._obstacle:
             self._warn(f"validation has ended, because {self._obstacle}. {_VALIDATION_REMEDY}")
         elif self.lacks_validation:
-            self._warn(f"{len(task.held_out)} validation rows are left, too few for metrics. {_VALIDATION_REMEDY}")
+            problem = f"{len(task.held_out)} validation rows are left, too few for metrics"
+            self._warn(f"{problem}{self._study.validation_minimum_hint}. {_VALIDATION_REMEDY}")
 
     def describe_rows(self, task: Task) -> list[str]:
         """Return which rows of an assigned task are evaluated with ``rounds.rows``; empty without that key."""

@@ -12,7 +12,7 @@ from typing import Any, TypedDict
 from appliance.trainer.flower.plan import Message, Plan, Records, metric_items, scalar_metrics, stored_metric_name
 
 MIN_SHARED_EXAMPLES = 10
-"""Equals ``small_counts.MIN_SHARED_SAMPLES``, which the app's interpreter can't import."""
+"""Equals ``small_counts.MIN_VALIDATION_SAMPLES``, which the app's interpreter can't import."""
 UNKNOWN_WEIGHT = 1
 """Stands for a training weight that is not shared. With NaN, the strategy could not compute the model."""
 _MAX_LISTED_NAMES = 12
@@ -59,8 +59,8 @@ class Gaps:
         if self.unknown_sites:
             notes.append(
                 f"In some rounds, the whole evaluation of {_join(self.unknown_sites)} was NaN. Sharing it needs "
-                f'privacy.site_metrics = "shared", and a count of at least {MIN_SHARED_EXAMPLES}. It may also have '
-                "failed: see that site's status."
+                f'privacy.site_metrics = "shared", and a count of at least {MIN_SHARED_EXAMPLES} '
+                "(or privacy.min_validation_samples). It may also have failed: see that site's status."
             )
         if self.has_unknown_weights:
             notes.append(f"It got {UNKNOWN_WEIGHT} for each training weight that was not shared.")

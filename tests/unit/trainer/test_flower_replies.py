@@ -6,7 +6,7 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from appliance.common.small_counts import MIN_SHARED_SAMPLES
+from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.drafting.from_flower import _index_notes, _watched_metric
 from appliance.federation.studies.site_metrics import SiteHistory
 from appliance.node.handlers.server_apps import _evaluation_reports, _reported_values
@@ -50,7 +50,7 @@ def test_missing_evaluation_is_a_failure_only_at_a_site_that_is_large_enough(wei
     assert may_have_few_examples("south", {"north": 100, "south": weight}, evaluations) == may_be_small
     assert may_have_few_examples("south", {"north": 100, "south": weight}, {})
     assert not may_have_few_examples("south", {"north": 100}, evaluations)
-    assert MIN_SHARED_EXAMPLES == MIN_SHARED_SAMPLES
+    assert MIN_SHARED_EXAMPLES == MIN_VALIDATION_SAMPLES
 
 
 def test_substitutes_for_nan_are_not_passed_on():

@@ -24,7 +24,7 @@ def shared_texts(study, site):
     [(ROUNDED, 11, True), (ROUNDED, 12, False), (SHARED, 9, True), (SHARED, 10, False), (Privacy(), 11, False)],
 )
 def test_no_metrics_warning_counts_rows_after_rounding(privacy: Privacy, rows: int, warns: bool) -> None:
-    assert bool(no_metrics_warning(privacy, rows, 10)) is warns
+    assert bool(no_metrics_warning(replace(FIRST, privacy=privacy), rows)) is warns
 
 
 @pytest.mark.parametrize("privacy", [SHARED, Privacy(), Privacy("sum", epsilon=1.0)])
