@@ -14,7 +14,7 @@ from appliance.node.status.site_participation import participation_in_model, rou
 from appliance.sdk.views.studies import ParticipationView, StudyView
 from appliance.sdk.views.summary import Role, SitePart
 
-_NO_METRICS = "it has too few validation rows, or reported no metrics"
+_NO_METRICS = "it has too few validation rows{hint}, or reported no metrics"
 _NOT_IN_ROUND = "it was not in the round"
 
 _Evaluation = tuple[bool | None, str]
@@ -104,7 +104,7 @@ def _evaluations(
         if report.metrics is not None and report.metrics.samples:
             evaluations[site] = True, ""
         else:
-            evaluations[site] = False, _NO_METRICS
+            evaluations[site] = False, _NO_METRICS.format(hint=state.study.validation_minimum_hint)
 
     if not has_round and not reports:
         return None

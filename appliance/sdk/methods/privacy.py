@@ -22,6 +22,9 @@ def privacy_facts(details: StudyDetails) -> Iterator[Fact]:
 
     yield "Sent by each site", _describe_sent(details)
     yield "Shared by site name", _describe_named(study)
+    if minimum := details.study.privacy.min_validation_samples:
+        yield "Validation minimum", f"a site shares metrics of {minimum} or more samples"
+
     yield from _guarantee_facts(details)
 
 
