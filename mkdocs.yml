@@ -30,6 +30,7 @@ nav:
       - Tabular data: tutorials/tabular-data.md
       - Images: tutorials/images.md
       - A PyTorch task: tutorials/pytorch-task.md
+      - 3D segmentation with MONAI: tutorials/segmentation.md
       - A Flower app: tutorials/flower-app.md
       - From Flower or NVFlare: tutorials/from-flower.md
       - Statistics and survival analysis: tutorials/statistics.md
