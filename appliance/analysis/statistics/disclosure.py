@@ -160,8 +160,9 @@ def _describe_regression(analysis: Glm | Cox, version: int) -> str:
         parts.append(
             "To validate the overall fit, each site compares pairs of its own rows. The totals: how many rows and "
             "sites have such pairs; how many pairs there are; how many the model ranks correctly, with and without "
-            "the site in the fit; for the intervals, the squares and products of each row's counts of pairs; and how "
-            "many sites can't be left out, for each of three reasons. No row's risk and no site's estimates are sent."
+            "the site in the fit, and with two variations of that fit; "
+            "for the intervals, the squares and products of each row's counts of pairs; and how "
+            "many sites can't be left out, by reason and term. No row's risk and no site's estimates are sent."
         )
     return " ".join(parts)
 
@@ -260,7 +261,7 @@ def _describe_table_risks(options: Options) -> list[str]:
             validated,
             "with few sites, a member may work out each site's numbers of rows and events from the counts of pairs, "
             "without the sites' names. The validated figure mostly describes the largest sites. The result says if "
-            "an unnamed site has most rows, or all events of a category value.",
+            "an unnamed site has most rows, or all events of a category value, and names that term.",
         ),
         (
             stratified_by_site,

@@ -82,17 +82,17 @@ def find_count_error(analysis: Glm | Cox, options: Options, counts: ModelCounts)
     return next(problems, "")
 
 
-def is_separated_without_site(analysis: Glm | Cox, columns: Columns, counts: ModelCounts) -> bool:
-    """Return whether the other sites have no event at some level of a term; for a logistic model, also only events."""
+def find_separated_terms(analysis: Glm | Cox, columns: Columns, counts: ModelCounts) -> NDArray[np.bool_]:
+    """Return a mask of the terms with a level at which the other sites have no event, or (logistic) only events."""
     values = _model_values(analysis, columns.options)
     others = counts.pairs - _count_pairs(columns, values)
     outcomes = [_OUTCOME_1] if isinstance(analysis, Cox) else [_OUTCOME_0, _OUTCOME_1]
-    for term in analysis.terms:
+    is_separated = np.zeros(len(analysis.terms), np.bool_)
+    for position, term in enumerate(analysis.terms):
         indices = [value.index for value in values if value.column == term]
         is_category = counts.pairs.diagonal()[indices].sum() == counts.rows
-        if is_category and not others[np.ix_(outcomes, indices)].all():
-            return True
-    return False
+        is_separated[position] = is_category and not others[np.ix_(outcomes, indices)].all()
+    return is_separated
 
 
 def count_findings(analysis: Glm | Cox, columns: Columns, counts: ModelCounts) -> list[str]:

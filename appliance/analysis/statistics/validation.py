@@ -4,6 +4,7 @@ An exact refit without a site would reveal that site's gradient, as the differen
 approximates the refit by one Newton step, and keeps these estimates to itself.
 """
 
+import itertools
 import math
 from typing import Any
 
@@ -15,7 +16,7 @@ from appliance.analysis.statistics.columns import Columns
 from appliance.analysis.statistics.concordance import Pairs
 from appliance.analysis.statistics.likelihoods import merge_near_ties
 from appliance.analysis.statistics.methods import Cox, Glm, is_validated, outcome_column
-from appliance.analysis.statistics.model_counts import ModelCounts, is_separated_without_site
+from appliance.analysis.statistics.model_counts import ModelCounts, find_separated_terms
 from appliance.analysis.statistics.newton import Evaluation, Fit, Floats, Likelihood
 from appliance.common.small_counts import MIN_ROWS
 
@@ -25,7 +26,12 @@ _MAX_ROW_SHARE = 2 / 3
 _MAX_INFORMATION_SHARE = 0.9
 """The limit of a site's share of the information on any combination of the coefficients."""
 _MAX_RISK_CHANGE = 0.75
-"""The limit of the standard deviation of the step in the linear predictor, over a site's rows."""
+"""The limit of the step's standard deviation in the linear predictor, relative to the predictor's own, or to 1."""
+_LARGE_STEP = 2.5
+"""In standard errors. Chance rarely gives such a step, and the exact refit may end well before or beyond it."""
+_STEP_FACTORS = (0.8, 1.4)
+_MAX_CHANGE = 0.035
+"""The limit of the change in C if the large steps have these other lengths. All three values are empirical."""
 _DECIMALS = 5
 """With all digits, a reader could recover the number of pairs from the fraction."""
 
@@ -66,11 +72,12 @@ def _not_validated(reason: str) -> dict[str, Cell]:
 def _find_count_problem(analysis: Cox | Glm, columns: Columns, counts: ModelCounts, pairs: Pairs) -> Sums[str]:
     """Return why no pairs may be summed; "" if they may be."""
     has_pairs = bool(pairs.outlived.any())
+    is_separated = find_separated_terms(analysis, columns, counts)
     paired_rows, sites, large_sites, separating_sites = yield [
         np.array([np.count_nonzero(pairs.outliving), np.count_nonzero(pairs.outlived)]),
         has_pairs,
         has_pairs and len(columns) > _MAX_ROW_SHARE * counts.rows,
-        has_pairs and is_separated_without_site(analysis, columns, counts),
+        (is_separated & has_pairs).astype(np.int64),
     ]
 
     if sites < _MIN_SITES:
@@ -79,8 +86,9 @@ def _find_count_problem(analysis: Cox | Glm, columns: Columns, counts: ModelCoun
         return f"the sites' pairs have fewer than {MIN_ROWS} events, or fewer than {MIN_ROWS} rows to compare them with"
     if large_sites:
         return "one site has more than two thirds of the rows"
-    if separating_sites:
-        return "one site has all rows of a category value, or all of them with one outcome, so the fit needs that site"
+    if separating_sites.any():
+        terms = ", ".join(itertools.compress(analysis.terms, separating_sites))
+        return f"one site has all rows of a category value, or all of them with one outcome; merge or remove: {terms}"
     return ""
 
 
@@ -90,13 +98,16 @@ def _validate(fit: Fit, own: Evaluation, design: Floats, pairs: Pairs, coefficie
     # A site without a step repeats its apparent sums. With zeros, the difference of the totals would show its share.
     estimates = fit.estimates if step is None else fit.estimates + step
 
-    pair_totals, apparent_totals, validated_totals, failed_sites = yield [
+    varied = [pairs.concordant(_risks(design, other)).sum() for other in _vary_step(fit, estimates)]
+    pair_totals, apparent_totals, validated_totals, varied_totals, failed_sites = yield [
         np.array([comparable.sum(), comparable @ comparable]),
         _concordance_sums(pairs, _risks(design, fit.estimates)),
         _concordance_sums(pairs, _risks(design, estimates)),
+        np.array(varied),
         step is None,
     ]
-    if failed_sites:
+    changed_pairs = np.abs(varied_totals - validated_totals[0]).max()
+    if failed_sites or changed_pairs > _MAX_CHANGE * pair_totals[0]:
         return _not_validated("the estimates depend so much on one site that the fit without it can't be approximated")
     if pair_totals[0] < 1:
         return _not_validated("the sites' counts of pairs contradict each other")
@@ -128,9 +139,20 @@ def _step_without_site(fit: Fit, own: Evaluation, design: Floats) -> Floats | No
     others_share = np.eye(len(scales)) - own_share
     others_score = -own.score * scales  # the total score is 0
     step: Floats = scales * np.linalg.solve(others_share, correlation @ others_score)
-    if _risks(design, step).std() > _MAX_RISK_CHANGE:
+
+    spread = max(1.0, _risks(design, fit.estimates).std())
+    if _risks(design, step).std() > _MAX_RISK_CHANGE * spread:
         return None
     return step
+
+
+def _vary_step(fit: Fit, estimates: Floats) -> list[Floats]:
+    """Return the estimates after a shorter and a longer step. A small step is accurate, and stays as it is."""
+    step = estimates - fit.estimates
+    standard_errors = np.sqrt(fit.covariance.diagonal())
+    if (np.abs(step) <= _LARGE_STEP * standard_errors).all():
+        return [estimates for _ in _STEP_FACTORS]
+    return [fit.estimates + factor * step for factor in _STEP_FACTORS]
 
 
 def _risks(design: Floats, estimates: Floats) -> Floats:

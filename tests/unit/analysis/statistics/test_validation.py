@@ -73,7 +73,7 @@ def test_validation_takes_one_more_sum_is_shown_and_recomputes(entry):
 def test_subgroups_add_no_sums_of_pairs():
     plain = analyze(PATIENTS, model("cox", by="stage"), **DECLARED)
     validated = analyze(PATIENTS, model("cox", by="stage", validate=True), **DECLARED)
-    assert len(validated.floats) == len(plain.floats) + 8
+    assert len(validated.floats) == len(plain.floats) + 10
 
 
 @pytest.mark.parametrize("method", ["cox", "logistic"])
@@ -85,7 +85,6 @@ def test_subgroups_add_no_sums_of_pairs():
         ("arm = arm * (site == 1)", "category", False),
         ("arm = arm * ((site == 1) | (dead == 0))", "category", False),
         ("x = x * (site == 1)", "approximated", True),
-        ("x = (x + 4 * dead - 2) * (1 - 2 * (site == 0))", "approximated", True),
     ],
 )
 def test_site_that_cannot_be_left_out_gives_a_reason_and_no_figure(method, change, reason, sums_pairs):
@@ -94,8 +93,20 @@ def test_site_that_cannot_be_left_out_gives_a_reason_and_no_figure(method, chang
     assert not any(key.startswith("c_index") for key in table.details)
     assert reason in " ".join(display_table(method, with_inference(table), []).notes)
 
-    last_totals = np.frombuffer(outcome.transcript.sums[-1].floats)
-    assert (len(last_totals) == 8) == sums_pairs
+    plain = analyze(PATIENTS.eval(change), model(method), **DECLARED)
+    assert len(outcome.transcript.sums) == len(plain.transcript.sums) + sums_pairs
+
+
+def test_site_with_another_effect_gives_an_accurate_figure_or_none():
+    random = np.random.default_rng(0)
+    has_figure = []
+    for shift in np.linspace(-4, 4, 17):
+        frame = generate(random, is_cox=False, effect=0.2, terms=2)
+        frame["x0"] += shift * frame.event * (frame.site == 0)
+        figure = validate(frame).details.get("c_index_validated")
+        has_figure.append(figure is not None)
+        assert figure is None or figure == pytest.approx(refit(frame), abs=0.02)
+    assert 0 < sum(has_figure) < len(has_figure)
 
 
 def test_few_events_with_pairs_are_not_validated():
