@@ -125,6 +125,9 @@ def study_row(details: StudyDetails, validation_note: str = "") -> Row:
         "has_failed": view.has_failed,
         "data_note": " ".join(view.data.notes),
         "validation_note": validation_note,
+        "threshold": details.study.task.threshold,
+        "source_study": details.source_study,
+        "source_version": details.source_version,
     }
 
 

@@ -118,6 +118,9 @@ def export(
         _print_notes([_WITHHELD_NOTE])
 
     conversion = Export(config=config, study=details.study, entry=entry, model=model, form=form, own=own)
+    if details.study.is_evaluation_only and details.source_study:
+        conversion.source = {"study": details.source_study, "version": details.source_version}
+
     if conversion.needs_task(complete=complete, adapter_config=adapter_config):
         job = _create_job(conversion, api, complete=complete, adapter_config=adapter_config)
         converted = run_job(job, LocalSite(file=file, config=config), digest=digest)

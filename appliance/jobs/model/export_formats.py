@@ -53,6 +53,7 @@ class Export:
         own: whether to include this site's local model or local layers.
         load_task: creates the study's task; None outside an ``ExportJob``.
         notes: what the operator must know to use the result.
+        source: in an evaluation, the ``study`` that had the model and its ``version`` there.
     """
 
     config: Config
@@ -63,6 +64,7 @@ class Export:
     own: bool
     load_task: "Callable[[], Task] | None" = None
     notes: list[str] = field(default_factory=list)
+    source: dict[str, object] = field(default_factory=dict)
 
     def needs_task(self, *, complete: bool, adapter_config: Path | None) -> bool:
         """Return whether ``convert`` creates the task, which may read the data and run the study's code."""
@@ -313,6 +315,8 @@ class Export:
         }
         if self._schema:
             metadata["schema"] = self._schema
+        if self.source:
+            metadata["source"] = self.source
         if self.study.task.threshold is not None:
             metadata["threshold"] = self.study.task.threshold
         if self._expected_inputs:
