@@ -75,8 +75,9 @@ def validation_minimum_risks(study: Study) -> Iterator[str]:
     else:
         yield "The leader reads these metrics, and may recognize this site by its number of samples."
     yield (
-        "If the task has classes, the totals for each class include these samples. A site's own metrics of a class "
-        f"still need {MIN_SHARED_SAMPLES} samples to appear under its name."
+        "If the task has classes, a total for a rare class can be one person's result. A site's own metrics of a "
+        f"class still need {MIN_SHARED_SAMPLES} samples to appear under its name, except for those that the code "
+        "computes itself, whose classes the node can't count."
     )
     yield 'An operator must approve this study, even at a site with accept = "all".'
 

@@ -6,10 +6,14 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from appliance.aggregation.counts import Counts
+from appliance.aggregation.site_reports import build_report
 from appliance.common.errors import OperatorError
 from appliance.consent.approvals import Approvals, VariantApproval
 from appliance.federation.rounds.automatic_requests import AutoApprover
 from appliance.jobs.row_counts import no_metrics_warning
+from appliance.node.study_start import _load_first_study
+from appliance.protocol.model_metadata import Norms
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.protocol.study_validation import find_study_error
@@ -115,3 +119,15 @@ def test_site_report_keeps_the_minimum_for_a_class():
 
     metrics = round_.reports["node0"].metrics
     assert (metrics.samples, metrics.auroc, metrics.f1, metrics.sensitivity) == (9, None, None, UNSET)
+
+
+def test_scripts_auroc_of_few_samples_is_not_shared_by_name():
+    counts = Counts.of(3, 0, 0.3).with_own({"auroc": 0.5, "dice": 0.75})
+    metrics = build_report(9, counts, Norms(parameters=1.0, batch_norm=0.0)).metrics
+    assert (metrics.auroc, metrics.own) == (None, {"dice": 0.75})
+
+
+def test_study_with_the_key_does_not_start_by_itself(tmp_path):
+    (tmp_path / "study.toml").write_text('name = "s"\ntask.name = "script"\nprivacy.min_validation_samples = 3\n')
+    with pytest.raises(OperatorError, match="study start"):
+        _load_first_study(tmp_path / "study.toml")
