@@ -197,6 +197,7 @@ def _create_job(conversion: Export, api: NodeApi, *, complete: bool, adapter_con
         complete=complete,
         adapter_config=adapter_config,
         bundle=bundle,
+        source=conversion.source,
     )
 
 

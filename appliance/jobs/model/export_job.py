@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from appliance.common.errors import OperatorError
 from appliance.config.config import Config
@@ -46,6 +46,7 @@ class ExportJob(Job[Converted], frozen=True):
     complete: bool
     adapter_config: Path | None
     bundle: Bundle | None
+    source: dict[str, object] = field(default_factory=dict)
 
     @property
     def code(self) -> Code | None:
@@ -82,6 +83,7 @@ class ExportJob(Job[Converted], frozen=True):
                 model=self.model,
                 form=self.form,
                 own=self.own,
+                source=self.source,
                 load_task=functools.partial(self._load_task, cleanup),
             )
             content = export.convert(complete=self.complete, adapter_config=adapter_config)

@@ -20,7 +20,7 @@ from appliance.cli.main import main
 from appliance.common.ids import Version, compute_digest
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from appliance.node.summary.performance import build_performance
-from appliance.protocol.settings import Data, TaskSettings, Training
+from appliance.protocol.settings import Data, Rounds, TaskSettings, Training
 from appliance.protocol.study import Study
 from appliance.sdk.node import Node
 from appliance.sdk.views.data import DataView
@@ -273,6 +273,16 @@ async def test_predict_uses_personalized_model_unless_common_is_given(
         assert is_personalized == (flag == "--force")
     assert predictions["--common"] == pytest.approx([0, 1], abs=1e-3)
     assert predictions["--force"] == pytest.approx([0.9, 0.1], abs=1e-3)
+
+
+async def test_export_of_an_evaluation_names_its_model(folder, loans, tmp_path):
+    [trained] = loans.details
+    study = msgspec.structs.replace(trained.study, rounds=Rounds(last=0), initial="study:risk")
+    loans.details = [msgspec.structs.replace(trained, study=study, source_study="risk", source_version=7)]
+
+    result = await _invoke(folder, loans, "export", 1, "--out", tmp_path / "model")
+    assert result.exit_code == 0, result.output
+    assert json.loads((tmp_path / "model.json").read_text())["source"] == {"study": "risk", "version": 7}
 
 
 @pytest.mark.slow
