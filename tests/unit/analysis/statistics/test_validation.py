@@ -82,7 +82,7 @@ def test_subgroups_add_no_sums_of_pairs():
     [
         ("site = site % 2", "3 sites", False),
         ("site = site * (site > 2)", "two thirds", False),
-        ("arm = arm * (site == 1)", "category", False),
+        ("arm = arm * (site == 1)", "remove: arm", False),
         ("arm = arm * ((site == 1) | (dead == 0))", "category", False),
         ("x = x * (site == 1)", "approximated", True),
     ],
