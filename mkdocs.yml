@@ -95,7 +95,7 @@ nav:
           - What studies reveal: reference/disclosure.md
           - Differential privacy reference: reference/differential-privacy.md
           - Tables with differential privacy: reference/private-tables.md
-          - Threats and known gaps: reference/security.md
+          - Threat model: reference/security.md
           - Evidence and archives: reference/evidence.md
       - Your own code:
           - Code bundles: reference/code-bundles.md
@@ -121,4 +121,4 @@ nav:
       - Consensus: internals/consensus.md
       - Protocol: internals/protocol.md
       - Earlier protocols: internals/earlier-protocols.md
-      - Threat model: internals/threats.md
+      - Security tests and measurements: internals/threats.md

@@ -45,6 +45,7 @@ _MIN_RESOLVED_SHARE = 0.8
 _MAX_STEP = 2
 """Coarse cells that are further apart than this belong to separate clusters."""
 _MAX_MINORITY_SHARE = 0.4
+"""A distant cluster of fewer rows is left out of the scale, as with one site's grams among kilograms."""
 _PLACEHOLDER_SHARE = 0.8
 """Of the majority's rows. The minority has fewer, so its own placeholder can't reach this share."""
 _POINTS_PER_CELL = 8
