@@ -67,7 +67,14 @@ def _is_call_compatible(new: str, old: str) -> bool:
     if new[0] != "(" or old[0] != "(":
         return new == old
     parameters, before = ([each for each in text[1:-1].split(", ") if each] for text in (new, old))
-    return parameters[: len(before)] == before and all(each.endswith("?") for each in parameters[len(before) :])
+    kept = [each for each, earlier in zip(parameters, before, strict=False) if each in (earlier, f"{earlier}?")]
+    return len(kept) == len(before) and all(each.endswith("?") for each in parameters[len(before) :])
+
+
+def test_parameter_may_become_optional_but_not_required():
+    assert _is_call_compatible(new="(a, b?)", old="(a, b)")
+    assert not _is_call_compatible(new="(a, b)", old="(a, b?)")
+    assert not _is_call_compatible(new="(a)", old="(a, b?)")
 
 
 def _alternatives(kinds: list[str]) -> list[str]:
