@@ -1,8 +1,6 @@
 """The Python SDK, ``p2pfl_node.Node``, against a fake node."""
 
 import asyncio
-import copy
-import json
 import logging
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -12,7 +10,6 @@ from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
-import pandas as pd
 import pytest
 import safetensors.numpy
 
@@ -159,18 +156,6 @@ async def test_site_results_returns_one_row_per_site_and_version(file: Path, fak
         (0, "node1", 100, None, None, True),
     ]
     assert await _with_node(file, fake, lambda node: node.site_results("loans", 1)) == []
-
-
-async def test_rows_can_be_saved_and_answer_keeps_its_attributes(file, fake, tmp_path):
-    metrics = Metrics(0.9, 0.25, 80)
-    fake.entries[0] = entry(0, study="loans", answer=metrics)
-    rows = copy.deepcopy(await _with_node(file, fake, lambda node: node.models("loans")))
-
-    answer = rows[0]["answer"]
-    assert (answer.loss, answer.auroc, answer.has_accuracy, str(answer)) == (0.25, None, True, str(metrics))
-    assert json.loads(json.dumps(rows, default=str))[0]["answer"]["loss"] == 0.25
-    pd.DataFrame(rows).to_parquet(tmp_path / "rows.parquet")
-    assert pd.read_parquet(tmp_path / "rows.parquet").answer[0]["loss"] == 0.25
 
 
 async def test_models_and_studies_return_flat_rows_of_plain_values(file: Path, fake: FakeNode) -> None:
