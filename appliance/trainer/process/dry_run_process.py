@@ -28,6 +28,7 @@ REQUEST_TIMEOUT_S = 1.0
 """A hung node must not block the supervisor."""
 _REPORTED_STATUS = 78
 """The exit status of a child that has a result. It is not 0, with which a study's code might exit."""
+_NO_MEMORY_STATUS = 79
 
 _orders_decoder = msgspec.json.Decoder(list[DryRunOrder])
 
@@ -143,7 +144,7 @@ class DryRunProcess:
             self._report(order, self._check(order), RESPONSE_TIMEOUT_S)
             os._exit(_REPORTED_STATUS)
         except MemoryError:
-            signal.raise_signal(signal.SIGKILL)  # the parent then reports it like the kernel's kill
+            os._exit(_NO_MEMORY_STATUS)
         except BaseException:  # it must not unwind into the parent's code
             log.exception("the dry run failed")
         finally:
@@ -158,14 +159,21 @@ class DryRunProcess:
         clean_up_child(child.pid)
         shutil.rmtree(child.directory, ignore_errors=True)
         has_table = task_type(child.order.study.task).source == "table"
-        is_too_large = has_table and is_killed(status) and not child.is_killed
+        lacks_memory = is_killed(status) or os.waitstatus_to_exitcode(status) == _NO_MEMORY_STATUS
+        is_too_large = has_table and lacks_memory and not child.is_killed
         if attempts := self._attempts.get(child.order.id):
             attempts.retry.record_attempt(now)
-            attempts.memory_failures += is_too_large
+            if is_too_large:
+                attempts.memory_failures += 1
 
         has_crashed = os.waitstatus_to_exitcode(status) not in (_REPORTED_STATUS, -signal.SIGTERM)
         if has_crashed and not child.is_killed:
-            reason = TABLE_TOO_LARGE if is_too_large else f"in the dry run, {describe_exit(status)}"
+            if is_too_large:
+                reason = TABLE_TOO_LARGE
+            elif os.waitstatus_to_exitcode(status) == _NO_MEMORY_STATUS:
+                reason = "in the dry run, the task ran out of memory; give the trainer more"
+            else:
+                reason = f"in the dry run, {describe_exit(status)}"
             self._report(child.order, DryRunResult(state="failed", reason=reason, problem="other"))
 
     def _kill_if_unwanted(self, child: _Child, orders: list[DryRunOrder] | None, now: Monotonic) -> None:
