@@ -29,8 +29,9 @@ def find_leaves(forest: Forest, tree: int, bins: Bins) -> Integers:
         # Arithmetic on bytes is vectorized, so a pass for each node is faster than one lookup for each row.
         split_bins = np.zeros_like(nodes)
         for node in split_nodes:
-            is_at_node = nodes == node
-            split_bins += bins[columns[node]] * is_at_node.view(np.uint8)
+            ones_at_node = (nodes == node).view(np.uint8)
+            feature_bins = bins[columns[node]]
+            split_bins += feature_bins * ones_at_node
 
         branches = MAX_BINS * nodes.astype(np.uint16) + split_bins
         nodes *= 2
