@@ -205,7 +205,7 @@ def test_task_process_exits_when_trainer_is_killed(trainer: Trainer) -> None:
 
 
 def test_trainer_rejects_unapproved_study_from_node(tmp_path: Path) -> None:
-    """Invariant 16: a compromised node assigns work that the site's operator never approved."""
+    """Invariant 13: a compromised node assigns work that the site's operator never approved."""
     with Trainer(tmp_path, "ask").running() as trainer:
         with pytest.raises(OperatorError, match="has not approved the study faulty;"):
             trainer.initial_model()

@@ -203,7 +203,7 @@ def test_status_shows_a_trainer_without_its_mounts(site: HardenedGuest) -> None:
 
 
 def test_study_trains_only_after_operator_approval(site: HardenedGuest) -> None:
-    """The node claims that its site has approved the study, as a compromised one would (invariant 16)."""
+    """The node claims that its site has approved the study, as a compromised one would (invariant 13)."""
     train_single_node(site, "--task ann")
     require_approval = 's/^accept = .*/accept = "ask"/; /^first = /d'
     site.run(f"sed -i '{require_approval}' {CONFIGURATION}; systemctl restart p2pfl-node")

@@ -198,7 +198,7 @@ class Invariants:
             sites = self._sum_members.setdefault((key, ""), first)
             assert sites == masked_sum.members, f"an analysis of {sites} has a sum over {masked_sum.members}"
         trainers = state.study.training_sites(masked_sum.members)
-        assert len(trainers) >= state.study.privacy.min_updates, f"invariant 13: only {trainers} train in a sum"
+        assert len(trainers) >= state.study.privacy.min_updates, f"invariant 12: only {trainers} train in a sum"
         assert sites == masked_sum.members or state.study.privacy.trusted_sites, f"two sums on {masked_sum.base}"
         unlisted = set(filter(state.study.includes, members)) - {*masked_sum.members, *masked_sum.absent}
         assert all(map(state.study.includes, masked_sum.members)), "a sum has a member that is not one of its sites"

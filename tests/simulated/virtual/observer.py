@@ -317,7 +317,7 @@ class Observer:
         def watched_open(masked_sum: MaskedSum, seeds: list[bytes], plan: RoundPlan) -> UnmaskedSum:
             # After a study is deleted, the next one reuses the round's number, with another base.
             first = self.sums.setdefault((masked_sum.round, masked_sum.base), masked_sum.roster)
-            self._expect(first == masked_sum.roster, f"invariant 13: two sums of round {masked_sum.round} are unmasked")
+            self._expect(first == masked_sum.roster, f"invariant 12: two sums of round {masked_sum.round} are unmasked")
             opened = open_(masked_sum, seeds, plan)
             if plan.kind != "judge":
                 updates = tuple(self._masked[masked_sum.roster][member] for member in masked_sum.members)

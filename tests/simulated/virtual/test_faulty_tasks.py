@@ -1,4 +1,4 @@
-"""A faulty task causes at worst a clear error at its own site (invariant 9)."""
+"""A faulty task causes at worst a clear error at its own site."""
 
 from pathlib import Path
 from typing import Any

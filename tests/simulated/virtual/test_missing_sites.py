@@ -1,4 +1,4 @@
-"""A site that does not contribute is visible on every node, by name and with a reason (invariant 15)."""
+"""A site that does not contribute is visible on every node, by name and with a reason."""
 
 from pathlib import Path
 from random import Random

@@ -135,7 +135,7 @@ NOT_APPROVED = "this site has not approved the study line"
 
 
 def test_trainer_enforces_approval_independently_of_node(trainer: TrainerProcess) -> None:
-    """The node may be compromised, so the trainer does not trust its orders (invariant 16)."""
+    """The node may be compromised, so the trainer does not trust its orders (invariant 13)."""
     with pytest.raises(OperatorError, match=NOT_APPROVED):
         trainer.execute("first")
     assert not trainer.imported.exists(), "no code of the study ran"
