@@ -9,9 +9,9 @@ from appliance.cli.shared import disclosure
 from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, is_given, with_config
 from appliance.cli.shared.progress import show_progress
-from appliance.cli.study.show import print_disclosure
 from appliance.cli.study.site_review import review_budget
 from appliance.cli.study.wait import run_on_trainer
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
@@ -22,7 +22,7 @@ from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
 from appliance.sdk.decisions import format_variants
 from appliance.sdk.readiness import await_readiness
-from appliance.sdk.views.studies import StudyDetails
+from appliance.sdk.views.studies import StudyDetails, StudyView
 
 note_option = click.option(
     "--note",
@@ -58,7 +58,7 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
     """
     if variants == 0:
         approval.withdraw_variants(file, name, note)
-        click.echo(wrap(f"this site approves no more variants of {name}, and leaves the unfinished ones"))
+        click.echo(wrap(f"This site approves no more variants of {name}, and leaves the unfinished ones."))
         return
 
     if not digest and is_given("digest"):
@@ -76,25 +76,29 @@ def approve(file: Path, name: str, digest: str, variants: int | None, note: str)
     if warning := review_budget(details, file, config):  # the last approval starts the study before any dry run
         click.echo(format_warning(warning), err=True)
 
+    was_finished = details.view.state == "finished"
     if details.view.proposal:
         _start_proposal(api, name, submit, has_terms=bool(variants or note))
     else:
         submit()
 
     details = api.study(name)
-    # An operator who gives --digest has run study show, and so has already seen what an analysis reveals.
-    is_analysis = not details.study.kind.has_model
-    if is_analysis and not digest:
-        print_disclosure(details, config.node, api.studies())
-    click.echo(escape_invisible(f"this site approved {name}; it {details.view.text}"))
+    approved = name
     if variants:
-        click.echo(wrap(_describe_variants(details, config.node, variants)))
+        approved += f" and {_describe_variants(details, config.node, variants)}"
+    click.echo(wrap(escape_invisible(f"Approved {approved}. {_describe_next(details.view)}")))
 
     if details.view.state != "finished":
         _print_readiness(api, name)
-    elif not variants:
+    elif was_finished and not variants:
         text = "an approval of a finished study is stored at this site, but gives it no control of the study."
         click.echo(format_warning(text), err=True)
+
+
+def _describe_next(view: StudyView) -> str:
+    if view.undecided:
+        return f"It waits for {format_names(view.undecided)}."
+    return f"It {view.text.removesuffix('.')}."
 
 
 def _start_proposal(api: NodeApi, name: str, submit: Callable[[], None], *, has_terms: bool) -> None:
@@ -119,10 +123,9 @@ def _may_start(api: NodeApi, name: str) -> bool:
 
 def _describe_variants(details: StudyDetails, site: NodeName, count: int) -> str:
     used = details.terms.get(site, ApprovalTerms()).variants_used
-    left = max(0, count - used)
-    text = f"the approval also covers {format_variants(count)} from {details.by}; left: {left}"
-    if details.study.privacy.epsilon is None:
-        text += f". They run only while the data is as it was when {details.study.name} began"
+    text = format_variants(count)
+    if used:
+        text += f" ({max(0, count - used)} left)"
     return text
 
 
@@ -133,9 +136,7 @@ def _print_readiness(api: NodeApi, name: str) -> None:
     for text in readiness.warnings:
         click.echo(format_warning(with_config(text)), err=True)
     if readiness.is_ready and readiness.warnings:
-        click.echo(f"this site takes part in {name} despite the warnings")
-    elif readiness.is_ready:
-        click.echo(f"this site can run {name}")
+        click.echo(f"This site takes part in {name} despite the warnings.")
 
 
 @click.command(
@@ -160,15 +161,15 @@ def refuse(file: Path, name: str, note: str) -> None:
     if refusal.warning:
         click.echo(format_warning(refusal.warning), err=True)
     if refusal.study is None:
-        click.echo(f"this site does not approve the deleted study {name}")
+        click.echo(f"Refused the deleted study {name}.")
         return
 
     if api.study(name).view.proposal:
-        click.echo(f"this site has refused the proposal {name}")
+        click.echo(f"Refused the proposal {name}.")
         return
 
     if refusal.study.kind.has_model:
-        kept = "updates already sent remain in the models"
+        kept = "Updates already sent remain in the models"
     else:
-        kept = "the members keep any totals so far"
-    click.echo(f"this site does not participate in {name}; {kept}")
+        kept = "The members keep any totals so far"
+    click.echo(f"Refused {name}. {kept}.")

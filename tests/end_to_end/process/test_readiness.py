@@ -90,7 +90,7 @@ def test_site_without_a_column_is_warned_skipped_and_named(cluster):
     await_kinds(cluster, "first", "missing-column")
     assert b"years" not in cluster["node0"].api.get("/v1/status")
 
-    assert "can run" in approve(cluster, "first", "node1")
+    assert "Warning" not in approve(cluster, "first", "node1")
     assert "Warning" not in approve(cluster, "first", "node2")
     for command in (["wait", "first"], ["list"], ["result", "first"]):
         output = cluster.run("study", *command)
