@@ -147,6 +147,7 @@ class CodeReview(NamedTuple):
     risks: list[Topic]
     bundle: Bundle | None = None
     error: str = ""
+    has_hidden_text: bool = False
 
 
 def review_code(study: Study, config: Config) -> CodeReview:
@@ -170,8 +171,9 @@ def review_code(study: Study, config: Config) -> CodeReview:
     if unlisted:
         paths.append(f"and {unlisted} more files")
 
-    risks.append(Topic("warning", list(hidden_text_warnings(bundle))))
-    return CodeReview(files=paths, risks=risks, bundle=bundle)
+    warnings = list(hidden_text_warnings(bundle))
+    risks.append(Topic("warning", warnings))
+    return CodeReview(files=paths, risks=risks, bundle=bundle, has_hidden_text=bool(warnings))
 
 
 def _describe_dataset(name: str, config: Config) -> str:

@@ -16,8 +16,7 @@ from appliance.cli.shared.summary_output import print_best_model
 from appliance.cli.study.code import review_code
 from appliance.cli.study.site_review import review_site
 from appliance.common.absence_reasons import format_names
-from appliance.common.ids import NodeName
-from appliance.common.wrapping import format_warning
+from appliance.common.wrapping import WIDTH, format_warning
 from appliance.config.config import Config, load
 from appliance.node.status.formatting import (
     describe_command,
@@ -28,13 +27,15 @@ from appliance.node.status.formatting import (
 from appliance.protocol.metrics import MetricSpec
 from appliance.sdk import approval
 from appliance.sdk.client import NodeApi
-from appliance.sdk.review.builder import LocalFindings, build_review
-from appliance.sdk.views.review import ReviewCommand, ReviewSection, StudyReview, Topic
+from appliance.sdk.review.builder import build_review
+from appliance.sdk.review.findings import LocalFindings
+from appliance.sdk.views.review import UNUSUAL_HEADING, ReviewCommand, ReviewSection, StudyReview, Topic
 from appliance.sdk.views.studies import StudyDetails, StudyView
+from appliance.tables.column_mapping import ColumnMapping
 
 _HEADING_WIDTH = 15
-_TEXT_WIDTH = 62
-"""With the headings, the texts fill 79 columns."""
+_SUMMARY_HEADING_WIDTH = 9
+_COLUMN_GAP = 2
 
 
 @click.command(
@@ -55,13 +56,11 @@ def show(file: Path, name: str) -> None:
 
     view = details.view
     console().print(Text(f"{name} {describe_study(view)}"))
-    for line in describe_wait(view):
-        click.echo(line)
+    console().print(_render_rows(review.summary, _SUMMARY_HEADING_WIDTH))
+    _print_next_steps(review, view)
     for section in review.sections:
         _print_section(section)
     click.echo()
-    for command in review.commands:
-        click.echo(_format_command(command))  # outside the tables, whose cells wrap, so that it can be copied
 
     if view.best is not None:
         print_best_model(api, view)
@@ -82,11 +81,19 @@ def review_here(details: StudyDetails, file: Path, config: Config, studies: list
     site = review_site(details, file, config, code.bundle, code_error=code.error, studies=studies)
     readiness = [Topic("columns", site.columns), Topic("warning", site.warnings), Topic("missing here", site.missing)]
 
+    unusual = list(site.unusual)
+    if code.has_hidden_text:
+        unusual.insert(0, "Its code has text that may mislead a reader; see the risks.")
+
     location = ""
+    identifier = None
     if data := config.data.get(details.study.task.data):
         location = str(data.path or data.source)
+        identifier = ColumnMapping(data).id
     local = LocalFindings(
-        warning=site.repeated_persons,
+        fit=site.fit,
+        unusual=unusual,
+        identifier=identifier,
         data_location=location,
         risks=code.risks,
         code_files=code.files,
@@ -95,29 +102,33 @@ def review_here(details: StudyDetails, file: Path, config: Config, studies: list
     return build_review(details, studies, config.node, local)
 
 
-def print_disclosure(details: StudyDetails, site: NodeName, studies: list[StudyDetails]) -> None:
-    """Print what an analysis reveals, and its risks."""
-    for section in build_review(details, studies, site).sections:
-        if section.key in ("shared", "risks"):
-            _print_section(section)
-    click.echo()
+def _print_next_steps(review: StudyReview, view: StudyView) -> None:
+    lines = [*describe_wait(view), *map(_format_command, review.commands)]
+    if lines:
+        click.echo()
+    for line in lines:
+        click.echo(line)  # outside the tables, whose cells wrap, so that a command can be copied
 
 
 def _print_section(section: ReviewSection) -> None:
-    console().print("", Text(section.title, style="bold"), render_rows(section.topics), sep="\n")
+    console().print("", Text(section.title, style="bold"), _render_rows(section.topics, _HEADING_WIDTH), sep="\n")
 
 
-def render_rows(topics: Iterable[Topic]) -> Table:
+def _render_rows(topics: Iterable[Topic], heading_width: int) -> Table:
+    width = WIDTH - heading_width - _COLUMN_GAP
     grid = details_grid()
     for topic in topics:
-        wrapper = textwrap.TextWrapper(_TEXT_WIDTH, break_long_words=False, break_on_hyphens=False)
-        is_wrapped = any(len(text) > _TEXT_WIDTH for text in topic.texts)
-        if is_wrapped and len(topic.texts) > 1:
+        wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
+        is_wrapped = any(len(text) > width for text in topic.texts)
+        if (is_wrapped or topic.heading == UNUSUAL_HEADING) and len(topic.texts) > 1:
             wrapper.initial_indent = "- "
             wrapper.subsequent_indent = "  "
 
         lines = "\n".join(wrapper.fill(text) for text in topic.texts)
-        grid.add_row(topic.heading.ljust(_HEADING_WIDTH), Text(lines))  # a Text is not interpreted as markup
+        heading = Text(topic.heading.ljust(heading_width))
+        if topic.heading == UNUSUAL_HEADING:
+            heading = Text(topic.heading.upper(), style="bold not dim red")
+        grid.add_row(heading, Text(lines))  # a Text is not interpreted as markup
     return grid
 
 
@@ -125,7 +136,7 @@ def _format_command(command: ReviewCommand) -> str:
     text = f"{command.purpose}:\n  {command.command}{config_argument()}"
     if command.options:
         text += f" \\\n    {command.options}"
-    return text + "\n"
+    return text
 
 
 def describe_wait(view: StudyView) -> Iterator[str]:

@@ -19,14 +19,17 @@ from appliance.sdk.views.status import Status
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
 
+_NOT_INCLUDED = "does not apply: the study does not include this site"
+
 
 class SiteReview(NamedTuple):
-    """Texts that are neither wrapped nor escaped. ``missing`` is never empty."""
+    """Texts that are neither wrapped nor escaped. ``fit`` sums up ``missing``, which is never empty."""
 
     columns: list[str]
     warnings: list[str]
     missing: list[str]
-    repeated_persons: str
+    fit: str
+    unusual: list[str]
 
 
 def review_site(
@@ -58,13 +61,14 @@ def review_site(
     else:
         missing += found.doubtful_packages
 
+    unusual = [found.repeated_persons]
     if study_config != config:
-        warnings.append(describe_exemption(study, config.data))
+        unusual.append(describe_exemption(study, config.data))
     if found.budget_shortage and details.view.state != "finished":
         missing.append(found.budget_shortage)
 
     if not details.view.includes(config.node):
-        missing = ["does not apply: the study does not include this site"]
+        missing = [_NOT_INCLUDED]
     elif not missing:
         missing = _ask_node(details, config)
         has_records = bool(start.origins) and can_read_trainer_dir(config)
@@ -74,8 +78,21 @@ def review_site(
         columns=found.columns,
         warnings=warnings,
         missing=missing or ["nothing"],
-        repeated_persons=found.repeated_persons,
+        fit=_describe_fit(missing, found.columns),
+        unusual=unusual,
     )
+
+
+def _describe_fit(missing: list[str], columns: list[str]) -> str:
+    if missing == [_NOT_INCLUDED]:
+        return "is not used"
+    if problems := [text for text in missing if not text.startswith("unknown:")]:
+        return f"needs attention: {'; '.join(problems)}"
+    if missing:
+        return "; ".join(missing)
+    if any("WARNING: " in line for line in columns):  # a job's result has plain strings
+        return "can be used, but see the warnings about its columns below"
+    return "fits the study"
 
 
 def review_budget(details: StudyDetails, file: Path, config: Config) -> str:

@@ -6,7 +6,8 @@ import msgspec
 
 from appliance.common.errors import OperatorError
 from appliance.node.api.node_interface import NodeBackend
-from appliance.sdk.review.builder import build_review, public_findings
+from appliance.sdk.review.builder import build_review
+from appliance.sdk.review.findings import public_findings
 
 
 async def encode_review(node: NodeBackend, name: str) -> bytes:

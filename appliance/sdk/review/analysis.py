@@ -6,10 +6,10 @@ from appliance.analysis.statistics.disclosure import describe_risks, describe_to
 from appliance.analysis.statistics.option_parsing import parse_options
 from appliance.analysis.statistics.options import Options
 from appliance.analysis.versions import VERSION, find_version
-from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_ROWS
 from appliance.sdk.review.cohort import describe_rows, find_cohort
+from appliance.sdk.review.sites import describe_sites
 from appliance.sdk.views.review import Topic
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types.registry import task_type
@@ -24,8 +24,6 @@ _SEEN_BY_SITE_NAME = (
 def shared_totals(details: StudyDetails) -> list[Topic]:
     """Return which totals the sites add up, and who sees them."""
     return [
-        Topic("rows", [describe_rows(details.study.task)]),
-        Topic("summed over", [_describe_sites(details)]),
         Topic("totals", _describe_totals(details)),
         Topic("seen by", list(_describe_audience(details))),
         Topic("by site name", [_SEEN_BY_SITE_NAME]),
@@ -39,7 +37,7 @@ def analysis_risks(details: StudyDetails, studies: Iterable[StudyDetails]) -> li
         Topic("to privacy", list(_privacy_risks(details))),
         Topic("in its tables", _table_risks(details)),
         Topic("to the result", ["A site that sends false numbers can falsify the result unnoticed."]),
-        Topic("same data", others or ["no other study, unless it was deleted"]),
+        Topic("same data", others),
     ]
 
 
@@ -47,24 +45,10 @@ def _describe_comparable(details: StudyDetails, studies: Iterable[StudyDetails])
     for other in studies:
         if other.study.task.data != details.study.task.data or other.study.name == details.study.name:
             continue
-        yield f"{other.study.name}: {describe_rows(other.study.task)}; at {_describe_sites(other)}"
+        yield f"{other.study.name}: {describe_rows(other.study.task)}; at {describe_sites(other)}"
 
 
-def _describe_sites(details: StudyDetails) -> str:
-    view = details.view
-    if view.proposal:  # its view has only the proposing site
-        named = details.study.privacy.sites
-        return format_names(named) if named else "all members at its start"
-
-    names = format_names(view.sites) if view.sites else "no site"
-    is_fixed_from_start = bool(view.initial_sites or details.study.privacy.sites)
-    has_run = bool(view.sums) or view.state == "finished"
-    if is_fixed_from_start or has_run:
-        return names
-    return f"all members at the first sum, at present {names}"
-
-
-def _parse_options(details: StudyDetails) -> Options:
+def analysis_options(details: StudyDetails) -> Options:
     task = details.study.task
     version = find_version(task, details.fingerprint) or VERSION
     return parse_options(task.options, version)
@@ -77,7 +61,7 @@ def _describe_totals(details: StudyDetails) -> list[str]:
             "control."
         ]
     try:
-        return describe_totals(_parse_options(details))
+        return describe_totals(analysis_options(details))
     except OperatorError as error:  # another site's software may have committed invalid options
         return [f"Unknown, so refuse the study: {error}"]
 
@@ -86,7 +70,7 @@ def _table_risks(details: StudyDetails) -> list[str]:
     if not task_type(details.study.task).declares_totals:
         return []
     try:
-        return describe_risks(_parse_options(details))
+        return describe_risks(analysis_options(details))
     except OperatorError:
         return ["Unknown, because the study's options are invalid."]
 

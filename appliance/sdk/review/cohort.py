@@ -11,7 +11,7 @@ from appliance.protocol.study import Study
 from appliance.sdk.methods.data import table_split_facts
 from appliance.sdk.views.review import Topic
 from appliance.task_types import tabular_options
-from appliance.task_types.cohort_options import CohortOptions, describe_derived
+from appliance.task_types.cohort_options import CohortOptions
 from appliance.task_types.monotone_constraints import describe_constraints
 from appliance.task_types.registry import task_type
 
@@ -34,7 +34,7 @@ def find_cohort(task: TaskSettings) -> CohortOptions | None:
 
 
 def table_topics(study: Study) -> Iterator[Topic]:
-    """Yield the rows and the columns of a built-in model of a table; nothing for another study."""
+    """Yield the details that the summary omits for a built-in model of a table; nothing for another study."""
     if not task_type(study.task).has_feature_columns:
         return
     try:
@@ -44,19 +44,18 @@ def table_topics(study: Study) -> Iterator[Topic]:
         yield Topic("warning", [f"The study's options are invalid, so refuse it: {error}"])
         return
 
-    rows = [describe_where(cohort)]
+    rows = []
     if cohort.where and study.rounds.uses_unseen_rows:
         rows.append(
-            f"A site shares metrics only with {MIN_ROWS} such rows. Unless the model was trained on this "
+            f"A site shares metrics only with {MIN_ROWS} selected rows. Unless the model was trained on this "
             "cohort, it needs as many in each class."
         )
     elif cohort.where:
-        rows.append(f"A site takes part only with at least {MIN_ROWS} such rows, and as many in each class.")
+        rows.append(f"A site takes part only with at least {MIN_ROWS} selected rows, and as many in each class.")
     yield Topic("cohort", rows)
     yield Topic("split", [f"{name}: {text}" for name, text in table_split_facts(options)])
-    yield Topic("outcome", [options.label])
-    yield Topic("predictors", [", ".join([*options.numbers, *options.categories])])
-    yield Topic("derived", [f"{name} is {describe_derived(cohort, name)}" for name in cohort.derived])
+    if cohort.derived:  # the summary lists their sources instead
+        yield Topic("predictors", [", ".join([*options.numbers, *options.categories])])
     if study.kind.sums_histograms:
         yield Topic("monotone", describe_constraints(options.monotone, options.columns))
 
@@ -74,7 +73,7 @@ def cohort_risks(study: Study, studies: Iterable[Study]) -> list[Topic]:
 
     same_data = Topic("same data", rows)
     if cohort is not None and selects_rows:
-        return [Topic("warning", [_DIFFERENCE_WARNING]), same_data]
+        return [Topic("by comparison", [_DIFFERENCE_WARNING]), same_data]
     return [same_data]
 
 

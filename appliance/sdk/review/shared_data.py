@@ -69,10 +69,10 @@ def _sent_once(details: StudyDetails, site: NodeName) -> Iterator[str]:
         )
 
     if site not in study.validation_sites:
-        yield from _column_statistics(details)
+        yield from column_statistics(details)
 
 
-def _column_statistics(details: StudyDetails) -> Iterator[str]:
+def column_statistics(details: StudyDetails) -> Iterator[str]:
     study = details.study
     is_table = task_type(study.task).has_feature_columns
     if not is_table:

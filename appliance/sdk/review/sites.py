@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.protocol.study import Study
 from appliance.sdk.decisions import describe_notes, describe_variants
@@ -32,6 +33,20 @@ def site_topics(details: StudyDetails, studies: list[StudyDetails]) -> Iterator[
     yield Topic("decisions", list(describe_notes(details)))
     yield Topic("variants", list(describe_variants(details, studies)))
     yield Topic("notes", view.notes)
+
+
+def describe_sites(details: StudyDetails) -> str:
+    view = details.view
+    if view.proposal:  # its view has only the proposing site
+        named = details.study.privacy.sites
+        return format_names(named) if named else "all members at its start"
+
+    names = format_names(view.sites) if view.sites else "no site"
+    is_fixed_from_start = bool(view.initial_sites or details.study.privacy.sites)
+    has_run = bool(view.sums) or view.state == "finished"
+    if is_fixed_from_start or has_run or details.study.kind.has_model:
+        return names
+    return f"all members at the first sum, at present {names}"
 
 
 def _describe_site(details: StudyDetails, site: NodeName) -> str:

@@ -7,6 +7,8 @@ from msgspec import Struct
 from appliance.common.ids import Digest, NodeName
 
 SectionKey = Literal["overview", "shared", "risks", "work", "readiness", "sites"]
+UNUSUAL_HEADING = "unusual"
+"""The topic of a summary that lists weakened protections. An ordinary study lacks it."""
 
 
 class Topic(Struct, frozen=True):
@@ -38,6 +40,7 @@ class StudyReview(Struct, frozen=True, kw_only=True):
         digest, settings: the digest to which an approval is bound, and the study file that has this digest.
         commands: what the site's operator can do about the study.
         is_open: whether the site can still approve or refuse the study.
+        summary: what is needed to decide. The section ``overview`` has the whole of each topic that is cut short.
     """
 
     site: NodeName
@@ -47,3 +50,4 @@ class StudyReview(Struct, frozen=True, kw_only=True):
     sections: list[ReviewSection]
     commands: list[ReviewCommand]
     is_open: bool
+    summary: list[Topic] = []

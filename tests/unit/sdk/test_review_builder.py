@@ -51,7 +51,7 @@ def test_update_and_its_risks_appear_only_if_this_site_trains(rounds, sends):
 @pytest.mark.parametrize("name", ["ann", "script", "ours:make"])
 def test_only_a_built_in_task_is_said_to_send_no_rows(name):
     review = build_review(details(replace(LOANS, task=TaskSettings(name))), [], "node0")
-    assert ("No rows" in text_of(review, "shared")) is (name == "ann")
+    assert ("No rows" in str(review.summary)) is (name == "ann")
 
 
 @pytest.mark.parametrize(("present", "warns"), [(3, False), (2, True)])
@@ -70,6 +70,7 @@ def test_invalid_options_give_a_review_of_visible_text(task, key, value):
     study = replace(SUMMED, task=task, rounds=Rounds())
     review = build_review(with_view(study, awaits_approval=True), [], "node0")
     assert is_visible(text_of(review, "shared", "risks", "work", "sites"))
+    assert all(is_visible(text) for topic in review.summary for text in topic.texts)
 
 
 def test_proposal_lists_the_column_statistics_before_it_has_an_initial_model():
@@ -80,7 +81,7 @@ def test_proposal_lists_the_column_statistics_before_it_has_an_initial_model():
 def test_proposed_analysis_names_the_sites_of_its_settings():
     study = replace(SUMMED, task=TaskSettings("statistics", kind="analysis"), rounds=Rounds())
     proposal = with_view(study, proposal="pending", sites={"node0": SiteView.missing("approval")})
-    assert "node2" in text_of(build_review(proposal, [], "node0"), "shared")
+    assert "node2" in str(build_review(proposal, [], "node0").summary)
 
 
 @pytest.mark.parametrize("trusted", [False, True])

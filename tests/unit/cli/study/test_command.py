@@ -100,7 +100,7 @@ async def test_show_prints_summary_and_exact_settings(folder: Path, fake: FakeNo
     result = await _invoke(folder, fake, "study", "show", "loans")
     output, _, settings = result.stdout.partition("\nAn approval applies to exactly these settings:\n\n")
     text = " ".join(output.split())
-    facts = [LOANS.description, "by node1", "squares", "sealed", "Risks", "at most 50", "[data.loans]", "node2: it"]
+    facts = ["by node1", "sealed", LOANS.description, "[data.loans]", "squares", "Risks", "at most 50", "node2: it"]
     assert sorted(facts, key=text.index) == facts
     assert max(len(line) for line in output.splitlines() if "--config" not in line) <= 80
     assert settings.splitlines()[0] == f"  # {LOANS.digest}"
@@ -293,7 +293,8 @@ async def test_refusal_on_a_full_disk_revokes_the_approval_and_warns(folder, fak
 
 async def test_approve_and_refuse_are_stored_locally_and_sent_to_cluster(folder: Path, fake: FakeNode) -> None:
     result = await _invoke(folder, fake, "study", "approve", "loans")
-    assert result.stdout == "this site approved loans; it trains: round 13\n"
+    [line] = result.output.splitlines()
+    assert "round 13" in line
     assert _is_approved(folder, LOANS)
     assert (await _invoke(folder, fake, "study", "refuse", "loans")).exit_code == 0
     assert not _is_approved(folder, LOANS)

@@ -420,3 +420,15 @@ async def test_review_shows_the_cohort_of_a_training_study(site):
     output = (await site.study("show", "loans")).output
     assert "age from 65" in output
     assert "close cohorts" in output
+
+
+async def test_long_description_and_columns_leave_the_decision_on_the_first_screen(site):
+    options = {"label": "died", "numbers": [f"gene{number}" for number in range(300)]}
+    task = TaskSettings("tabular", options=options)
+    site.propose(Study("loans", description="harmless\n" * 100, task=task, privacy=Privacy("sum", trusted_sites=True)))
+    review, _, _ = (await site.study("show", "loans")).stdout.partition("exactly these settings")
+
+    screen = review.splitlines()[:24]
+    assert max(map(len, screen)) <= 80
+    assert all(fact in " ".join(screen) for fact in ("trusted_sites", "died", "main risk", "your data"))
+    assert "gene299" in review

@@ -282,7 +282,7 @@ def test_review_compares_the_cohorts_of_one_dataset():
 
     assert not any(topic.texts for topic in cohort_risks(whole, [whole]))
     assert "whole" in cohort_risks(elderly, [whole, elderly])[-1].texts[0]
-    assert [topic.heading for topic in cohort_risks(elderly, [elderly]) if topic.texts] == ["warning"]
+    assert [topic.heading for topic in cohort_risks(elderly, [elderly]) if topic.texts] == ["by comparison"]
     assert cohort_risks(whole, [whole, elderly])[-1].texts == ["elderly: age from 65"]
 
 

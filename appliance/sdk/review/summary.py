@@ -1,0 +1,225 @@
+"""The first screen of a review, which is enough to decide on an ordinary study."""
+
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime
+
+from appliance.common.absence_reasons import format_names
+from appliance.common.ids import NodeName
+from appliance.common.invisible_characters import escape_invisible
+from appliance.protocol.study import STUDY_REF_PREFIX, Study
+from appliance.sdk.review.cohort import describe_rows
+from appliance.sdk.review.findings import LocalFindings
+from appliance.sdk.review.inputs import Inputs, find_inputs
+from appliance.sdk.review.risks import may_sum_other_sites, repetition_warning
+from appliance.sdk.review.shared_data import column_statistics, sends_update
+from appliance.sdk.review.sites import describe_sites
+from appliance.sdk.review.unusual import unusual_settings, weak_differential_privacy
+from appliance.sdk.views.review import UNUSUAL_HEADING, Topic
+from appliance.sdk.views.studies import StudyDetails
+
+_MAX_CHARS = {
+    "purpose": 120,
+    "predicts": 180,
+    "computes": 180,
+    "rows": 180,
+    "columns": 360,
+    "values": 120,
+    "sites": 120,
+    "overlaps": 120,
+    "your data": 180,
+}
+"""The room for each topic that can have any length. A terminal's line holds about 60 characters of it."""
+_CONTINUED = " ... (more below)"
+
+
+def summarize(details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings) -> list[Topic]:
+    """Return the summary at full length. What is unusual precedes all text of the study's author."""
+    study = details.study
+    inputs = find_inputs(details, local.identifier)
+    comparable = [other.study for other in studies if may_sum_other_sites(details, other)]
+
+    unusual = [*unusual_settings(study, inputs), *local.unusual]
+    if study.kind.has_model and repetition_warning(study, comparable):
+        unusual.append(
+            "It may repeat another study's training. If their sites differ, that can reveal a site's update."
+        )
+
+    return [
+        Topic("asked by", [_describe_author(details)]),
+        Topic(UNUSUAL_HEADING, unusual),
+        Topic("purpose", [_quote_description(study)]),
+        _goal(study, inputs),
+        Topic("rows", [f"dataset {study.task.data}: {inputs.rows}"]),
+        Topic("columns", [inputs.columns]),
+        Topic("values", [inputs.values]),
+        Topic("sites", [_describe_roles(details)]),
+        Topic("you send", [_describe_sent(details, site)]),
+        Topic("seen by", [_describe_audience(study)]),
+        Topic("main risk", [_describe_main_risk(details, site)]),
+        Topic("overlaps", ["; ".join(_describe_overlaps(details, studies))]),
+        Topic("your data", [local.fit]),
+    ]
+
+
+def shorten(topic: Topic) -> Topic:
+    """Return a topic of the summary with no more text than it has room for."""
+    limit = _MAX_CHARS.get(topic.heading)
+    text = escape_invisible(" ".join(topic.texts))
+    if limit is None or len(text) <= limit:
+        return topic
+
+    start = text[: limit - len(_CONTINUED)]
+    whole_words, _, _ = start.rpartition(" ")
+    return Topic(topic.heading, [f"{whole_words or start}{_CONTINUED}"])
+
+
+def _describe_author(details: StudyDetails) -> str:
+    at = f"{datetime.fromtimestamp(details.at, UTC):%Y-%m-%d %H:%M} UTC"
+    if not details.view.proposal:
+        return f"{details.by}, {at}"
+
+    text = f"{details.proposed_by} at this site, {at}"
+    if details.view.proposal in ("pending", "refused"):
+        text += ". No other site has seen it. An approval starts it, and sends it to all members."
+    return text
+
+
+def _quote_description(study: Study) -> str:
+    # One paragraph, so that the author's lines can't pass for statements of the review.
+    text = study.description.replace("\n", " ")
+    return f'"{text}"' if text else ""
+
+
+def _goal(study: Study, inputs: Inputs) -> Topic:
+    if not study.kind.has_model:
+        return Topic("computes", [inputs.goal])
+
+    text = inputs.goal
+    if study.task.threshold is not None:
+        text += f", at the threshold {study.task.threshold:g}"
+    if study.rounds.last:
+        text += f", up to round {study.rounds.last}"
+    if study.is_evaluation_only:
+        text += "; it only evaluates the model"
+    elif study.initial:
+        text += "; it starts from the model"
+    if study.initial:
+        text += f" {study.initial.removeprefix(STUDY_REF_PREFIX)}"
+    return Topic("predicts", [text])
+
+
+def _describe_roles(details: StudyDetails) -> str:
+    text = describe_sites(details)
+    if validating := details.study.validation_sites:
+        text += f"; only validation at {format_names(validating)}"
+    return text
+
+
+def _takes_part(details: StudyDetails, site: NodeName) -> bool:
+    return details.study.includes(site) and details.view.includes(site)
+
+
+def _describe_sent(details: StudyDetails, site: NodeName) -> str:
+    study = details.study
+    if not _takes_part(details, site):
+        return "Nothing from the dataset: this site is not among the study's sites."
+
+    text = f"{_describe_numbers(details, site)}, {_describe_exchange(details, site)}."
+    if study.privacy.shares_site_metrics:
+        named = ["row count", "metrics"]
+        if study.privacy.shares_site_calibration:
+            named.append("calibration")
+        if sends_update(study, site) and not study.kind.sums_histograms:
+            named.append("update size")
+        text += f" Under your name: {', '.join(named)}."
+
+    if study.task.is_built_in:
+        return f"No rows, but {text}"
+    return f"Whatever the code sends. If it is honest: {text}"
+
+
+def _describe_numbers(details: StudyDetails, site: NodeName) -> str:
+    study = details.study
+    if not study.kind.has_model:
+        return "exact counts and sums"
+    if not sends_update(study, site):
+        return "the model's metrics"
+
+    update = "noisy histograms" if study.kind.sums_histograms else "trained weights"
+    if any(column_statistics(details)):
+        return f"{update}, column sums and metrics"
+    return f"{update} and metrics"
+
+
+def _describe_exchange(details: StudyDetails, site: NodeName) -> str:
+    study = details.study
+    if study.privacy.exchange != "sum":
+        return "which the leader reads"
+    if study.privacy.trusted_sites or not study.kind.has_model or not sends_update(study, site):
+        return "added to those of other sites"
+
+    training = study.training_sites(details.view.initial_sites)
+    return f"in a sum over at least {study.updates_needed(len(training))} sites"
+
+
+def _describe_audience(study: Study) -> str:
+    if not study.kind.has_model:
+        kept = "every total, even a count of 1"
+    elif study.is_evaluation_only:
+        kept = "the metrics"
+    else:
+        kept = "the models and the metrics"
+    return f"All members, including those that take no part or join later, get {kept}."
+
+
+def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
+    study = details.study
+    epsilon = study.privacy.epsilon
+    if not _takes_part(details, site):
+        return "None to this site's data. The rest applies to the study's sites."
+    if not study.task.is_built_in:
+        text = "The code can read all of this site's datasets, and send their rows."
+        if epsilon is not None:
+            text += f" Nobody can verify its epsilon of {epsilon:g}."
+        return text
+
+    if epsilon is not None:
+        text = f"Differential privacy (epsilon {epsilon:g}) limits what a member can learn about one row."
+        if any(weak_differential_privacy(study.privacy)):
+            text = "Differential privacy this weak may let a member learn about single persons."
+        return f"{text} A person with several rows is protected less."
+
+    if not study.kind.has_model:
+        learned = "a person's values from a small group, or by subtracting two studies"
+    elif sends_update(study, site):
+        learned = "whether a person is in the data, and their values or outcome"
+    else:
+        learned = "a person's outcome by comparing evaluations"
+    return (
+        f"Without differential privacy, a member that tries can learn {learned}. "
+        "Approve only if your agreements forbid that."
+    )
+
+
+def _describe_overlaps(details: StudyDetails, studies: Iterable[StudyDetails]) -> Iterator[str]:
+    """Yield the dataset's studies with other rows or sites, the latest first. A comparison reveals the difference."""
+    study = details.study
+    rows = describe_rows(study.task)
+    for other in sorted(studies, key=lambda each: each.at, reverse=True):
+        if other.study.task.data != study.task.data or other.study.name == study.name:
+            continue
+
+        other_rows = describe_rows(other.study.task)
+        if other_rows != rows:
+            yield f"study {other.study.name} ({other_rows})"
+        elif differing := _differing_sites(details, other):
+            yield f"study {other.study.name} (its sites differ by {format_names(differing)})"
+
+
+def _differing_sites(first: StudyDetails, second: StudyDetails) -> set[NodeName]:
+    """Return the sites that only one of two studies has; none if the sites of either are not fixed yet."""
+    first_sites = first.study.privacy.sites or first.view.initial_sites
+    second_sites = second.study.privacy.sites or second.view.initial_sites
+    if not first_sites or not second_sites:
+        return set()
+    return set(first_sites) ^ set(second_sites)

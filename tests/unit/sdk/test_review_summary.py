@@ -1,0 +1,135 @@
+"""The summary of a review shows every setting that bears on a site's privacy."""
+
+import pytest
+from msgspec.structs import replace
+
+from appliance.protocol.settings import Privacy, Rounds, TaskSettings
+from appliance.protocol.study import Study
+from appliance.sdk.review.builder import build_review
+from appliance.sdk.review.findings import LocalFindings
+from appliance.task_types.study_keys import STUDY_KEYS
+from tests.unit.node.api.entries import details
+
+OPTIONS = {"label": "died", "classes": ["0", "1"], "numbers": ["age", "weight"]}
+NETWORK = Study(
+    "risk", task=TaskSettings("tabular", "visits", options=OPTIONS), rounds=Rounds(last=25), privacy=Privacy("sum")
+)
+REGRESSION = {"method": "linear", "outcome": "weight", "terms": ["age"]}
+DIGEST = "sha256:" + "0" * 64
+
+
+def changed(study, key, value):
+    section, _, name = key.rpartition(".")
+    if not section:
+        return replace(study, **{name: value})
+    return replace(study, **{section: replace(getattr(study, section), **{name: value})})
+
+
+def table(**options):
+    return changed(NETWORK, "task.options", OPTIONS | options)
+
+
+def analysis(method=REGRESSION, **options):
+    options = {"numbers": ["age", "weight"], "analyses": [method], **options}
+    return replace(
+        NETWORK, task=TaskSettings("statistics", "visits", kind="analysis", options=options), rounds=Rounds()
+    )
+
+
+def summary(study, *others, identifier=""):
+    local = LocalFindings(fit="fits", identifier=identifier)
+    review = build_review(details(study), [details(other) for other in others], "node0", local)
+    return {topic.heading: " ".join(topic.texts) for topic in review.summary}
+
+
+PRIVATE = changed(NETWORK, "privacy.epsilon", 3.0)
+EVALUATION = replace(NETWORK, initial="study:earlier", rounds=Rounds(last=0))
+IMAGES = replace(NETWORK, task=TaskSettings("image-classification", options={"classes": ["benign", "malignant"]}))
+PLUGIN = changed(NETWORK, "task.name", "ours:make")
+UNUSUAL = {
+    "initial": (NETWORK, "weights.safetensors"),
+    "task.name": (NETWORK, "script"),
+    "task.code": (NETWORK, DIGEST),
+    "task.bundle": (PLUGIN, DIGEST),
+    "task.kind": (NETWORK, "analysis"),
+    "task.options": (analysis(), analysis(REGRESSION | {"site_estimates": True}).task.options),
+    "rounds.last": (NETWORK, None),
+    "aggregation.attackers": (NETWORK, 0),
+    "aggregation.most_drop": (NETWORK, 1.0),
+    "delivery.window_s": (changed(NETWORK, "privacy.exchange", "sealed"), 0.0),
+    "privacy.exchange": (NETWORK, "sealed"),
+    "privacy.trusted_sites": (analysis(), True),
+    "privacy.epsilon": (PRIVATE, 50.0),
+    "privacy.delta": (PRIVATE, 0.01),
+    "privacy.min_validation_samples": (PLUGIN, 1),
+}
+SHOWN = {
+    "description": (NETWORK, "Mortality"),
+    "task.data": (NETWORK, "biopsies"),
+    "rounds.quorum": (NETWORK, 5),
+    "rounds.rows": (EVALUATION, "unseen"),
+    "rounds.validation_only": (NETWORK, ("node1",)),
+    "privacy.colluding": (NETWORK, 2),
+    "privacy.sites": (NETWORK, ("node1", "node2", "node3")),
+    "privacy.site_metrics": (NETWORK, "shared"),
+    "privacy.site_calibration": (changed(NETWORK, "privacy.site_metrics", "shared"), "shared"),
+}
+ONLY_IN_SETTINGS = {
+    "": "name trial",
+    "task.": "packages files",
+    "training.": "learning_rate epochs batch_size proximal seed",
+    "rounds.": "patience deadline_s interval_s watch better grace_s",
+    "aggregation.": "strategy most_samples server_learning_rate momentum second_momentum tau",
+    "delivery.": "mode compression",
+    "privacy.": "lying",
+}
+
+
+def test_each_key_of_a_study_is_in_the_summary_or_exempt():
+    exempt = {prefix + name for prefix, names in ONLY_IN_SETTINGS.items() for name in names.split()}
+    assert {*UNUSUAL, *SHOWN, *exempt} == set(STUDY_KEYS)
+
+
+@pytest.mark.parametrize("key", UNUSUAL)
+def test_weakening_key_is_unusual(key):
+    study, value = UNUSUAL[key]
+    assert summary(changed(study, key, value))["unusual"] != summary(study).get("unusual")
+
+
+@pytest.mark.parametrize("key", SHOWN)
+def test_key_changes_the_summary(key):
+    study, value = SHOWN[key]
+    assert summary(changed(study, key, value)) != summary(study)
+
+
+@pytest.mark.parametrize("study", [NETWORK, table(model="trees"), PRIVATE, EVALUATION, IMAGES, analysis()])
+def test_ordinary_study_has_nothing_unusual(study):
+    topics = summary(study)
+    assert "unusual" not in topics
+    assert topics.keys() >= {"asked by", "rows", "columns", "you send", "seen by", "main risk", "your data"}
+
+
+@pytest.mark.parametrize(
+    "study",
+    [
+        table(where={"ward": ["icu"]}, split={"group": "case", "time": "admitted"}),
+        analysis(where={"ward": ["icu"]}, per_person={"id": "case", "first": "admitted"}),
+    ],
+)
+def test_columns_include_those_that_select_split_and_identify(study):
+    columns = summary(study, identifier="patient")["columns"]
+    assert all(name in columns for name in ("age", "weight", "ward", "case", "admitted", "patient"))
+
+
+def test_condition_of_one_table_is_among_the_rows():
+    assert "97" in summary(analysis(REGRESSION | {"where": {"age": {"from": 97}}}))["rows"]
+
+
+def test_identifier_as_a_feature_is_unusual():
+    assert "unusual" in summary(table(categories={"patient": 64}), identifier="patient")
+
+
+def test_only_a_study_with_other_rows_is_listed_as_overlapping():
+    earlier = replace(analysis(), name="earlier")
+    assert "overlaps" not in summary(analysis(), earlier)
+    assert "earlier" in summary(analysis(where={"age": {"to": 97}}), earlier)["overlaps"]
