@@ -47,6 +47,11 @@ def reviewed_node() -> StudiesNode:
     return node
 
 
+async def unfold(view: ConsolePage) -> None:
+    for title in await view.page.locator("#review details:not([open]) summary").element_handles():
+        await title.click()
+
+
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
 async def view(browser: Browser) -> AsyncIterator[ConsolePage]:
     async with open_node(browser, reviewed_node()) as opened:
@@ -58,11 +63,14 @@ async def view(browser: Browser) -> AsyncIterator[ConsolePage]:
 async def test_page_shows_every_statement_of_the_review_in_order(view: ConsolePage, name: str) -> None:
     await view.open(f"/study/{name}?view=review")
     details = next(each for each in view.node.details if each.study.name == name)
-    sections = build_review(details, view.node.details, "node0").sections
+    review = build_review(details, view.node.details, "node0")
+    sections = review.sections
 
     assert [section.key for section in sections[:3]] == ["overview", "shared", "risks"]
     texts = [text for section in sections for topic in section.topics for text in topic.texts]
-    assert await view.page.locator("#review li").all_text_contents() == texts
+    summary = [text for topic in review.summary for text in topic.texts]
+    assert await view.page.locator("#review li").all_text_contents() == summary + texts
+    assert await view.page.locator("#review li:visible").all_text_contents() == summary
     await expect(view.page.locator("#review-readiness code")).to_have_text(f"p2pfl-node study show {name}")
 
 
@@ -71,12 +79,13 @@ async def test_page_shows_every_statement_of_the_review_in_order(view: ConsolePa
     [
         ("digits", ["No consent", "7 variants"]),
         ("variant", ["Variant of digits", "training.learning_rate"]),
-        ("proposal", ["Proposed by analyst", "study approve proposal"]),
+        ("proposal", ["Asked by analyst", "study approve proposal"]),
         ("script", ["study code script"]),
     ],
 )
 async def test_undecided_study_opens_with_its_review(view: ConsolePage, name: str, facts: list[str]) -> None:
     await view.open(f"/study/{name}")
+    await unfold(view)
     text = await view.text()
     assert [fact for fact in facts if fact not in text] == []
 
@@ -97,6 +106,7 @@ async def test_review_is_requested_only_while_it_is_open(view: ConsolePage) -> N
 
 async def test_hostile_text_is_visible_text_and_fits_the_page(view: ConsolePage) -> None:
     await view.open("/study/hostile")
+    await unfold(view)
     text = await view.text()
     assert MARKUP in text
     assert set(INVISIBLE).isdisjoint(text)
@@ -114,6 +124,7 @@ async def test_printed_review_binds_its_command_to_the_study_that_has_the_name(b
 
         await view.page.emulate_media(media="print")
         await expect(view.page.locator("#signature")).to_be_visible()
+        assert "update" in await view.page.locator("#review-risks").inner_text()
         await expect(view.page.locator("#views")).to_be_hidden()
         assert await view.page.locator("#decision .command:visible").all_inner_texts() == [
             f"p2pfl-node study approve digits --digest {short_digest(DIGITS.digest)}",

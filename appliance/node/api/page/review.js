@@ -3,18 +3,28 @@
 import { h } from "./elements.js";
 import { capitalize } from "./format.js";
 import { reviewOf, store } from "./store.js";
-import { card, command, factList, note, pending, studyFile, textList, withCommands } from "./widgets.js";
+import { card, command, disclosure, factList, note, pending, studyFile, textList, withCommands } from "./widgets.js";
 
 const SIGNATURE_FIELDS = ["Decision", "Note", "Name and date", "Signature"];
 
-function sectionCard({ key, title, topics }) {
+function topicList(topics) {
   const facts = topics.map(({ heading, texts }) => {
     // Other topics may quote a peer, whose text must not look like a command to run.
     const hasCommands = heading === "not checked" || heading === "code";
     const items = hasCommands ? texts.map(withCommands) : texts;
-    return [capitalize(heading), textList({}, items)];
+    return [capitalize(heading), textList({ class: heading === "unusual" && "unusual" }, items)];
   });
-  return card({ id: `review-${key}`, title }, factList(facts));
+  return factList(facts);
+}
+
+/** Return the complete review, which is folded on the screen and an appendix in print. */
+function detailsCard({ sections, settings }) {
+  const part = (key, title, ...content) => h("div", { id: `review-${key}` }, disclosure(title, ...content));
+  return card(
+    { id: "review-details", title: "Appendix: complete risks and settings" },
+    sections.map(({ key, title, topics }) => part(key, title, topicList(topics))),
+    part("settings", "Settings", note("An approval applies to exactly these settings."), studyFile(settings)),
+  );
 }
 
 function commandFact(step) {
@@ -52,6 +62,11 @@ function setPageFooter(digest) {
   document.documentElement.style.setProperty("--review-digest", JSON.stringify(digest));
 }
 
+// Not every browser lets a style sheet unfold the appendix.
+window.addEventListener("beforeprint", () => {
+  for (const details of document.querySelectorAll("#review details")) details.open = true;
+});
+
 /** Say in which state, for whom and when the study was reviewed, because a printout has no header. */
 export function reviewOrigin(study) {
   const review = reviewOf(study).value;
@@ -70,13 +85,12 @@ export function reviewCards(study) {
   if (!review) return card({ id: "review-pending", title: "Review" }, pending(entry));
 
   setPageFooter(review.digest);
-  const settingsHeader = { id: "review-settings", title: "Settings", subtitle: "An approval applies to exactly these" };
   return h(
     "div",
     { id: "review" },
     entry.error && pending(entry),
-    review.sections.map(sectionCard),
+    card({ id: "review-summary", title: "Summary" }, topicList(review.summary)),
     decisionCard(review),
-    card(settingsHeader, studyFile(review.settings)),
+    detailsCard(review),
   );
 }
