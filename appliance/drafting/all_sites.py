@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from appliance.drafting.columns import Column, Kind, infer_column, kind_elsewhere, sort_values, value_counts
+from appliance.drafting.draft import short_path
 from appliance.tables.table import Table
 from appliance.tables.value_matching import CodeList, code_value, normalize_value, normalizer
 
@@ -27,11 +28,14 @@ def infer_columns(tables: Sequence[Table], *, is_complete: bool, has_protocol_3:
             elif index == _THIS_SITE:
                 unnamed.append(column)
 
+    sites = [str(short_path(table.file.path)) for table in tables]
     columns = []
     for versions in versions_by_name.values():
-        merged = _merge(versions, tables, is_complete=is_complete)
+        merged = _merge(versions, tables, sites, is_complete=is_complete)
         if has_protocol_3:
-            columns.append(replace(merged, is_optional=len(versions) < len(tables)))
+            present = {column.table for column in versions}
+            lacking = [site for index, site in enumerate(sites) if index not in present]
+            columns.append(replace(merged, lacking=lacking))
         elif versions[0].table == _THIS_SITE:  # before protocol 3, only this site's columns are used
             if merged.kind == Kind.UNTYPED:
                 columns.append(versions[0])
@@ -46,7 +50,7 @@ def _infer_table_columns(table: Table) -> list[Column]:
     return readable + unreadable
 
 
-def _merge(versions: Sequence[Column], tables: Sequence[Table], *, is_complete: bool) -> Column:
+def _merge(versions: Sequence[Column], tables: Sequence[Table], sites: Sequence[str], *, is_complete: bool) -> Column:
     """Merge the versions that several tables have of one column."""
     varying = [column for column in versions if column.kind not in {Kind.CONSTANT, Kind.EMPTY}]
     if varying:
@@ -54,12 +58,20 @@ def _merge(versions: Sequence[Column], tables: Sequence[Table], *, is_complete: 
     else:
         merged = _merge_constant(versions, tables, is_complete=is_complete)
 
-    kinds = {column.kind for column in varying}
+    if merged.kind == Kind.CATEGORY:
+        values_by_site = {sites[column.table]: column.values for column in varying if column.values}
+        merged = replace(merged, values_by_site=values_by_site)
+    if merged.has_codes:
+        return merged
+
+    sites_by_kind = dict[Kind, list[str]]()
     for column in versions:
-        if column.kind == Kind.CONSTANT:
-            kinds.add(kind_elsewhere(tables[column.table], column.name))
-    kinds.discard(Kind.CONSTANT)
-    return replace(merged, is_mixed=len(kinds) > 1 and not merged.has_codes)
+        kind = column.kind
+        if kind == Kind.CONSTANT:
+            kind = kind_elsewhere(tables[column.table], column.name)
+        if kind not in {Kind.CONSTANT, Kind.EMPTY}:
+            sites_by_kind.setdefault(kind, []).append(sites[column.table])
+    return replace(merged, sites_by_kind=sites_by_kind)
 
 
 def _deciding_column(versions: Sequence[Column]) -> Column:
@@ -91,29 +103,25 @@ def merge_varying(versions: Sequence[Column]) -> Column:
 
     values = [*deciding.values]
     distinct = deciding.distinct
-    is_disjoint = False
     for column in versions:
-        new_values = _unlisted_values(column, values)
-        shares_no_value = bool(new_values) and new_values == column.values
-        if deciding.values and shares_no_value:
-            is_disjoint = True
+        new_values = unlisted_values(column.values, values)
         values += new_values
         distinct = max(distinct + len(new_values), column.distinct)
 
     can_list_values = bool(deciding.values) and len(values) <= _MAX_MERGED_VALUES
     listed = sort_values(values) if can_list_values else []
-    return replace(deciding, values=listed, distinct=distinct, is_disjoint=is_disjoint)
+    return replace(deciding, values=listed, distinct=distinct)
 
 
-def _unlisted_values(column: Column, listed: Sequence[str]) -> list[str]:
-    """Return the column's values that ``listed`` has in no spelling."""
-    if _count_case_variants(column.values) > _count_case_variants(listed):
-        normalize = normalizer(column.values)
+def unlisted_values(values: Sequence[str], listed: Sequence[str]) -> list[str]:
+    """Return the values that ``listed`` has in no spelling."""
+    if _count_case_variants(values) > _count_case_variants(listed):
+        normalize = normalizer(values)
     else:
         normalize = normalizer(listed)
 
     codes = CodeList(map(normalize, listed))
-    return [value for value in column.values if codes.find(normalize(value)) is None]
+    return [value for value in values if codes.find(normalize(value)) is None]
 
 
 def _count_case_variants(values: Sequence[str]) -> int:

@@ -16,6 +16,7 @@ from appliance.drafting.described_split import described_person
 from appliance.drafting.draft import Draft
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.label import Label
+from appliance.drafting.site_differences import code_warnings
 from appliance.drafting.statistics_plan import draft_analyses
 from appliance.drafting.study_text import Target, comment
 from appliance.jobs.job import Ask, Caller
@@ -135,6 +136,7 @@ class _DescribedColumns(AnalysisColumns):
         numbers = [column.name for column in used if column.kind == Kind.NUMBER]
         self.expect, unit_warnings = self._columns.expectations(numbers)
         self.warnings += unit_warnings
+        self.warnings += code_warnings(used, is_described=True)
         strict = [column for column in used if self.needs_all_values(column.name)]
         if categories := [column.name for column in strict if column.kind == Kind.CATEGORY]:
             self.warnings.append(
@@ -144,11 +146,6 @@ class _DescribedColumns(AnalysisColumns):
 
         for column in used:
             pooled = self._columns.find(column.name)
-            if column.is_disjoint:
-                self.warnings.append(
-                    f"some sites share no value of {column.name}. If they only use other codes, have these mapped in "
-                    "node.toml and published, or the result treats them as different values."
-                )
             if column.kind == Kind.NUMBER and pooled.is_untyped_somewhere:
                 self.warnings.append(f"{column.name} may be empty or unreadable at a site ({pooled.describe_types()}).")
 

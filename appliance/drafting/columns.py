@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import StrEnum
@@ -19,6 +19,7 @@ from appliance.tables.value_matching import code_value, normalize_value, normali
 MAX_LISTED_VALUES = 20
 _MIN_LISTED_SHARE = 0.8
 _MAX_VALUE_CHARS = 60
+_MAX_PRINTED_NAMES = 12
 _MIN_PERSONS = 6
 _MAX_ROWS_PER_IDENTIFIER = 20
 _NEARLY_ALL = 0.95
@@ -73,9 +74,9 @@ class Column:
         values: the values that a study may list; empty if the column is no category, or should be hashed.
         table: the index of the table from which the kind was inferred; 0 is this site's table.
         is_constant: whether the column is a feature although it varies in no table.
-        is_optional: whether some table lacks the column.
-        is_disjoint: whether some table shares no value with the earlier tables.
-        is_mixed: whether the tables disagree on the column's kind.
+        lacking: the sites that lack the column. In a draft from tables, a table's path stands for its site.
+        values_by_site: a category's values at each site that lists any.
+        sites_by_kind: the tables in which the column has each kind; empty for codes and for descriptions.
         has_codes: whether the column is a category even where its values are numbers.
     """
 
@@ -86,10 +87,23 @@ class Column:
     values: list[str] = field(default_factory=list)
     table: int = 0
     is_constant: bool = False
-    is_optional: bool = False
-    is_disjoint: bool = False
-    is_mixed: bool = False
+    lacking: list[str] = field(default_factory=list)
+    values_by_site: dict[str, list[str]] = field(default_factory=dict)
+    sites_by_kind: dict[Kind, list[str]] = field(default_factory=dict)
     has_codes: bool = False
+
+    @property
+    def is_optional(self) -> bool:
+        return bool(self.lacking)
+
+
+def format_columns(columns: Sequence[Column]) -> str:
+    """Return the names of the first columns, and the number of the other columns."""
+    names = ", ".join(column.name for column in columns[:_MAX_PRINTED_NAMES])
+    num_hidden = len(columns) - _MAX_PRINTED_NAMES
+    if num_hidden > 0:
+        return f"{names} and {num_hidden} more"
+    return names
 
 
 def infer_column(table: Table, file_name: str, name: str) -> Column:

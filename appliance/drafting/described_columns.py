@@ -76,18 +76,18 @@ class PooledColumn:
     @cached_property
     def category(self) -> Column:
         """The column as a category, with the values of all sites; with none if they are too many."""
-        unlisted = Column(name=self.name, kind=Kind.CATEGORY, is_optional=bool(self.lacking))
-        listed = [replace(unlisted, values=[*version.values]) for version in self.detailed.values() if version.values]
-        if not listed:
+        unlisted = Column(name=self.name, kind=Kind.CATEGORY, lacking=self.lacking)
+        values_by_site = {site: [*version.values] for site, version in self.detailed.items() if version.values}
+        if not values_by_site:
             return unlisted
 
-        merged = merge_varying(listed)
-        return replace(merged, distinct=len(merged.values))
+        merged = merge_varying([replace(unlisted, values=values) for values in values_by_site.values()])
+        return replace(merged, distinct=len(merged.values), values_by_site=values_by_site)
 
     def as_kind(self, kind: Kind) -> Column:
         if kind == Kind.CATEGORY:
             return self.category
-        return Column(name=self.name, kind=kind, is_optional=bool(self.lacking))
+        return Column(name=self.name, kind=kind, lacking=self.lacking)
 
     def common_kind(self) -> Kind:
         """Return the kind that every site with a known type can read, or else why there is none."""

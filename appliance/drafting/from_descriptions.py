@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.drafting.cohort import Cohort
-from appliance.drafting.columns import FEATURE_KINDS, Column, Kind
+from appliance.drafting.columns import FEATURE_KINDS, Column, Kind, format_columns
 from appliance.drafting.described_columns import PooledColumn, PooledColumns
 from appliance.drafting.described_label import described_label
 from appliance.drafting.described_sites import DescribedSites
@@ -17,8 +17,9 @@ from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.feature_choice import choose_features
 from appliance.drafting.label import Label, class_order_warnings
 from appliance.drafting.private_study import PrivateDraft
+from appliance.drafting.site_differences import has_other_codes
 from appliance.drafting.study_text import comment
-from appliance.drafting.tabular_plan import TableChoices, TabularPlan, fit_columns, format_columns, select_kinds
+from appliance.drafting.tabular_plan import TableChoices, TabularPlan, fit_columns, select_kinds
 from appliance.jobs.job import Caller
 from appliance.tables.value_matching import code_value, normalize_value
 
@@ -83,7 +84,6 @@ class DescribedTableJob(DraftJob, frozen=True):
         report = [*self.sites.report(), *plan.report(self.target)]
         warnings = [
             *self._warnings(label),
-            *_optional_warnings(pooled, columns),
             *plan.warnings(self.target),
             *_type_warnings(pooled, columns),
             *unit_warnings,
@@ -173,21 +173,12 @@ def _numeric_names(columns: Sequence[Column], label: Label, cohort: Cohort) -> l
     return names
 
 
-def _optional_warnings(pooled: PooledColumns, columns: Sequence[Column]) -> Iterator[str]:
-    optional = [column for column in select_kinds(columns, *FEATURE_KINDS) if column.is_optional]
-    sites = {site for column in optional for site in pooled.find(column.name).lacking}
-    if optional:
-        yield (
-            f"not described everywhere: {format_columns(optional)} (see {format_names(sorted(sites))}). A site that "
-            "has such a column still uses it; elsewhere it counts as missing, unless node.toml maps another name to it."
-        )
-
-
 def _type_warnings(pooled: PooledColumns, columns: Sequence[Column]) -> Iterator[str]:
     mixed = []
     for column in select_kinds(columns, *_TREATMENTS):
         described = pooled.find(column.name)
-        if len(described.kinds) > 1 or described.is_untyped_somewhere:
+        has_other_types = len(described.kinds) > 1 or described.is_untyped_somewhere
+        if has_other_types and not has_other_codes(column):
             mixed.append(column)
 
     for column in mixed[:_MAX_TYPE_WARNINGS]:

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 from appliance.common.errors import OperatorError
 from appliance.drafting.all_sites import infer_columns
 from appliance.drafting.cohort import Cohort
-from appliance.drafting.columns import FEATURE_KINDS, Column, Kind, value_counts
+from appliance.drafting.columns import FEATURE_KINDS, Column, Kind, format_columns, value_counts
 from appliance.drafting.draft import Draft, short_path
 from appliance.drafting.draft_job import DraftJob
 from appliance.drafting.feature_choice import TableFeatures, choose_features
@@ -24,7 +24,6 @@ from appliance.drafting.tabular_plan import (
     TableChoices,
     TabularPlan,
     fit_columns,
-    format_columns,
     group_left_out,
     select_kinds,
 )

@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.drafting.columns import FEATURE_KINDS, Column, Kind
@@ -188,7 +189,10 @@ def _group_warnings(table: Table, group: Column) -> Iterator[str]:
     if group.kind == Kind.ROW_NUMBER and not is_identifier:
         yield f"{name} looks like a row number. If a new export renumbers the rows, they change sides."
     if group.is_optional:
-        yield f"some tables lack {name}, so those sites split without groups. If it has another name there, map it."
+        yield (
+            f"{name} is missing from {format_names(group.lacking)}, whose rows are split without groups. If it has "
+            "another name there, map it in that site's node.toml."
+        )
     if group.distinct < _FEW_GROUPS:
         yield f"{name} has only {group.distinct} values, so the validation set may be empty, or far from held_out."
     if group.table == 0 and group.present < table.num_rows:

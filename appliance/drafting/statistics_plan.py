@@ -11,14 +11,10 @@ from appliance.common.errors import OperatorError
 from appliance.config.template import Value
 from appliance.drafting.analysis_columns import ZERO_ONE, AnalysisChoices, AnalysisColumns
 from appliance.drafting.cohort import Cohort, parse_integers
-from appliance.drafting.columns import (
-    Column,
-    Kind,
-)
+from appliance.drafting.columns import Column, Kind, format_columns
 from appliance.drafting.draft import Draft
 from appliance.drafting.per_person import choose_per_person
 from appliance.drafting.study_text import Target, comment, pair, render_analysis, render_table
-from appliance.drafting.tabular_plan import format_columns
 from appliance.protocol.versioning import ANALYSIS_4_VERSION, UNLISTED_VALUES_VERSION
 
 _MAX_COLUMNS = 40

@@ -11,9 +11,10 @@ from appliance.common.errors import OperatorError
 from appliance.common.small_counts import MIN_VALUE_ROWS
 from appliance.config.template import Value
 from appliance.drafting.cohort import Cohort
-from appliance.drafting.columns import FEATURE_KINDS, Column, Kind
+from appliance.drafting.columns import FEATURE_KINDS, Column, Kind, format_columns
 from appliance.drafting.feature_choice import FeatureChoices
 from appliance.drafting.label import Label
+from appliance.drafting.site_differences import absence_warnings, code_warnings, type_warnings
 from appliance.drafting.split_choice import SplitChoices, SplitDraft
 from appliance.drafting.study_text import Target, comment, pair, render, render_private, render_table
 from appliance.protocol.settings import Training
@@ -26,7 +27,6 @@ _MAX_BUCKETS = 256
 _UNLISTED_BUCKETS = 32
 _TREE_BUCKETS = 1024
 """Each bucket is an input of a network, but an empty one costs trees almost nothing."""
-_MAX_PRINTED_NAMES = 12
 _BINARY = 2
 _NUMERIC = (Kind.NUMBER, Kind.DATE, Kind.UNTYPED)
 _CATEGORICAL = (Kind.CATEGORY, Kind.UNTYPED)
@@ -139,10 +139,11 @@ class TabularPlan:
         yield "model", _describe_model(self, target)
 
     def warnings(self, target: Target) -> Iterator[str]:
-        columns = self.columns
-        if self.is_described:  # no table is known to lack a column
-            columns = [dataclasses.replace(column, is_optional=False) for column in columns]
-        yield from _warnings(self.label, columns, self.leaks, target)
+        features = select_kinds(self.columns, *FEATURE_KINDS)
+        yield from absence_warnings(features, is_described=self.is_described)
+        yield from code_warnings(features, is_described=self.is_described)
+        yield from type_warnings(features)
+        yield from _warnings(self.label, self.columns, self.leaks, target)
         yield from self.cohort.warnings
         yield from self.split.warnings
 
@@ -195,15 +196,6 @@ def group_left_out(columns: Sequence[Column]) -> Iterator[tuple[Kind, list[Colum
         columns_of_kind = select_kinds(columns, kind)
         if columns_of_kind and kind not in FEATURE_KINDS:
             yield kind, columns_of_kind
-
-
-def format_columns(columns: Sequence[Column]) -> str:
-    """Return the names of the first columns, and the number of the other columns."""
-    names = ", ".join(column.name for column in columns[:_MAX_PRINTED_NAMES])
-    num_hidden = len(columns) - _MAX_PRINTED_NAMES
-    if num_hidden > 0:
-        return f"{names} and {num_hidden} more"
-    return names
 
 
 def _vocabulary(column: Column, *, has_trees: bool) -> list[Value] | int:
@@ -396,19 +388,6 @@ def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]
         yield "left out", f"{format_columns(left_out)} ({kind})"
 
 
-def _mapping_warnings(features: Sequence[Column]) -> Iterator[str]:
-    remedy = "map them in its node.toml, and repeat this with --force."
-    if names := format_columns([column for column in features if column.is_optional]):
-        yield f"some tables lack {names}; the values count as missing. If a site only uses other names, {remedy}"
-    if names := format_columns([column for column in features if column.is_disjoint]):
-        yield f"some tables share no value of {names}. If a site only uses other codes, {remedy}"
-    if names := format_columns([column for column in features if column.is_mixed]):
-        yield (
-            f"the tables disagree on the type of {names}. Check that the values mean the same; text in a numeric "
-            f"column is an error. If a site uses other codes, {remedy}"
-        )
-
-
 def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], target: Target) -> Iterator[str]:
     if unreadable := select_kinds(columns, Kind.UNREADABLE):
         yield (
@@ -416,7 +395,6 @@ def _warnings(label: Label, columns: Sequence[Column], leaks: Sequence[Column], 
             "node.toml, and repeat this with --force. For a column of codes, add --category COLUMN."
         )
     yield from label.warnings
-    yield from _mapping_warnings(select_kinds(columns, *FEATURE_KINDS))
 
     if not target.has_protocol_3:
         upgrade = "upgrade all nodes, run p2pfl-node member finalize, and repeat this"
