@@ -27,7 +27,7 @@ _STATE_TEXTS: dict[DescriptionState, str] = {
     "unsupported": "Unknown until all nodes are upgraded (p2pfl-node member finalize)",
     "invalid": "Unknown, because the answer is invalid (run p2pfl-node data list there)",
 }
-_MAX_NAMED_SITES = 3
+_MAX_NAMED_SITES = 2
 
 
 @click.command(
@@ -49,13 +49,16 @@ def list_datasets(file: Path, name: str | None, *, as_json: bool) -> None:
         click.echo(msgspec.json.format(msgspec.json.encode(sites)))
         return
 
-    if any(site.datasets for site in sites):
+    notes = list(_notes(sites, name))
+    if name in names:
+        descriptions = {site.site: site.datasets[name] for site in sites if site.datasets}
+        _print_comparison(descriptions)
+        sizes = [f"{site} {_format_rows(description)}" for site, description in descriptions.items()]
+        notes.insert(0, f"Rows: {', '.join(sizes)}.")
+    elif any(site.datasets for site in sites):
         _print_sizes(sites, names)
         click.echo()
-    if name in names:
-        _print_comparison({site.site: site.datasets[name] for site in sites if site.datasets})
-        click.echo()
-    for note in _notes(sites, name):
+    for note in notes:
         click.echo(wrap(note, indent=2))
 
     if name is not None:

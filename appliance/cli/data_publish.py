@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import click
+from msgspec import UNSET
 
 from appliance.cli.data_list import print_description
 from appliance.cli.shared.help_layout import Command
@@ -15,7 +16,7 @@ from appliance.cli.shared.job_terminal import run_job
 from appliance.cli.shared.options import config_argument, config_option
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.common.wrapping import wrap
+from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
 from appliance.consent.privacy_limit import find_budget
 from appliance.consent.publications import ColumnChoices, DescriptionDraft, Publication, Publications
@@ -40,8 +41,8 @@ def publish(
 ) -> None:
     """Publish a description of the table NAME: its columns, their types, frequent values and a rounded row count.
 
-    You see the description first. Repeat the command to update it; earlier choices of --exclude and --group still
-    apply, until you withdraw the description.
+    Without --yes, you see the description first. Repeat the command to update it; earlier choices of --exclude and
+    --group still apply, until you withdraw the description.
     """
     publications = Publications(file)
     config = load(file)
@@ -61,16 +62,24 @@ def publish(
     draft = run_job(job, LocalSite(file=file, config=config))
     publications.require_acceptable(name, draft.description)
 
-    click.echo("The users of all sites will be able to read this:\n")
-    print_description(name, draft.description)
-    click.echo()
-    for note in (_describe_id(name, source, draft), *_notes(draft, choices)):
-        click.echo(wrap(escape_unprintable(note)))
     if not yes:
-        _confirm()
+        click.echo("The users of all sites will be able to read this:\n")
+        print_description(name, draft.description)
+        click.echo()
+
+    has_undeclared_id = source.id is UNSET and bool(draft.person or draft.candidates)
+    if has_undeclared_id or not yes:
+        click.echo(wrap(escape_unprintable(_describe_id(name, source, draft))))
+    for note in _notes(draft, choices):
+        click.echo(wrap(escape_unprintable(note)))
+    for warning in _warnings(draft):
+        click.echo(format_warning(escape_unprintable(warning)), err=True)
+    if not yes:
+        _confirm(draft)
 
     publications.add(name, Publication.of_dataset(name, config.data, draft.description, choices))
-    click.echo(f"Published. To withdraw it: p2pfl-node data withdraw {name}{config_argument()}")
+    click.echo(wrap(f"Published the description of {name} to all sites."))
+    click.echo(f"To see it: p2pfl-node data list {name}{config_argument()}")
 
 
 @click.command(
@@ -138,10 +147,6 @@ def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
         yield "The file has a privacy budget, so nothing is derived from its rows."
     elif not draft.description.rows:
         yield "The table is too small for types, values or a row count."
-    elif draft.persons:
-        yield f"Values of few persons are left out. Persons are counted by {', '.join(draft.persons)}."
-    else:
-        yield "Values of few rows are left out."
 
     for key, columns in draft.few_persons.items():
         yield f"Counted by {key}, too few persons have some values of {', '.join(columns)}."
@@ -151,12 +156,24 @@ def _notes(draft: DescriptionDraft, choices: ColumnChoices) -> Iterator[str]:
         yield f"Persons are not counted by {', '.join(ignored)}. To count by it too, add it to --group."
     if draft.like_identifiers:
         yield f"Values with four digits in a row, a date or an @ are left out of {', '.join(draft.like_identifiers)}."
+
+
+def _warnings(draft: DescriptionDraft) -> Iterator[str]:
     if draft.like_names:
-        yield f"Check that the values of {', '.join(draft.like_names)} are not the names of persons."
-    yield "To leave out a column, add --exclude COLUMN."
+        yield (
+            f"the values of {', '.join(draft.like_names)} look like the names of persons. If they are, repeat this "
+            "with --exclude COLUMN."
+        )
 
 
-def _confirm() -> None:
+def _confirm(draft: DescriptionDraft) -> None:
+    if draft.description.rows:
+        rule = "Values of few rows are left out."
+        if draft.persons:
+            rule = f"Values of few persons are left out. Persons are counted by {', '.join(draft.persons)}."
+        click.echo(wrap(escape_unprintable(rule)))
+    click.echo("To leave out a column, add --exclude COLUMN.")
+
     if not sys.stdin.isatty():
         raise OperatorError("not confirmed, so nothing was changed; in a script, pass --yes")
     click.confirm("Publish this description?", abort=True)

@@ -62,6 +62,19 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+def test_description_is_shown_before_the_question_and_located_with_yes(site):
+    assert "f, m" in site.run("publish", "visits").stdout
+    assert not site.published.datasets
+
+    _, next_step = site.run("publish", "visits", "--yes").output.splitlines()
+    assert "data list visits" in next_step
+
+
+def test_yes_still_names_an_undeclared_identifier(site):
+    site.write(patient_id=[f"P{row:05}" for row in range(120)], died=[0, 1] * 60)
+    assert "patient_id" in site.run("publish", "visits", "--yes").output
+
+
 def test_only_frequent_categories_and_classes_have_values(site):
     rng = random.Random(0)
     site.write(

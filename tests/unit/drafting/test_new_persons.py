@@ -90,7 +90,7 @@ def test_description_counts_an_undeclared_key_with_many_visits(name, first):
     frame = write_visits(name)
     frame.assign(**{name: frame[name] + first}).to_csv("t.csv", index=False)
     [dataset] = init().data
-    output = run("data", "publish", dataset, "--yes", *CONFIG).output
+    output = run("data", "publish", dataset, *CONFIG, status=1).output  # the preview
     assert ("gout" in output, "Fabry" in output) == (True, False)
 
 
