@@ -50,7 +50,6 @@ class _DescribedColumns(AnalysisColumns):
         super().__init__(f"the dataset {sites.dataset}", target, ask)
         self._columns = PooledColumns(sites)
         self.report += sites.report()
-        self.warnings.append(f"descriptions don't show {_UNCHECKED}.")
         self.warnings += sites.warnings()
 
     def study_name(self, name: str) -> str:
@@ -64,7 +63,7 @@ class _DescribedColumns(AnalysisColumns):
         if kind not in {Kind.NUMBER, Kind.DATE}:
             raise OperatorError(f"an analysis can't use {column.name} ({column.describe_types()}); leave it out")
         if kind == Kind.DATE:
-            self.warnings.append(f"{column.name} has dates or durations, which are read as days (dates: since 1970).")
+            self.report.append(("in days", f"{column.name} (dates count from 1970)"))
         return column.as_kind(Kind.NUMBER)
 
     def remaining_columns(self, named: Sequence[str]) -> list[Column]:
@@ -95,6 +94,9 @@ class _DescribedColumns(AnalysisColumns):
         if not pooled.category.values:
             raise OperatorError(f"an analysis must list the values of {name}, which are not described; leave it out")
         sites = pooled.incomplete_sites
+        is_complete_somewhere = len(sites) < len(pooled.detailed)
+        if is_complete_somewhere:
+            sites = pooled.sites_with_more_values(len(pooled.category.values))
         if sites and self.needs_all_values(name):
             self.warnings.append(
                 f"not all values of {name} are described at {format_names(sites)}. A site with a value that the "
@@ -137,17 +139,8 @@ class _DescribedColumns(AnalysisColumns):
         self.expect, unit_warnings = self._columns.expectations(numbers)
         self.warnings += unit_warnings
         self.warnings += code_warnings(used, is_described=True)
-        strict = [column for column in used if self.needs_all_values(column.name)]
-        if categories := [column.name for column in strict if column.kind == Kind.CATEGORY]:
-            self.warnings.append(
-                f"the study lists only the frequent values of {format_names(categories)}. A site that has another "
-                "value must map it in node.toml, and is told so at its approval."
-            )
-
-        for column in used:
-            pooled = self._columns.find(column.name)
-            if column.kind == Kind.NUMBER and pooled.is_untyped_somewhere:
-                self.warnings.append(f"{column.name} may be empty or unreadable at a site ({pooled.describe_types()}).")
+        for name in numbers:
+            self.warnings += self._columns.find(name).untyped_warnings()
 
     def draft(self, text: str) -> Draft:
         note = comment(f"Drafted from the sites' descriptions, so not checked for {_UNCHECKED}.")

@@ -63,6 +63,7 @@ class _Columns(AnalysisColumns):
         mapping = ColumnMapping(data).with_rules(is_legacy=not target.has_protocol_3)
         self.table = Table(data.path, mapping=mapping)
         self._counter = PersonCounter(self.table, group="")
+        self._choices: AnalysisChoices | None = None
         self.report.append(("table", f"{short_path(data.path)}, {self.table.num_rows} rows"))
 
     def infer(self, file_name: str) -> Column:
@@ -86,6 +87,21 @@ class _Columns(AnalysisColumns):
         categories = {column.name: column.values for column in used if column.kind == Kind.CATEGORY}
         for name, listed in categories.items():
             self.warnings += [f"{name} {text} in the study." for text in self.table.merged_spellings(name, listed)]
+        self._dismiss_unread_columns(used, cohort)
+
+    def _dismiss_unread_columns(self, used: Sequence[Column], cohort: Cohort) -> None:
+        """Drop the warnings about columns that the user did not ask for. By default, an analysis asks for all."""
+        choices = self._choices
+        if choices is None or not (choices.terms or choices.is_count):
+            return
+
+        read = {column.name for column in used}
+        read.update([*cohort.where, self.person])
+        if order := choices.first or choices.last:
+            read.add(self.study_name(order))
+        for file_name in self.table.names:
+            if self.table.mapping.name_in_study(file_name) not in read:
+                self.table.dismiss_warnings(file_name)
 
     def term(self, name: str) -> Column:
         """Return a column that the user has named, whatever its name suggests. Raises OperatorError."""
@@ -95,7 +111,9 @@ class _Columns(AnalysisColumns):
         if self.is_usable(column):
             return column
         if is_numeric and column.kind != Kind.CATEGORY:
-            self.warnings.append(f"{column.name} is used as a number, although it looks different ({column.kind}).")
+            self.warnings.append(
+                f"{column.name} is used as a number, but looks different ({column.kind}). Check it, or leave it out."
+            )
             return Column(name=column.name, kind=Kind.NUMBER)
 
         counts = value_counts(self.table, file_name, as_text=not is_numeric)
@@ -134,7 +152,7 @@ class _Columns(AnalysisColumns):
             rare_text = ", ".join(sort_values(rare))
             self.warnings.append(
                 f"fewer than {MIN_VALUE_ROWS} persons here have {column.name} = {rare_text}. A rare value can "
-                "identify a person, or be a typing error."
+                "identify a person, or be a typing error. Correct it, or map it in node.toml."
             )
         return Column(name=column.name, kind=Kind.CATEGORY, distinct=len(counts), values=sort_values([*counts]))
 
@@ -195,6 +213,7 @@ class _Columns(AnalysisColumns):
         return len(counts), len(self._counter.frequent_values(name, [*counts])) == len(counts)
 
     def identify(self, choices: AnalysisChoices) -> None:
+        self._choices = choices
         if choices.group:
             self.person = self.study_name(choices.group)
         elif not choices.no_group:

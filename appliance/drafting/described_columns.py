@@ -84,6 +84,10 @@ class PooledColumn:
         merged = merge_varying([replace(unlisted, values=values) for values in values_by_site.values()])
         return replace(merged, distinct=len(merged.values), values_by_site=values_by_site)
 
+    def sites_with_more_values(self, count: int) -> list[str]:
+        """Return the sites whose unlisted values are not explained by a rare one among the ``count`` known values."""
+        return [site for site in self.incomplete_sites if not 0 < len(self.detailed[site].values) < count]
+
     def as_kind(self, kind: Kind) -> Column:
         if kind == Kind.CATEGORY:
             return self.category
@@ -102,6 +106,13 @@ class PooledColumn:
         # Such as the stages 1 and 2 at one site, and 2a at another.
         are_codes = all(version.values for version in self.detailed.values() if version.type == "number")
         return Kind.CATEGORY if are_codes else Kind.UNTYPED
+
+    def untyped_warnings(self) -> list[str]:
+        """Return a warning if a site can't tell the type of a column that the study reads as numbers."""
+        sites = [site for site, version in self.detailed.items() if version.type == "unknown"]
+        if not sites:
+            return []
+        return [f"{self.name} may be empty or unreadable at {format_names(sites)}. Ask there, or use another column."]
 
     def describe_types(self) -> str:
         """Return a text such as "number at east and west; category at north"."""
@@ -189,10 +200,11 @@ class PooledColumns:
                 )
             unit = min(common)
             expect[name] = {"unit": unit}
-            warning = f"{name} is converted to {unit} at {format_names(units)}."
             if others := versions.keys() - units.keys():
-                warning += f" Check that it has this unit at {format_names(others)}."
-            warnings.append(warning)
+                warnings.append(
+                    f"{name} is converted to {unit} at {format_names(units)}. Check that it has this unit at "
+                    f"{format_names(others)}."
+                )
         return expect, warnings
 
 

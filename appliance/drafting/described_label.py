@@ -22,10 +22,7 @@ def described_label(column: PooledColumn, classes: Sequence[str], *, is_regressi
     if is_regression:
         if not column.may_hold_numbers:
             raise OperatorError(f"regression needs numbers ({name}: {column.describe_types()}); choose another --label")
-        warnings = []
-        if column.is_untyped_somewhere:
-            warnings.append(f"{name} may be empty or unreadable at a site ({column.describe_types()}).")
-        return Label(name=name, classes=[], reason=f"regression{reason}", warnings=warnings)
+        return Label(name=name, classes=[], reason=f"regression{reason}", warnings=column.untyped_warnings())
 
     chosen = [*classes] or _infer_classes(column)
     for site, version in column.detailed.items():
@@ -77,7 +74,7 @@ def _infer_classes(column: PooledColumn) -> list[str]:
 
 
 def _warnings(column: PooledColumn, classes: Sequence[str]) -> Iterator[str]:
-    if sites := column.incomplete_sites:
+    if sites := column.sites_with_more_values(len(classes)):
         yield (
             f"not all values of {column.name} are described at {format_names(sites)}. A site with a class besides "
             f"{format_names(classes)} can't run the study; ask, and {_NAME_CLASSES}."

@@ -59,12 +59,14 @@ class DescribedSites:
         )
 
     def report(self) -> Iterator[tuple[str, str]]:
-        for site, description in sorted(self.descriptions.items()):
-            size = f"{description.rows} rows or more" if description.rows else "column names only"
-            yield "description", f"{self.dataset} at {site}, {size}, from {description.published}"
+        count = len(self.descriptions)
+        sites = "1 site" if count == 1 else f"{count} sites"
+        dates = {description.published for description in self.descriptions.values()}
+        preposition = "on" if len(dates) == 1 else "since"
+        yield "data", f"{self.dataset}, as described by {sites} {preposition} {min(dates)}"
+        if names_only := self.with_names_only:
+            yield "", f"only column names from {format_names(names_only)}"
 
     def warnings(self) -> Iterator[str]:
         if self.undescribed:
             yield f"{self.explain_undescribed()}. The study may not run there; to choose other sites, use --site."
-        if sites := self.with_names_only:
-            yield f"the types and values at {format_names(sites)} are not described, and are assumed to suit the study."

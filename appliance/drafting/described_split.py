@@ -51,13 +51,11 @@ def _choose_group(columns: PooledColumns, choices: SplitChoices) -> tuple[Column
         return None, []
     if choices.group and choices.group not in columns:  # operators often leave identifiers out of a description
         undescribed = Column(name=choices.group, kind=Kind.IDENTIFIER)
-        return undescribed, [f"no site describes {choices.group}; a site without it can't run the study."]
+        return undescribed, [f"no site describes {choices.group}. Check its spelling, because every site needs it."]
 
     group = columns.find(choices.group) if choices.group else described_person(columns)
     if group is None:
-        return None, [
-            f"the descriptions show no common identifier of persons, so rows are split. {_RISK}: use --group."
-        ]
+        return None, []
 
     warnings = []
     if group.lacking:

@@ -10,23 +10,21 @@ from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import Options, Split, parse_options
 
 
-def split_warnings(study: Study, out: Path) -> list[str]:
-    """Return a warning if the latest study file of the same table, which may be ``out``, has another split."""
+def report_other_split(study: Study, out: Path) -> list[tuple[str, str]]:
+    """Return a line of the summary if the latest other study file of the same dataset and label has another split."""
     if not task_type(study.task).has_feature_columns:
         return []
 
     options = parse_options(study.task.options)
-    paths = [path for path in out.parent.glob("*.toml") if path.is_file()]
+    paths = [path for path in out.parent.glob("*.toml") if path.is_file() and path != out]
     for path in sorted(paths, key=lambda path: -path.stat().st_mtime_ns):
         earlier = _read_options(path, study.task.data)
-        if earlier is None or not _columns(earlier) & _columns(options):
+        if earlier is None or earlier.label != options.label:
             continue
 
         if _deciding_settings(earlier) == _deciding_settings(options):
             return []
-        if path == out:
-            return [f"the replaced {path} had another split or held_out, so its metrics are from other rows."]
-        return [f"{path} validates on other rows. To compare the two studies, give both the same split and held_out."]
+        return [("unlike", f"{path} in split or held_out, so their metrics are not comparable")]
     return []
 
 
@@ -39,10 +37,6 @@ def _read_options(path: Path, dataset: str) -> Options | None:
     except OperatorError:
         pass
     return None
-
-
-def _columns(options: Options) -> set[str]:
-    return {options.label, *options.numbers, *options.categories}
 
 
 def _deciding_settings(options: Options) -> tuple[object, ...]:

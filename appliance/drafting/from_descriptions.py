@@ -92,9 +92,8 @@ class DescribedTableJob(DraftJob, frozen=True):
         if choices.epsilon is not None:
             rows = {site: each.rows for site, each in self.sites.descriptions.items() if each.rows is not None}
             private = PrivateDraft(text, self.target.members, rows, validation_rows={})
-            report += private.report()
+            report += private.report(uncovered="the sites' descriptions")
             warnings += private.warnings()
-            warnings.append("epsilon does not cover the sites' descriptions, from which the study file is drafted.")
         return Draft(text=text, report=report, warnings=warnings)
 
     def _infer(self, column: PooledColumn) -> Column:
@@ -111,9 +110,6 @@ class DescribedTableJob(DraftJob, frozen=True):
         return statistics.median_low(counts or [_ASSUMED_ROWS])
 
     def _warnings(self, label: Label) -> Iterator[str]:
-        yield (
-            f"descriptions don't show {_UNCHECKED}. Use --exclude for each column that is known only after the outcome."
-        )
         yield from self.sites.warnings()
         sites = self.sites.with_budget
         if sites and self.choices.epsilon is None:
@@ -121,8 +117,6 @@ class DescribedTableJob(DraftJob, frozen=True):
                 f"the dataset has a privacy budget at {format_names(sites)}, where the study can't run without "
                 "privacy.epsilon: add --epsilon."
             )
-        if not label.classes and self.choices.bounds is None:
-            yield f"predictions of {label.name} have no bounds. If it has any, set task.options.range."
         if not self.choices.classes:
             yield from class_order_warnings(label.name, label.classes)
 

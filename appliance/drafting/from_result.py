@@ -25,7 +25,7 @@ from appliance.task_types.tabular_options import Split, parse_options
 
 _ROWS_VERSION = FEATURE_VERSIONS["rounds.rows"]
 _CALIBRATION_VERSION = FEATURE_VERSIONS["privacy.site_calibration"]
-_UNSEEN_ROWS = "every row that is known not to have trained the model, except those of trained groups"
+_UNSEEN_ROWS = "rows that did not train the model"
 
 
 def draft_evaluation(
@@ -68,13 +68,12 @@ def draft_evaluation(
         privacy=_privacy(details, sites, cluster),
     )
 
-    rows = "each site's validation split" if obstacle else _UNSEEN_ROWS
+    rows = f"each site's validation split, because {obstacle}" if obstacle else _UNSEEN_ROWS
     head = comment(f"A p2pfl-node study. It evaluates the best model of {trained.name} on {rows}.")
     report = [
         ("model", f"the best model of {trained.name}"),
-        ("data", study.task.data),
+        ("data", f"{study.task.data}: {rows}"),
         *cohort_report,
-        ("rows", rows),
         ("sites", format_names(study.privacy.sites) if study.privacy.sites else "all members"),
     ]
     text = head + render_study(study)
@@ -82,7 +81,7 @@ def draft_evaluation(
         report.append(("privacy", f"as in {trained.name}, but each site also shares its calibration"))
         text = _explain_calibration(text, trained.name)
 
-    warnings = list(_warnings(study, trained, obstacle))
+    warnings = list(_warnings(study, trained))
     draft = Draft(text=text, report=report, warnings=warnings)
     if not study.task.bundle:
         return draft
@@ -204,11 +203,7 @@ def _explain_calibration(text: str, source: StudyName) -> str:
     return f"{before}\n{note}{key}{after}"
 
 
-def _warnings(study: Study, trained: Study, obstacle: str) -> Iterator[str]:
-    if obstacle:
-        yield f"only the validation split is used, because {obstacle}."
-    if study.privacy.trusted_sites:
-        yield "with so few sites, the study needs privacy.trusted_sites: the totals can reveal a site's statistics."
+def _warnings(study: Study, trained: Study) -> Iterator[str]:
     if study.privacy.hides_row_counts and study.privacy.epsilon is None:
         yield (
             f"like {trained.name}, the study hides row counts, so each site rounds its number of rows down. For all "

@@ -17,7 +17,7 @@ from appliance.drafting.feature_choice import TableFeatures, choose_features
 from appliance.drafting.label import Label, infer_label
 from appliance.drafting.leakage import leaks_label
 from appliance.drafting.person_choice import PersonCounter
-from appliance.drafting.private_study import UNCOVERED, PrivateDraft
+from appliance.drafting.private_study import PrivateDraft
 from appliance.drafting.split_choice import draft_split
 from appliance.drafting.study_text import Target
 from appliance.drafting.tabular_plan import (
@@ -32,7 +32,7 @@ from appliance.protocol.settings import Data
 from appliance.tables.column_mapping import ColumnMapping
 from appliance.tables.report_lines import warning_line
 from appliance.tables.table import Table
-from appliance.tables.value_matching import is_missing, listed_keys
+from appliance.tables.value_matching import code_value, is_missing, listed_keys, normalize_value
 from appliance.task_types.tabular_options import MAX_TARGET
 
 _NO_CODE = -1
@@ -117,11 +117,10 @@ def draft_from_table(
     ]
     if choices.epsilon is not None:
         private = _review_privacy(text, target, tables, [data, *others])
-        report += private.report()
+        report += private.report(uncovered="the study file, which is drafted from the rows")
         warnings += private.warnings()
         for each in tables:
             warnings += private.format_warnings(each)
-        warnings.append(UNCOVERED)
     return Draft(text=text, report=report, warnings=warnings, copied=_copied_values(label, features, choices))
 
 
@@ -260,11 +259,21 @@ def _read_feature(table: Table, column: Column) -> NDArray[Any]:
 
 def _dismiss_number_warnings(tables: Sequence[Table], columns: Sequence[Column]) -> None:
     """Drop the warnings that a cell is no number, for the columns that the study does not read as numbers."""
-    names = {column.name for column in columns if column.has_codes or column.kind in {Kind.EXCLUDED, Kind.IDENTIFIER}}
+    names = {column.name for column in columns if _expects_no_numbers(column)}
     for table in tables:
         for file_name in table.names:
             if table.mapping.name_in_study(file_name) in names and not table.has_ambiguous_encoding(file_name):
                 table.dismiss_warnings(file_name)
+
+
+def _expects_no_numbers(column: Column) -> bool:
+    if column.has_codes or column.kind in {Kind.EXCLUDED, Kind.IDENTIFIER}:
+        return True
+
+    # A category that lists numbers may be a numeric column with a typing error.
+    codes = [code_value(normalize_value(value)) for value in column.values]
+    is_fully_listed = 0 < len(codes) == column.distinct
+    return is_fully_listed and all(isinstance(code, str) for code in codes)
 
 
 def _table_warnings(table: Table, other_tables: Sequence[Table]) -> Iterator[str]:

@@ -165,7 +165,7 @@ def _rare_class_warnings(counts: Counter[str]) -> list[str]:
     names = ", ".join(sort_values(rare))
     warning = (
         f"fewer than {MIN_VALUE_ROWS} rows have the class {names}. A rare value can identify a person, or be a typing "
-        "error."
+        "error. Correct it, or map it to another class in node.toml."
     )
     return [warning]
 
@@ -293,4 +293,6 @@ def _missing_label_warnings(table: Table, file_name: str, classes: Sequence[str]
     markers = ", ".join(cell for cell in missing if cell)
     if markers:
         warning += f" {markers} counts as missing; if it is a class, name all classes with --class."
+    else:
+        warning += " If an empty cell stands for a known outcome, fill it in."
     return [warning]

@@ -16,11 +16,6 @@ from appliance.task_types.tabular_options import parse_options
 from appliance.trainer.tabular.private_table import PrivateTable
 
 _MIN_TREES_PER_COLUMN = 3
-UNCOVERED = (
-    "epsilon does not cover the study file. Its columns and their types, its classes, its listed values, its split "
-    "and its sizes were chosen from the rows, without noise. To avoid that, give --data a table of public or "
-    "synthetic rows."
-)
 
 
 class PrivateDraft:
@@ -38,9 +33,11 @@ class PrivateDraft:
         self._validation_rows = {site: round(rows * self._options.held_out) for site, rows in rows_by_site.items()}
         self._validation_rows.update(validation_rows)
 
-    def report(self) -> Iterator[tuple[str, str]]:
+    def report(self, *, uncovered: str) -> Iterator[tuple[str, str]]:
+        """Yield the summary's lines. ``uncovered`` names what the draft took from the rows without noise."""
         privacy = self._study.privacy
         yield "privacy", f"epsilon {privacy.epsilon:g} at delta {privacy.delta:g}, for each row (not each person)"
+        yield "", f"it does not cover {uncovered}"
         total_rows = round(self._needed_rows / self._options.held_out)
         yield "metrics", f"need about {self._needed_rows} validation rows at a site, or {total_rows} rows in all"
 
@@ -49,7 +46,7 @@ class PrivateDraft:
         if too_small:
             yield (
                 f"too small to report metrics at this epsilon: {', '.join(too_small)}. Such a site still trains. If no "
-                "site reports metrics, there is no best model: use latest."
+                "site reports metrics, there is no best model: use latest, or raise --epsilon."
             )
 
         yield from self._column_warnings()

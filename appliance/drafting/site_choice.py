@@ -22,19 +22,15 @@ _MAX_SEED = 2**31 - 1
 _SEED_KEY = re.compile(r"""\bseed["']?[ \t]*=[ \t]*(?P<value>[+\w]+)""")
 _TRAINING_HEADER = re.compile(r"(?m)^[ \t]*\[ *training *\].*\n")
 _INLINE_TRAINING_START = re.compile(r"(?m)^[ \t]*training *= *\{")
-_COMPARED_SUMS = (
-    "a member can learn about one site if it compares this study's sums with those of a study with other sites. Only "
-    "differential privacy (epsilon) protects against that."
-)
 _FROZEN_WEIGHTS = "if the initial model depends on frozen random weights, it needs its own study's training.seed."
 
 
 def choose_sites(
-    draft: Draft, sites: Sequence[str], out: Path, *, validation_only: Sequence[str] = (), are_all: bool = False
+    draft: Draft, sites: Sequence[str], out: Path, *, validation_only: Sequence[str] = (), is_copy: bool = False
 ) -> Draft:
     """Return the draft of ``out`` with these sites; unchanged if none are given. Raises OperatorError.
 
-    ``are_all`` says that the sites are all members.
+    ``is_copy`` says that the draft copies a study file, whose author should know that its seed changes.
     """
     if not sites:
         return draft
@@ -61,15 +57,14 @@ def choose_sites(
         warnings.append(
             f"unlike in the original, {format_names(promoted)} will train; to prevent it, repeat --validation-only."
         )
-    if former_sites or validation_only or not are_all:
-        warnings.append(_COMPARED_SUMS)
     trains_model = study.kind.has_model and not study.is_evaluation_only
     if trains_model and _may_use_seed(study):
         training_sites = [site for site in sites if site not in validation_only]
         seed = _derive_seed(study.training.seed, training_sites)
         text = _with_seed(text, seed)
-        report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
-        if study.initial is not None:
+        if is_copy:
+            report.append(("seed", f"{seed}, so that a study with other sites has other batches"))
+        if study.initial is not None and not task_type(study.task).has_feature_columns:
             warnings.append(_FROZEN_WEIGHTS)
 
     return dataclasses.replace(draft, text=text, report=report, warnings=warnings)

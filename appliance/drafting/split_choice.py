@@ -187,16 +187,22 @@ def _group_warnings(table: Table, group: Column) -> Iterator[str]:
     if group.kind in FEATURE_KINDS and not is_identifier:
         yield f"{name} is used as the group, and not as a feature. If it identifies nobody, use --no-group."
     if group.kind == Kind.ROW_NUMBER and not is_identifier:
-        yield f"{name} looks like a row number. If a new export renumbers the rows, they change sides."
+        yield (
+            f"{name} looks like a row number. If a new export renumbers the rows, they change sides. Name a stable "
+            "identifier with --group, or use --no-group."
+        )
     if group.is_optional:
         yield (
             f"{name} is missing from {format_names(group.lacking)}, whose rows are split without groups. If it has "
             "another name there, map it in that site's node.toml."
         )
     if group.distinct < _FEW_GROUPS:
-        yield f"{name} has only {group.distinct} values, so the validation set may be empty, or far from held_out."
+        yield (
+            f"{name} has only {group.distinct} values, so the validation set may be empty, or far from held_out. "
+            "Name a column with more values with --group."
+        )
     if group.table == 0 and group.present < table.num_rows:
-        yield f"{table.num_rows - group.present} rows without {name} can't be split, and will be left out."
+        yield f"{table.num_rows - group.present} rows without {name} will be left out. To use them, fill it in."
 
 
 def _validate_time(tables: Sequence[Table], time: Column) -> None:
@@ -247,4 +253,4 @@ def _describe(keys: dict[str, Value]) -> str:
         return f"by {keys['time']}; the latest rows validate"
     if "group" in keys:
         return f"by {keys['group']}"
-    return "by each row's cells; if a column identifies persons, use --group"
+    return "by row; if a column identifies persons, use --group"

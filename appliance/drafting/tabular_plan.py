@@ -354,14 +354,18 @@ def _render_model(plan: TabularPlan, target: Target, *, has_lists: bool) -> Iter
         yield f"trees.max_depth = {_SHALLOW_TREE_DEPTH}\n"
 
 
+def _describe_label(label: Label) -> str:
+    if not label.classes:
+        return f"{label.name}: {label.reason}"
+
+    classes = ", ".join(label.classes)
+    if len(label.classes) == _BINARY:
+        classes += " (positive)"
+    return f"{label.name}: {classes}; {label.reason}"
+
+
 def _report(label: Label, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:
-    yield "label", f"{label.name}: {label.reason}"
-    if label.classes:
-        classes = ", ".join(label.classes)
-        if len(label.classes) == _BINARY:
-            classes += " (positive)"
-        yield "classes", classes
-        yield "", "to reorder them, or to add those of other sites, use --class"
+    yield "label", _describe_label(label)
 
     categories = select_kinds(columns, Kind.CATEGORY)
     columns_by_heading = {

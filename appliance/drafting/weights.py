@@ -127,7 +127,10 @@ def with_weights(draft: Draft, weights: Mapping[str, PinnedFile]) -> Draft:
     report += [("", name) for name in weights]
     warnings = list(draft.warnings)
     if unpinned:
-        warnings.append(f"--weights replaces task.files, so the study does not pin {', '.join(unpinned)}.")
+        warnings.append(
+            f"--weights replaces task.files, so the study does not pin {', '.join(unpinned)}. Repeat --weights for "
+            "each file that the code loads."
+        )
     return dataclasses.replace(draft, text=text, report=report, warnings=warnings, weights=dict(weights))
 
 

@@ -75,7 +75,7 @@ class Drafter:
         if self.images is None:  # a classifier's draft has pinned its own weights
             draft = options.code.attach_weights(draft, self.out, self._code_dir)
         draft = choose_sites(
-            draft, options.sites, self.out, validation_only=options.validation_only, are_all=options.all_sites
+            draft, options.sites, self.out, validation_only=options.validation_only, is_copy=options.source is not None
         )
         return self._with_threshold(draft), other_data
 
@@ -97,7 +97,8 @@ class Drafter:
             own, *others = labels.apply([own, *others])
             if self.site.config is not None and self.site.config.data.get(dataset) != own:
                 click.echo(
-                    format_warning("training reads labels, columns and values in node.toml: set them."), err=True
+                    format_warning("training reads labels, columns and values in node.toml: set them."),
+                    err=True,
                 )
         else:
             others = self._find_other_data(dataset, own)
@@ -244,9 +245,7 @@ class Drafter:
         if substitute is None:
             return None
         described, reason = substitute
-        click.echo(
-            wrap(f"{reason}, so the draft uses the sites' published descriptions.", "Note: ", indent=2), err=True
-        )
+        click.echo(wrap(f"The draft uses the sites' published descriptions, because {reason}."), err=True)
         return described
 
     def _find_own_table(self) -> tuple[str, Data]:

@@ -2,27 +2,27 @@
 
 import os
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import click
 
 from appliance.cli.shared.options import config_argument, is_given, program_command
 from appliance.cli.study.description_lookup import is_forbidden
-from appliance.cli.study.site_options import site_warnings
+from appliance.cli.study.site_options import report_sites, site_warnings
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
-from appliance.common.wrapping import format_warning, wrap
+from appliance.common.wrapping import WIDTH, format_warning, wrap
 from appliance.config.config import Config
 from appliance.consent.approvals import APPROVALS_DIR, is_automatic
 from appliance.drafting.draft import Draft
-from appliance.drafting.earlier_splits import split_warnings
+from appliance.drafting.earlier_splits import report_other_split
 from appliance.drafting.from_bundle import write_copy
 from appliance.drafting.weights import find_omitted
 from appliance.drafting.weights_copy import install_weights, require_replaceable, write_files_directory
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.trainer_links import require_trusted_output
-from appliance.protocol.settings import MIN_UPDATES
+from appliance.protocol.settings import MIN_UPDATES, MIN_VALIDATION_SAMPLES
 from appliance.protocol.study import Study
 from appliance.readiness.start import StartCheck
 from appliance.site.client import SOCKET
@@ -50,13 +50,15 @@ def review_and_write(
     if draft.weights:
         require_replaceable(out.with_suffix(FILES_SUFFIX), draft.weights)
 
-    setup_warnings = _setup_warnings(study, site.config, site.file)
-    if is_given("label"):
-        setup_warnings += split_warnings(study, out)
-    setup_warnings += site_warnings(study, cluster)
-    _print_report(draft, study, [*draft.warnings, *setup_warnings])
     origin, remedy = _describe_copied_values(study, has_images=has_images, has_other_data=has_other_data)
-    _confirm_copy(out, draft.copied, origin, remedy, is_interactive=is_interactive)
+    _print_summary(draft, study, out, cluster)
+    _print_copied_values(draft.copied, origin, is_interactive=is_interactive)
+
+    warnings = [*draft.warnings, *_setup_warnings(study, site.config, site.file), *site_warnings(study, cluster)]
+    for warning in warnings:
+        click.echo(format_warning(escape_unprintable(warning)), err=True)
+    if draft.copied and is_interactive and not click.confirm(f"Copy the values into {out}?", err=True):
+        raise OperatorError(f"nothing was written; to copy no values, {remedy}")
 
     _write_draft(draft, study, out, is_interactive=is_interactive)
     if draft.weights:
@@ -72,7 +74,7 @@ def _write_draft(draft: Draft, study: Study, out: Path, *, is_interactive: bool)
             raise OperatorError("nothing was written; move the files that must stay at this site out of the directory")
         replaces = is_given("force") or out.exists()
         directory = write_copy(draft.bundle, draft.source, out, replaces=replaces)
-        click.echo(f"Copied them to {directory}, which study start sends.")
+        click.echo(f"Copied the bundle to {directory}, which study start sends.")
 
     files = {**draft.code, out: draft.text}
     for path, content in files.items():
@@ -111,22 +113,21 @@ def _print_files_advice(draft: Draft, study: Study, out: Path) -> None:
 
 
 def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str]:
-    """Return what keeps this node from starting the study, or from keeping its update private."""
-    task = study.task
-    is_plugin = ":" in task.name and not task.bundle
+    """Return what keeps this node from starting the study."""
     if config is None:
-        assumption = f"{MIN_UPDATES} or more sites with the dataset {task.data}"
-        if is_plugin:
-            assumption += ", and this directory as studies.code (init --task-folder .)"
-        return [f"without --config, the study assumes {assumption}."]
+        return []
 
+    task = study.task
     warnings = []
     if study.includes(config.node) and task.data not in config.data and not task_type(task).is_started_by_site:
         warnings.append(f"{file} has no dataset {task.data}: add [data.{task.data}] with its source and path.")
     limit = config.data[task.data].epsilon if task.data in config.data else None
     if limit is not None and (study.privacy.epsilon or 0) > limit:
-        warnings.append(f"{file} allows epsilon {limit:g} for all studies of {task.data}, so this site can't finish.")
-    if is_plugin and config.studies.code is None:
+        warnings.append(
+            f"{file} allows epsilon {limit:g} for all studies of {task.data}, so this site can't finish. "
+            "Choose a smaller epsilon."
+        )
+    if _is_plugin(study) and config.studies.code is None:
         warnings.append(
             f'to find the code, each node.toml needs code = "{Path.cwd()}" under [studies], and a restart. '
             "init --task-folder sets it."
@@ -137,14 +138,36 @@ def _setup_warnings(study: Study, config: Config | None, file: Path) -> list[str
             f'to find the pinned files, {file} needs code = "DIRECTORY" under [studies], and a restart. '
             "Copy them into that directory."
         )
-
-    if study.privacy.exchange != "sum":
-        warnings.append(
-            f'the leader reads each update: secure aggregation needs {MIN_UPDATES} sites, and exchange = "sum".'
-        )
-    elif not study.kind.has_model and study.privacy.trusted_sites:
-        warnings.append(f"with fewer than {MIN_UPDATES} sites, the totals reveal each site's own sums.")
     return warnings
+
+
+def _is_plugin(study: Study) -> bool:
+    return ":" in study.task.name and not study.task.bundle
+
+
+def _describe_assumptions(study: Study) -> str:
+    """Return what a study that was drafted without a node's configuration needs."""
+    text = f"{MIN_UPDATES} or more sites with the dataset {study.task.data} (no --config)"
+    if _is_plugin(study):
+        text += ", and this directory as studies.code (init --task-folder .)"
+    return text
+
+
+def _report_privacy(study: Study) -> Iterator[tuple[str, str]]:
+    """Yield a line of the summary for each protection that is weaker than usual."""
+    privacy = study.privacy
+    if privacy.exchange != "sum":
+        yield "exchange", f"{privacy.exchange}: no secure aggregation, so the leader reads each update"
+
+    shares_only_totals = not study.kind.has_model or study.is_evaluation_only
+    if privacy.trusted_sites and shares_only_totals:
+        yield "totals", "can reveal a site's own sums (privacy.trusted_sites)"
+    if privacy.lowers_validation_minimum:
+        text = (
+            f"a site shares metrics of {privacy.validation_minimum} or more samples, instead of "
+            f"{MIN_VALIDATION_SAMPLES} (privacy.min_validation_samples)"
+        )
+        yield "minimum", text
 
 
 def _require_no_other_code(code: Mapping[Path, str]) -> None:
@@ -172,13 +195,19 @@ def _describe_omitted(omitted: list[str]) -> str:
     return f"{shown}; to send a text file, add --include PATH; to pin pretrained weights, add --weights PATH"
 
 
-def _print_report(draft: Draft, study: Study, warnings: list[str]) -> None:
-    for heading, text in draft.report:
-        click.echo(_wrap(heading, text))
+def _print_summary(draft: Draft, study: Study, out: Path, cluster: StartCheck | None) -> None:
+    lines = [*draft.report]
     if omitted := find_omitted(draft.omitted, study.task.files):
-        click.echo(_wrap("omitted", _describe_omitted(omitted)))
-    for warning in warnings:
-        click.echo(format_warning(escape_unprintable(warning)), err=True)
+        lines.append(("omitted", _describe_omitted(omitted)))
+    if cluster is None:
+        lines.append(("assumes", _describe_assumptions(study)))
+    if is_given("label"):
+        lines += report_other_split(study, out)
+    lines += report_sites(study, cluster)
+    lines += _report_privacy(study)
+
+    for heading, text in lines:
+        click.echo(_wrap(heading, text))
 
 
 def _describe_copied_values(study: Study, *, has_images: bool, has_other_data: bool) -> tuple[str, str]:
@@ -192,23 +221,18 @@ def _describe_copied_values(study: Study, *, has_images: bool, has_other_data: b
     return origin, "choose other columns with --term"
 
 
-def _confirm_copy(
-    out: Path, copied: Mapping[str, list[str]], origin: str, remedy: str, *, is_interactive: bool
-) -> None:
+def _print_copied_values(copied: Mapping[str, list[str]], origin: str, *, is_interactive: bool) -> None:
+    """Print the end of the summary. If a question follows, use its stream, so that no redirection hides the values."""
     if not copied:
         return
 
-    text = f"{out} will contain these values from {origin}. All members can read them once the study starts."
-    click.echo(format_warning(text), err=True)
+    click.echo(_wrap("values", f"copied from {origin}; all members will see them:"), err=is_interactive)
     for column, values in copied.items():
         shown = ", ".join(values[:_MAX_SHOWN_VALUES])
         more = len(values) - _MAX_SHOWN_VALUES
         if more > 0:
             shown += f" and {more} more"
-        click.echo(_wrap(f"  {column}:", shown), err=True)
-
-    if is_interactive and not click.confirm("Copy them?", err=True):
-        raise OperatorError(f"nothing was written; to copy no values, {remedy}")
+        click.echo(wrap(escape_unprintable(f"{column}: {shown}"), " " * 12, indent=14), err=is_interactive)
 
 
 def _write(path: Path, text: str) -> None:
@@ -232,13 +256,27 @@ def _can_approve(study: Study, site: LocalSite) -> bool:
 
 
 def _print_next_steps(study: Study, out: Path, site: LocalSite) -> None:
+    heading = f"Wrote {out}. Next:"
+    commands = list(_next_commands(study, out, site))
+    line = f"{heading} {commands[0]}"
+    if len(commands) == 1 and len(line) <= WIDTH:
+        click.echo(line)
+        return
+
+    click.echo(heading)
+    for command in commands:
+        click.echo(f"  {command}")
+
+
+def _next_commands(study: Study, out: Path, site: LocalSite) -> Iterator[str]:
     config = site.config
     program = program_command()
     option = config_argument()
-    click.echo(f"Wrote {out}. Review it, and then:")
     can_read_data = config is None or not is_forbidden(config, study.task.data)
-    if can_read_data:
-        click.echo(f"  {program} check {out}{option}")
+    has_own_code = _is_plugin(study) or bool(study.task.bundle) or task_type(study.task).runs_program
+    needs_check = has_own_code or study.privacy.epsilon is not None  # private training hides invalid samples
+    if can_read_data and needs_check:
+        yield f"{program} check {out}{option}"
 
     if task_type(study.task).is_started_by_site:
         if config:
@@ -247,12 +285,10 @@ def _print_next_steps(study: Study, out: Path, site: LocalSite) -> None:
             socket = "STATE/site/site.sock"
         script_name = study.task.options.get("script", "SCRIPT")
         script = shlex.quote(str(script_name))
-        click.echo(f"  {program} run --no-trainer{option} &  # at each site")
-        click.echo(f"  P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site")
+        yield f"{program} run --no-trainer{option} &  # at each site"
+        yield f"P2PFL_SITE={socket} python {escape_unprintable(script)} {study.name} &  # at each site"
 
     if can_read_data and _can_approve(study, site):
-        click.echo(f"  {program} study start {out} --wait{option}")
+        yield f"{program} study start {out} --wait{option}"
     else:
-        click.echo(f"  {program} study propose {out}{option}")
-    if not study.kind.has_model:
-        click.echo(f"  {program} study result {study.name}{option}")
+        yield f"{program} study propose {out}{option}"

@@ -40,7 +40,10 @@ def resolve_sites(
             f"{option} needs protocol {STUDY_SITES_VERSION}; upgrade all nodes, and run p2pfl-node member finalize"
         )
     if not cluster.is_node_running:
-        warning = "the node does not answer, so the sites are those of node.toml. Members may have changed since."
+        warning = (
+            "the node does not answer, so the sites are those of node.toml. If the members have changed since, start "
+            "the node, and repeat this with --force."
+        )
         click.echo(format_warning(warning), err=True)
     return tuple(sorted(cluster.members))
 
@@ -52,18 +55,21 @@ def _require_members(option: str, names: Sequence[str], cluster: StartCheck) -> 
 
 
 def site_warnings(study: Study, cluster: StartCheck | None) -> Iterator[str]:
-    """Yield a warning if too few sites train, or if the study may begin without the sites that approve last."""
+    """Yield a warning if too few sites train."""
     if cluster is None or len(cluster.members) == 1:
         return
     if study.validation_sites and (problem := find_membership_error(study, cluster.members)):
         yield f"the study can't start yet: {problem}."
+
+
+def report_sites(study: Study, cluster: StartCheck | None) -> Iterator[tuple[str, str]]:
+    """Yield a line of the summary if the study may begin without the sites that approve last."""
+    if cluster is None:
+        return
 
     member_count = len(cluster.members)
     needs_every_member = study.updates_needed(member_count) >= member_count
     waits_for_all = needs_every_member or bool(study.privacy.sites) or not study.kind.has_model
     needs_approvals = not is_automatic(study, cluster.config.studies)
     if needs_approvals and not waits_for_all and cluster.protocol >= STUDY_SITES_VERSION:
-        yield (
-            "the study begins once enough sites have approved it, and may finish without the others. To wait for "
-            "every member, repeat this with --all-sites --force."
-        )
+        yield "sites", "those that approve in time; to wait for all, use --all-sites"

@@ -316,6 +316,31 @@ def test_study_suits_all_tables_that_init_got():
     assert "job: a, b, c" in output
 
 
+@pytest.mark.parametrize("fault", [{}, {"sex": ["female", "male"] * 100}, {"sex": [0, 1] * 100}])
+def test_fault_in_one_table_is_the_only_warning_and_names_it(fault):
+    labels = {"x": draw(lambda rng: rng.random(), seed=1), "y": draw(lambda rng: rng.choice(["no", "yes"]))}
+    write_table(labels | {"sex": ["f", "m"] * 100})
+    write_table(labels | fault, "u.csv")
+    _, output = new("--data", "u.csv")
+    _, warning = output.split("Warning")
+    assert "sex" in warning
+    assert "u.csv" in warning
+    assert "Warning" not in new("--data", "u.csv", "--exclude", "sex", "--force")[1]
+
+
+def test_category_of_ranges_is_not_reported_as_bad_numbers():
+    write_table({"a1c": draw(lambda rng: rng.choice([">7", ">8", "Norm"]))})
+    options, output = new()
+    assert "a1c" in options["categories"]
+    assert "Warning: a1c" not in output
+
+
+def test_analysis_warns_only_of_the_columns_that_were_asked_for():
+    write_table({"crp": ["<5", *draw(lambda rng: rng.random(), ROWS - 1)]})
+    assert "<5" in new("--template", "statistics")[1]
+    assert "Warning" not in new("--template", "statistics", "--term", "x", "--force")[1]
+
+
 def test_other_codes_for_the_classes_are_not_added():
     write_table({})
     write_table({"y": [0, 1] * 100, "lab": draw(lambda rng: rng.random())}, "u.csv")

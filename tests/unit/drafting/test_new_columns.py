@@ -168,6 +168,7 @@ def test_next_export_keeps_the_split_or_names_the_earlier_study():
     write_table({"age": AGES, "job": JOBS})
     _, output = new()
     assert "earlier.toml" in output
+    assert "earlier.toml" not in new("--label", "job", "--force")[1]
 
 
 def test_time_split_does_not_depend_on_the_missing_labels():

@@ -30,6 +30,8 @@ pytestmark = pytest.mark.slow
 
 MEMBERS = ["node0", "node1", "node2", "node3"]
 STATISTICS = "--template statistics"
+MODEL = "--label died --feature age --feature sex"
+REGRESSION = f"{STATISTICS} --label died --term sex --term age"
 
 
 def site_table(index):
@@ -152,6 +154,48 @@ def test_draft_runs_unedited_at_every_site(cluster, options):
     cluster.check_everywhere()
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        MODEL,
+        f"{MODEL} --validation-only node3",
+        "--label days --exclude stage --exclude dose --exclude marker --exclude extra",
+        REGRESSION,
+        f"{STATISTICS} --count --where died=1",
+    ],
+)
+def test_correct_draft_and_its_copy_have_no_warning(cluster, options):
+    for site in MEMBERS:
+        cluster.describe(site, "patient_id")
+    cluster.describe("node3", "sex", type="category", values=("M",), has_other_values=True)
+    cluster.draft(options)
+    assert not cluster.warnings
+    cluster.draft("--all-sites", source="--from s.toml")
+    assert not cluster.warnings
+
+
+@pytest.mark.parametrize("site", ["node0", "node3"], ids=["largest", "smallest"])
+@pytest.mark.parametrize(
+    ("options", "fault"),
+    [
+        (MODEL, {"type": "category", "values": ("female", "male")}),
+        (MODEL, {"type": "number", "values": ("0", "1")}),
+        (MODEL, {}),
+        (REGRESSION, {"type": "category", "values": ("female", "male")}),
+    ],
+    ids=["codes", "numeric codes", "missing", "codes in an analysis"],
+)
+def test_fault_at_one_site_is_the_only_warning_and_names_it(cluster, site, options, fault):
+    cluster.describe(site, "sex", **fault)
+    cluster.draft(options)
+    assert cluster.warnings.count("Warning") == 1
+    assert all(word in cluster.warnings for word in ("sex", *fault.get("values", ())))
+    assert [member for member in MEMBERS if member in cluster.warnings] == [site]
+
+    cluster.draft(options.replace("sex", "days"))
+    assert not cluster.warnings
+
+
 def test_columns_suit_all_sites(cluster):
     options = cluster.draft("--label died --validation-only node3").task.options
     assert options["classes"] == ["0", "1"]
@@ -160,7 +204,7 @@ def test_columns_suit_all_sites(cluster):
     assert options["categories"]["stage"] == ["1", "2", "3", "2a", "2b"]
     assert options["categories"]["blood"] == ["A", "B"]
     assert options["split"] == {"group": "patient_id"}
-    assert all(word in cluster.warnings for word in ("dose", "stage", "marker", "leakage"))
+    assert all(word in cluster.warnings for word in ("dose", "stage", "marker"))
 
 
 @pytest.mark.parametrize("split", ["", "--no-group"])
@@ -232,7 +276,11 @@ def test_rare_class_is_neither_guessed_nor_taken_for_regression(cluster):
     assert cluster.new("--label died") == 1
     assert "--class" in cluster.output
     cluster.draft("--label died --class 0 --class 1")
-    assert "not all values of died" in cluster.warnings
+    assert "died" not in cluster.warnings
+
+    cluster.describe("node3", "died", type="number", values=("0", "1"), has_other_values=True)
+    cluster.draft("--label died --class 0 --class 1")
+    assert "died" in cluster.warnings
 
 
 @pytest.mark.parametrize("values", [("no", "yes"), ("no",)])
@@ -338,10 +386,10 @@ def test_jobs_survive_the_transfer_to_a_worker(cluster, monkeypatch):
 @pytest.mark.parametrize("options", ["--label died", "--template pytorch", "--template script", STATISTICS])
 def test_all_sites_names_every_member_and_is_suggested(cluster, options):
     study = cluster.draft(options, source="")
-    assert ("--all-sites" in cluster.warnings) == study.kind.has_model
+    assert ("--all-sites" in cluster.output) == study.kind.has_model
     for source in ("--from s.toml", options):
         assert cluster.draft("--all-sites", source=source).privacy.sites == tuple(MEMBERS)
-        assert "--all-sites" not in cluster.warnings
+        assert "--all-sites" not in cluster.output
 
 
 def test_all_sites_is_not_suggested_if_a_round_needs_every_member(cluster, monkeypatch):
@@ -349,7 +397,7 @@ def test_all_sites_is_not_suggested_if_a_round_needs_every_member(cluster, monke
     monkeypatch.setattr(StartCheck, "observe", lambda config: StartCheck(config=config, members=three, studies=[]))
     study = cluster.draft("--label died", source="")
     assert study.updates_needed(3) == 3
-    assert "--all-sites" not in cluster.warnings
+    assert "--all-sites" not in cluster.output
 
 
 def test_validation_site_is_awaited_and_changes_the_seed(cluster):

@@ -111,6 +111,14 @@ def test_draft_keeps_the_task_and_evaluates_unseen_rows_at_all_members(cluster, 
 def test_draft_for_one_site_and_another_dataset_can_start(cluster):
     study = cluster.draft("--site", "node3", "--data", "next-year")
     assert (study.privacy.sites, study.task.data) == (("node3",), "next-year")
+    assert "trusted_sites" in cluster.output
+
+
+@pytest.mark.parametrize("lowered", [{}, {"min_validation_samples": 3}])
+def test_summary_shows_an_inherited_lowered_minimum(cluster, lowered):
+    cluster.protocol = 5
+    cluster.draft(task={"name": "own:make", "bundle": BUNDLE.digest}, privacy=TRAINED["privacy"] | lowered)
+    assert ("min_validation_samples" in cluster.output) == bool(lowered)
 
 
 def test_draft_waits_for_all_members_if_approvals_are_required(cluster):

@@ -42,9 +42,10 @@ def test_private_study_runs_unedited(options):
     assert result.exit_code == 0, result.output
 
 
-def test_warnings_name_copied_values_and_only_the_small_site():
-    warnings = invoke("study new s --label y --data large.csv --data small.csv --epsilon 3 --yes").stderr
-    assert "nurse" in warnings
+def test_summary_has_copied_values_and_warning_names_only_the_small_site():
+    result = invoke("study new s --label y --data large.csv --data small.csv --epsilon 3 --yes")
+    warnings = result.stderr
+    assert "nurse" in result.stdout
     assert "small.csv" in warnings
     assert "large.csv" not in warnings
 
