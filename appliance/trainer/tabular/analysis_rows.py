@@ -361,6 +361,7 @@ class _ExactColumns(Table):
                 raise UnlistedValueError(
                     f"{self.location(row)}: {escape_unprintable(name)} is "
                     f"{value[:40]!r}, but the study lists only {shown}. "
+                    "If it is another category, add it to task.options.categories, and start a new study. "
                     f"{value_mapping_hint(name, value, listed, values)}"
                 )
         value_codes = np.array([codes.get(value, MISSING) for value in values], np.int64)

@@ -30,7 +30,7 @@ def select(tmp_path, content):
 
 def test_unlisted_value_is_an_error_only_in_a_declared_category(tmp_path):
     assert select(tmp_path, COUNT) == [0, 3]
-    with pytest.raises(OperatorError, match="lists only"):
+    with pytest.raises(OperatorError, match=r"task\.options\.categories"):
         select(tmp_path, DECLARED)
 
 
