@@ -343,6 +343,17 @@ async def test_comparison_warns_if_tasks_differ_on_one_dataset(browser: Browser)
         assert "The tasks differ" in await view.text()
 
 
+@pytest.mark.parametrize(("change", "warns"), [({"hidden": [8]}, False), ({"class_weights": [1, 5]}, True)])
+async def test_comparison_of_losses_warns_only_of_class_weights(browser, change, warns):
+    node = StudiesNode()
+    variant = replace(LOANS, name="variant", task=replace(LOANS.task, options={**LOANS.task.options, **change}))
+    for study in (LOANS, variant):
+        node.put(study, history(3, binary))
+    async with open_node(browser, node, "/compare?metric=loss") as view:
+        await expect(view.page.locator(".overlay polyline")).to_have_count(2)
+        assert await view.page.locator("#group-0 > .note > b").count() == warns
+
+
 async def test_private_trees_show_a_curve_for_each_column(browser: Browser, tmp_path) -> None:
     study = private_sites.make_study()
     trainer = private_sites.make_trainer(study, private_sites.make_rows(5000), tmp_path)

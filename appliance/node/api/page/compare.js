@@ -142,18 +142,19 @@ function resultTable(entries, firstMetric) {
   return [h("h3", {}, "Best models"), table("Metrics of each study's best model", headings, rows)];
 }
 
-function definitionCaveat(entries, metric) {
+function definitionCaveat(entries) {
   const tasks = entries.map((entry) => entry.details.study.task);
   const names = distinct(tasks.map((task) => task.name));
-  if (names.length > 1) {
-    const warning = h("b", {}, `The tasks differ (${listed(names)}).`);
-    return note(warning, " Compare only the metrics that they define in the same way.");
-  }
-  if (metric !== "loss") return null;
+  if (names.length <= 1) return null;
 
-  const settings = tasks.map((task) => JSON.stringify(task));
-  if (distinct(settings).length <= 1) return null;
-  return note(h("b", {}, "The task's settings differ,"), " so the losses may be defined differently.");
+  const warning = h("b", {}, `The tasks differ (${listed(names)}).`);
+  return note(warning, " Compare only the metrics that they define in the same way.");
+}
+
+function classWeightCaveat(entries) {
+  const weights = entries.map(({ details }) => JSON.stringify(details.study.task.options?.class_weights ?? null));
+  if (distinct(weights).length <= 1) return null;
+  return note(h("b", {}, "The class weights differ,"), " and the loss depends on them. Compare the AUROC instead.");
 }
 
 /** Compare the values that the node gives each aspect of a validation set, as `compare_validation_sets` does. */
@@ -211,7 +212,8 @@ function groupCard(entries, index, wantedMetric) {
   const plottedEntries = entries.filter((entry) => entry.metrics.includes(metric));
   return card(
     { id: `group-${index}`, title, subtitle },
-    definitionCaveat(entries, metric),
+    definitionCaveat(entries),
+    metric === "loss" && classWeightCaveat(entries),
     plottedEntries.length > 0 && overlay(key, plottedEntries, metric),
     externalSitesCaveat(plottedEntries),
     missingCurvesNote(entries, metric),
