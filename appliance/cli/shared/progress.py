@@ -12,7 +12,7 @@ from rich.table import Column
 
 from appliance.common.text_sanitizing import escape_unprintable
 
-LINE_INTERVAL_S = 10.0
+LINE_INTERVAL_S = 60.0
 """The minimum time between two progress lines if standard error is not a terminal."""
 _BAR_WIDTH = 20
 

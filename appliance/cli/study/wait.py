@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import re
 import textwrap
 import threading
 import time
@@ -18,6 +19,7 @@ from appliance.cli.shared.summary_output import print_best_model
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.common.ids import StudyName
+from appliance.common.problems.faults import SUSPECT_DATA
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import wrap
 from appliance.config.config import load
@@ -50,6 +52,9 @@ AUTOMATIC_APPROVAL_S = 3.0
 TRAINER_POLL_INTERVAL_S = 2.0
 INTERRUPTED_STATUS = 130
 _TRAINER = "this site's trainer"
+
+_Notices = dict[object, list[str]]
+"""The lines of each notice, by its key."""
 
 
 @click.command(
@@ -276,15 +281,11 @@ def _require_analysis_result(view: StudyView) -> None:
 
 
 def _print_outcome(api: NodeApi, view: StudyView) -> None:
-    click.echo(wrap(escape_unprintable(f"{view.name} {view.text}"), indent=2, width=80))
     if view.has_result:
-        click.echo(with_config(describe_result(view)))
-    elif view.best is not None:
-        print_best_model(api, view)
-    elif view.model is not None and view.data.validation_changes:
-        click.echo(f"latest model: version {view.model.version}")  # a note says why none is the best
-    elif view.model is not None:
-        click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")
+        click.echo(with_config(f"{view.name} finished; {describe_result(view)}"))
+    else:
+        click.echo(wrap(escape_unprintable(f"{view.name} {view.text}"), indent=2, width=80))
+        _print_model(api, view)
 
     for note in view.notes:
         click.echo(wrap(escape_unprintable(note), width=80), err=True)
@@ -292,8 +293,17 @@ def _print_outcome(api: NodeApi, view: StudyView) -> None:
         click.echo(textwrap.fill(absent, width=80, subsequent_indent="  ", break_on_hyphens=False))
 
 
+def _print_model(api: NodeApi, view: StudyView) -> None:
+    if view.best is not None:
+        print_best_model(api, view)
+    elif view.model is not None and view.data.validation_changes:
+        click.echo(f"latest model: version {view.model.version}")  # a note says why none is the best
+    elif view.model is not None:
+        click.echo(f"latest model: version {view.model.version}; no trained model was evaluated, so none is the best")
+
+
 def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReporter) -> StudyView:
-    reported: dict[object, list[str]] = {}
+    reported: _Notices = {}
     responded_at = time.monotonic()
     while True:
         try:
@@ -301,13 +311,14 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
         except NodeGoneError as error:
             if time.monotonic() >= responded_at + RESTART_TIMEOUT_S:
                 raise OperatorError(f"{error} To follow the study again: p2pfl-node study wait {name}") from None
-            notices: dict[object, list[str]] = {"node": ["the node does not respond; waiting for it to restart"]}
+            notices: _Notices = {"node": ["the node does not respond; waiting for it to restart"]}
             progress.update(f"waiting for the node, for at most {format_duration(RESTART_TIMEOUT_S)}")
         else:
             responded_at = time.monotonic()
             view = _find_study(status, name)
             _require_known_classes(status, name)
             if view is not None and _is_over(status, view):
+                _log_new_notices(progress, dict(_data_notices(status, name)), reported)
                 return view
             _require_can_finish(status, name, view)
 
@@ -316,12 +327,16 @@ def _poll_until_finished(api: NodeApi, name: StudyName, progress: ProgressReport
                 notices = dict(_notices(status, view))
                 _update_bar(progress, view)
 
-        for key, lines in notices.items():
-            if key not in reported:
-                for line in lines:
-                    progress.log(with_config(line))
+        _log_new_notices(progress, notices, reported)
         reported = notices
         time.sleep(POLL_INTERVAL_S)
+
+
+def _log_new_notices(progress: ProgressReporter, notices: _Notices, reported: _Notices) -> None:
+    for key, lines in notices.items():
+        if key not in reported:
+            for line in lines:
+                progress.log(with_config(line))
 
 
 def _is_over(status: Status, view: StudyView) -> bool:
@@ -385,6 +400,7 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
     for problem in status.problems:
         if _needs_notice(problem, status, view):
             yield problem.key, _describe_problem(problem)
+    yield from _data_notices(status, view.name)
 
     if view.grace_left_s:
         yield ("grace", *view.grace_left_s), [f"{view.name} is {_describe_grace(view)}"]
@@ -404,7 +420,20 @@ def _notices(status: Status, view: StudyView) -> Iterator[tuple[object, list[str
         yield "endless", [f"{view.name} has no last round; to end it: p2pfl-node study stop {view.name}"]
 
 
+def _data_notices(status: Status, name: StudyName) -> Iterator[tuple[object, list[str]]]:
+    """Yield the warning about this site's data, if this study has found something.
+
+    The node combines the findings of all studies, including finished ones, in one problem. Only its text names them.
+    """
+    mention = re.compile(rf"\b[Tt]he study {re.escape(name)}[, ]")
+    for problem in status.problems:
+        if problem.kind == SUSPECT_DATA.kind and mention.search(problem.what):
+            yield problem.key, _describe_problem(problem)
+
+
 def _needs_notice(problem: ProblemView, status: Status, view: StudyView) -> bool:
+    if problem.kind == SUSPECT_DATA.kind:
+        return False  # see ``_data_notices``
     if problem.kind in ("approvals", "queue-blocked"):
         return False  # the notice about the study's state already describes these waits
     if problem.kind == "site-stopped" and problem.node == status.node:
@@ -413,10 +442,17 @@ def _needs_notice(problem: ProblemView, status: Status, view: StudyView) -> bool
 
 
 def _describe_problem(problem: ProblemView) -> list[str]:
-    lines = [problem.what, f"  {problem.todo}"]
+    lines = [*_wrap_prose(problem.what), *_wrap_prose(problem.todo, prefix="  ")]
     if problem.command:
         lines.append(f"  On {problem.on}: {problem.command}")
     return lines
+
+
+def _wrap_prose(text: str, prefix: str = "") -> list[str]:
+    """Return a text's lines. A text with a command stays on one line, so that the command can be copied."""
+    if "p2pfl-node " in text:
+        return [prefix + text]
+    return wrap(escape_unprintable(text), prefix, indent=2).splitlines()
 
 
 def _describe_grace(view: StudyView) -> str:

@@ -11,6 +11,7 @@ import subprocess
 import termios
 import threading
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -21,6 +22,8 @@ from appliance.cli.study import wait as study_wait
 from appliance.common.errors import NodeGoneError, OperatorError
 from appliance.local.cluster import cli_command
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
+from appliance.node.status.data_warnings import column_warnings, data_fault, label_warning, share_warning
+from appliance.node.status.problem_views import report
 from appliance.node.summary.performance import build_performance
 from appliance.protocol.model_metadata import Metrics
 from appliance.sdk.views.models import EvaluationView
@@ -92,6 +95,21 @@ def test_follow_survives_queue_pause_and_restart_and_names_each_wait_once(capsys
     assert PAUSED.command in err
     assert "round 7 of 30, about 5 min left" in err
     assert "\x1b" not in err
+
+
+@pytest.mark.parametrize("views", [(TRAINING, FINISHED), (FINISHED,)])
+@pytest.mark.parametrize(("finder", "times"), [("loans", 1), ("loans-private", 0)])
+def test_follow_prints_only_the_data_warnings_of_its_study(capsys, views, finder, times):
+    study = replace(LOANS, name=finder)
+    private = replace(study, privacy=replace(study.privacy, epsilon=1.0))
+    [no_statistics] = column_warnings(private, None, np.zeros((3, 1)), is_included=True)
+
+    for warning in (no_statistics, label_warning(study, [0]), share_warning(study, ["sex differs"])):
+        fault = data_fault([warning])
+        problem = report(fault.problem, node="node0", **fault.facts)
+        statuses = [_with(view, problems=[problem]) for view in views]
+        study_wait.follow_study(ScriptedApi(*statuses), "loans")
+        assert capsys.readouterr().err.count(problem.command) == times
 
 
 def test_follow_counts_down_a_grace_period_and_announces_it_once(capsys, monkeypatch):
