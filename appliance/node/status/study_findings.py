@@ -3,17 +3,16 @@
 from collections.abc import Iterator
 
 from appliance.aggregation.model_description import unknown_roles_warning
-from appliance.aggregation.norm_limits import limited_sites, site_weights
+from appliance.aggregation.norm_limits import limited_sites
 from appliance.common.problems import Problem
 from appliance.common.problems import studies as table
 from appliance.common.quorum import max_byzantine
 from appliance.federation.studies.site_metrics import MIN_VOTING_SITES
 from appliance.federation.studies.site_outliers import find_outliers
 from appliance.federation.studies.state import PAUSED_AFTER_FAILURES, StudyState
-from appliance.node.status.formatting import format_percent
 from appliance.node.status.problem_views import report
 from appliance.protocol.metrics import ACCURACY
-from appliance.protocol.model_metadata import MAX_LOSS, MAX_SAMPLES, GlobalModel
+from appliance.protocol.model_metadata import MAX_LOSS, GlobalModel
 from appliance.protocol.stored_texts import display_text
 from appliance.protocol.study import Study
 from appliance.sdk.views.problems import ProblemView
@@ -152,26 +151,12 @@ def _no_metrics_problem(study: Study) -> ProblemView:
 
 
 def _report_notes(state: StudyState, members: int) -> Iterator[str]:
-    """Yield notes on the sites' latest reports: a dominant site, and too few sites for a vote or for norm limits."""
+    """Yield notes on the sites' latest reports: too few sites for a vote or for norm limits."""
     history = state.progress.sites.reports
     if not history or state.study.is_evaluation_only:
         return
     latest_version = max(history)
     reports = state.study.of_training_sites(history[latest_version])
-
-    settings = state.study.aggregation
-    weights = site_weights(reports, settings)
-    heaviest = max(weights, key=lambda site: weights[site])
-    total_weight = sum(weights.values())
-    has_majority = 2 * weights[heaviest] > total_weight
-    if has_majority and len(reports) > 1:
-        percentage = format_percent(weights[heaviest] / total_weight)
-        has_cap = settings.most_samples < MAX_SAMPLES
-        cap = f"is {settings.most_samples:,}" if has_cap else "is not set"
-        yield (
-            f"{heaviest} has {percentage} of the weight, so it dominates the model. "
-            f"It claims {reports[heaviest].samples:,} rows. The cap per site, aggregation.most_samples, {cap}."
-        )
 
     voters = sum(1 for site_report in reports.values() if site_report.metrics is not None)
     needed = MIN_VOTING_SITES
@@ -180,6 +165,7 @@ def _report_notes(state: StudyState, members: int) -> Iterator[str]:
     elif needed <= voters <= 2 * max_byzantine(members):
         yield f"Only {voters} sites vote on the best model, so Byzantine sites could block a verdict."
 
+    settings = state.study.aggregation
     needed_for_limits = 2 * settings.attackers + 1
     if len(reports) < needed_for_limits:
         yield (

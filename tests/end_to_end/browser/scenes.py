@@ -294,7 +294,7 @@ def _site_results() -> Status:
         "about 94 %."
     )
     problem = ProblemView("metrics-outlier", description, "Ask its operator to check its data.", "", "node3", "digits")
-    notes = ["node0 has 61.5 % of the weight, so it dominates the model."]
+    notes = ["The data of node0 changed after round 12."]
     best = EvaluationView(62, classification_metrics(62))
     view = study(best=best, site_results=results, site_results_version=62, problems=[problem], notes=notes)
     return healthy(studies=[view])

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 MAX_PAGE_BYTES = 120_000
 
 EXPECTED_TEXTS = {
-    "site-results": ["The metrics of node3 stand apart", "61.5 % of the weight"],
+    "site-results": ["The metrics of node3 stand apart", "changed after round 12"],
     "left-out": ["1 problem needs attention.", "lacked node3", "trained in 0 of 63 rounds"],
     "stalled": ["commits no model", "It waits for node3"],
     "healthy": [

@@ -79,7 +79,7 @@ def test_automatic_pause_is_problem_with_last_reason() -> None:
     assert "the sum is not finite" in problem.what
 
 
-def test_limited_site_is_problem_until_study_ends_and_heavy_site_is_note() -> None:
+def test_limited_site_is_problem_until_study_ends_and_heavy_site_is_no_finding() -> None:
     state = trained()
     reports = {
         "node0": SiteReport(900, METRICS, Norms(1.0)),
@@ -88,7 +88,7 @@ def test_limited_site_is_problem_until_study_ends_and_heavy_site_is_note() -> No
     }
     state.progress = Progress(sites=SiteHistory({2: reports}))
     problems, notes = study_findings(state, 3)
-    assert ([(each.kind, each.node) for each in problems], len(notes)) == ([("update-limited", "node2")], 2)
+    assert ([(each.kind, each.node) for each in problems], len(notes)) == ([("update-limited", "node2")], 1)
     state.state = "finished"
     assert study_findings(state, 3) == ([], [problems[0].what, *notes])
 

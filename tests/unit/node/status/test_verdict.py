@@ -44,7 +44,7 @@ def _queue(max_rounds, lacks):
 
 
 STUDY_CHANGES = [
-    {"notes": ["node0 dominates the model."]},
+    {"notes": ["The data of node0 changed after round 12."]},
     {"site_results": {"node1": SiteResultView(10, 0.2, None, 9.0, limited=True)}},
     {"problems": [ProblemView("metrics-outlier", "Its metrics stand apart.", "Check its data.", study="digits")]},
     {"stall": StallView(900.0)},
