@@ -28,12 +28,12 @@ _OPTIONAL_TABLES = (
 
 
 def write_model_result(result: ModelResult, directory: Path, now: datetime) -> None:
-    """Write the files, and list them on stderr. Raises OperatorError."""
+    """Write the files, and name the report on stderr. Raises OperatorError."""
     contents = {REPORT_FILE: render_report(model_snapshot(result, now)), JSON_FILE: render_json(result.summary)}
     for name, table in _tables(result).items():
         contents[f"{name}.csv"] = render_csv(table).encode()
 
-    notes = []
+    notes = [f"wrote {directory / REPORT_FILE}, with its tables beside it as CSV and JSON"]
     if result.lacks_importance:
         notes.append("no feature importance: this node can't read the model; write the report at another site")
     optional_files = [f"{name}.csv" for name in _OPTIONAL_TABLES]

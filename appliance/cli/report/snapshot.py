@@ -12,6 +12,7 @@ import msgspec
 from appliance import __version__
 from appliance.analysis.display.tables import encode_display
 from appliance.analysis.result_view import ResultView
+from appliance.cli.report.abstract import abstract_facts
 from appliance.cli.report.model_result import ModelResult
 from appliance.common.problems import studies as problems
 from appliance.sdk.methods.builder import describe_methods
@@ -51,6 +52,7 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
     if not result.summary.is_final:
         warning = "This study has not finished. Its best model and all results may still change."
 
+    methods = describe_methods(details)
     settings = {
         "description": study.description,
         "initial": study.initial is not None,
@@ -62,8 +64,10 @@ def model_snapshot(result: ModelResult, now: datetime) -> Snapshot:
         "study": _model_view(result),
         "details": {"study": settings, "classes": details.classes},
         "summary": result.summary,
-        "methods": describe_methods(details),
+        "abstract": list(abstract_facts(details, methods)),
+        "methods": methods,
         "curves": _curves(result),
+        "curves_note": _OTHER_VERSIONS_NOTE if result.other_versions else None,
         "importance": result.importance,
     }
 
@@ -105,7 +109,7 @@ def _model_view(result: ModelResult) -> dict[str, object]:
         "site_results": site_results,
         "participation": {site: _select(each, _PARTICIPATION_FIELDS) for site, each in view.participation.items()},
         "problems": site_problems,
-        "notes": [_OTHER_VERSIONS_NOTE] if result.other_versions else [],  # the summary has the study's own notes
+        "notes": [],  # the summary has the study's own notes
     }
 
 

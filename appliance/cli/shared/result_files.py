@@ -2,7 +2,6 @@
 
 import importlib.util
 import re
-import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from appliance.analysis.result import Cell
 from appliance.analysis.result_view import ResultView
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
+from appliance.common.wrapping import wrap
 from appliance.jobs.trainer_links import require_trusted_output
 from appliance.system.installation import install_advice
 
@@ -35,11 +35,12 @@ def write_result(result: ResultView, folder: Path, other_files: Mapping[str, byt
         optional_files += [table_name + suffix for suffix in (".csv", PRINTED_SUFFIX, *PLOT_SUFFIXES)]
     if other_files:
         contents = {**other_files, **contents}
-    write_files(contents, folder, notes, optional_files)
+    listing = f"wrote to {folder}: {', '.join(contents)}"
+    write_files(contents, folder, [listing, *notes], optional_files)
 
 
 def write_files(contents: Mapping[str, bytes], folder: Path, notes: Sequence[str], optional: Iterable[str]) -> None:
-    """Write files by name, and list them on stderr with the notes. Raises OperatorError.
+    """Write files by name, and then print the notes on stderr. Raises OperatorError.
 
     Args:
         optional: the names of files that another result may have left in the folder.
@@ -55,14 +56,13 @@ def write_files(contents: Mapping[str, bytes], folder: Path, notes: Sequence[str
         path = error.filename or folder
         raise OperatorError(f"can't write {path}: {error.strerror}; choose another folder") from None
 
-    lines = [f"wrote to {folder}: {', '.join(contents)}", *notes]
+    lines = list(notes)
     stale = [name for name in optional if name not in contents and (folder / name).exists()]
     if stale:
         lines.append(f"not from this result, but already in the folder: {', '.join(stale)}")
 
     for line in lines:
-        wrapped = textwrap.fill(escape_unprintable(line), width=78, subsequent_indent="  ", break_on_hyphens=False)
-        click.echo(wrapped, err=True)
+        click.echo(wrap(escape_unprintable(line), indent=2, width=78), err=True)
 
 
 def _render_files(result: ResultView) -> tuple[dict[str, bytes], list[str]]:

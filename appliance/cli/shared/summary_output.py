@@ -6,10 +6,12 @@ from collections.abc import Iterable, Sequence
 import click
 from msgspec.structs import replace
 
+from appliance.cli.shared.options import with_config
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import format_warning
+from appliance.node.status.formatting import format_percent
 from appliance.sdk.client import NodeApi
 from appliance.sdk.views.studies import StudyView
 from appliance.sdk.views.summary import Performance, ResultSummary
@@ -36,19 +38,21 @@ def print_best_model(api: NodeApi, view: StudyView) -> None:
 
 
 def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
-    """Print who trained and evaluated the best model, and its main metrics.
+    """Print the best model's main metrics, with the notes that limit them.
 
     Args:
-        is_complete: also print all other metrics, each site's results, and the results of internal and external rows
-            together.
+        is_complete: also print who trained and evaluated the model, all other metrics, each site's results, and the
+            results of internal and external rows together.
     """
     if summary.version is None:
         click.echo("no trained model was evaluated, so none is the best")
         return
 
     click.echo(_describe_model(summary))
-    for heading, text in summary.participation.items():
-        _print_wrapped(text, first_indent=heading.ljust(_HEADING_WIDTH))
+    may_lack_sites = "missing" in summary.participation or not all(part.evaluated for part in summary.sites)
+    if is_complete or may_lack_sites:
+        for heading, text in summary.participation.items():
+            _print_wrapped(text, first_indent=heading.ljust(_HEADING_WIDTH))
 
     metrics = list(summary.metrics) if is_complete else summary.main_metrics
     separate = summary.groups[:-1]
@@ -59,8 +63,31 @@ def print_summary(summary: ResultSummary, *, is_complete: bool) -> None:
     if is_complete and any(site.estimates for site in summary.by_site):
         _print_sites(summary)
 
-    click.echo()
-    for note in summary.notes:
+    _print_notes(summary, is_complete=is_complete)
+    if not is_complete:
+        click.echo(with_config(f"all figures and their limits: p2pfl-node study result {summary.study}"))
+
+
+def print_site_weights(view: StudyView) -> None:
+    """Print the training rows that each site has reported, and the resulting weights, if the study shares them."""
+    rows = []
+    for site, result in view.site_results.items():
+        if result.samples:
+            rows.append([site, f"{result.samples:,}", format_percent(result.share)])
+
+    if rows and not view.only_judges:
+        _print_table([["Site", "Training rows", "Weight"], *rows])
+
+
+def _print_notes(summary: ResultSummary, *, is_complete: bool) -> None:
+    omitted = set(summary.method_notes)
+    if not is_complete:
+        omitted.update(summary.detail_notes)
+    notes = [note for note in summary.notes if note not in omitted]
+
+    if notes and is_complete:
+        click.echo()
+    for note in notes:
         _print_wrapped(note, first_indent="- ")
 
 
@@ -84,7 +111,7 @@ def _print_groups(summary: ResultSummary, groups: Sequence[Performance], metrics
     has_intervals = any(estimate.method for group in groups for estimate in group.estimates.values())
     corner = "(95 % interval)" if has_intervals else ""
     rows = [
-        [corner, *(group.name for group in groups)],
+        [corner, *(_format_heading(summary, group) for group in groups)],
         ["Sites", *map(_format_sites, groups)],
         ["Rows", *(group.rows_text for group in groups)],
     ]
@@ -135,6 +162,15 @@ def _print_table(rows: Sequence[Sequence[str]]) -> None:
     for row in escaped:
         cells = [cell.ljust(width) for cell, width in zip(row, widths, strict=True)]
         click.echo(_GAP.join(cells).rstrip())
+
+
+def _format_heading(summary: ResultSummary, group: Performance) -> str:
+    """Return a group's name. Internal rows have selected the model, unless an evaluation has new rows."""
+    if group.role != "internal":
+        return group.name
+    if summary.source_study is None:
+        return f"{group.name} (optimistic)"
+    return f"{group.name} (may be optimistic)"
 
 
 def _format_sites(group: Performance) -> str:

@@ -16,7 +16,7 @@ from appliance.cli.shared.help_layout import Command
 from appliance.cli.shared.options import config_option, with_config
 from appliance.cli.shared.result_files import write_result
 from appliance.cli.shared.result_tables import print_tables
-from appliance.cli.shared.summary_output import print_summary
+from appliance.cli.shared.summary_output import print_site_weights, print_summary
 from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.config.config import load
@@ -44,7 +44,7 @@ def result(file: Path, name: str, folder: Path | None, *, as_json: bool) -> None
 
     --out writes each table as CSV with all digits, result.json, and report.html: the study's page as one file, which
     opens and prints without a node. An analysis also gets its tables as printed, and with matplotlib its survival
-    curves and forest plots as PDF, SVG and PNG.
+    curves and forest plots as PDF, SVG and PNG. With --out, a model's figures are not printed.
 
     The exit status is 1 if no model has been evaluated, or if the analysis or one of its tables has failed.
     """
@@ -79,8 +79,9 @@ def _model_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, a
 
     if as_json:
         click.echo(msgspec.json.encode(summary))
-    else:
+    elif folder is None:
         print_summary(summary, is_complete=True)
+        print_site_weights(details.view)
 
 
 def _analysis_result(api: NodeApi, details: StudyDetails, folder: Path | None, *, as_json: bool) -> None:

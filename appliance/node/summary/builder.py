@@ -18,7 +18,7 @@ from appliance.node.summary.estimates import (
     REGRESSION_LABELS,
     metric_key,
 )
-from appliance.node.summary.notes import summary_notes
+from appliance.node.summary.notes import Note, summary_notes
 from appliance.node.summary.performance import Outcome, build_performance, find_outcome
 from appliance.node.summary.site_groups import SiteGroup
 from appliance.node.summary.site_parts import describe_participation, site_parts
@@ -100,7 +100,14 @@ def build_summary(view: StudyView, state: StudyState, history: VoterHistory | No
         participation=describe_participation(parts, view, state),
     )
     notes = summary_notes(summary, state, suppression)
-    return replace(summary, notes=[*notes, *describe_averaged_labels(reports), *view.shared_notes])
+    notes += [Note(text, "detail") for text in describe_averaged_labels(reports)]
+    notes += [Note(text) for text in view.shared_notes]
+    return replace(
+        summary,
+        notes=[note.text for note in notes],
+        detail_notes=[note.text for note in notes if note.scope == "detail"],
+        method_notes=[note.text for note in notes if note.scope == "method"],
+    )
 
 
 def _withhold(result: Performance) -> Performance:

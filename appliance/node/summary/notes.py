@@ -1,6 +1,7 @@
 """The sentences that tell a reader how to interpret the figures of a summary."""
 
 from collections.abc import Iterator
+from typing import Literal, NamedTuple
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.small_counts import MIN_SHARED_SAMPLES
@@ -17,7 +18,22 @@ FEW_EVENTS = 50
 """With fewer rows of a class, the normal interval of an AUROC can cover much less than 95 %."""
 
 
-def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppression) -> list[str]:
+Scope = Literal["main", "detail", "method"]
+
+
+class Note(NamedTuple):
+    """A sentence, and where it is shown.
+
+    Attributes:
+        scope: a ``main`` note limits the groups' main metrics, and accompanies them everywhere. For the other scopes,
+            see ``ResultSummary.detail_notes`` and ``method_notes``.
+    """
+
+    text: str
+    scope: Scope = "main"
+
+
+def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppression) -> list[Note]:
     """Return the notes that concern the summary's own figures."""
     return [
         *_role_notes(summary, state),
@@ -25,37 +41,40 @@ def summary_notes(summary: ResultSummary, state: StudyState, suppression: Suppre
         *_row_notes(summary, state.study),
         *_threshold_notes(summary, state.study),
         *_metric_notes(summary, state),
-        *_suppression_notes(suppression),
+        *_suppression_notes(summary, suppression),
         *_interval_notes(summary, state.study),
     ]
 
 
-def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
+def _role_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
     study = state.study
     evaluating = [part for part in summary.sites if part.evaluated is not False]
     roles = {part.role for part in evaluating}
     if "internal" in roles and study.is_evaluation_only:
-        yield "Internal sites trained or selected the model. Unless their rows are new, their metrics are optimistic."
+        yield Note(
+            "Internal sites trained or selected the model. Unless their rows are new, their metrics are optimistic.",
+            "detail",
+        )
     elif "internal" in roles:
-        yield "The internal rows selected the model, so their metrics are optimistic."
+        yield Note("The internal rows selected the model, so their metrics are optimistic.", "detail")
 
     validating = [part.site for part in evaluating if not study.trains_at(part.site)]
     if selecting := [site for site in validating if may_have_selected(state, site)]:
         names = format_names(selecting)
-        yield f"The validation at {names} is not external, because pooled metrics selected the model."
+        yield Note(f"The validation at {names} is not external, because pooled metrics selected the model.")
 
     if unknown := [part.site for part in evaluating if part.role == "unknown"]:
-        yield f"It is unknown whether {format_names(unknown)} trained or selected the initial model."
+        yield Note(f"It is unknown whether {format_names(unknown)} trained or selected the initial model.")
 
     external = [part.site for part in evaluating if part.role == "external"]
     if external and len(roles) > 1 and len(summary.groups) == 1:
-        yield (
+        yield Note(
             f"The metrics mix the external rows of {format_names(external)} with other rows, because there are no "
             "results by site."
         )
 
 
-def _rollback_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
+def _rollback_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
     best = summary.version or 0
     kept = state.lineage.contributing_versions(best)
     oldest = min(kept, default=best)
@@ -66,26 +85,33 @@ def _rollback_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
             discarded += 1
     if discarded:
         noun = "round" if discarded == 1 else "rounds"
-        yield f"The model lacks {discarded} earlier {noun} of training, which a rollback discarded."
+        yield Note(f"The model lacks {discarded} earlier {noun} of training, which a rollback discarded.")
 
 
-def _row_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
+def _row_notes(summary: ResultSummary, study: Study) -> Iterator[Note]:
     if study.privacy.epsilon is not None:
-        yield f"{MARGIN_NOTE} It omits the sampling error. Noisy sums allow no confidence intervals or calibration."
+        yield Note(
+            f"{MARGIN_NOTE} It omits the sampling error. Noisy sums allow no confidence intervals or calibration."
+        )
     elif study.privacy.hides_row_counts and not study.is_evaluation_only:
-        yield "Each site evaluated only a part of its validation set, to hide its row count."
+        yield Note("Each site evaluated only a part of its validation set, to hide its row count.", "detail")
 
     if not summary.by_site:
-        yield "A site with very few validation rows adds none. Without results by site, it still counts as evaluating."
+        yield Note(
+            "A site with very few validation rows adds none. Without results by site, it still counts as evaluating.",
+            "method",
+        )
 
 
-def _threshold_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
+def _threshold_notes(summary: ResultSummary, study: Study) -> Iterator[Note]:
     if summary.threshold is not None:
-        yield f"A row is predicted as an event if its probability is at least {summary.threshold:g}."
+        yield Note(f"A row is predicted as an event if its probability is at least {summary.threshold:g}.", "method")
         if study.task.options.get("class_weights"):
-            yield "Class weights shift the probabilities, so the threshold is not a row's actual risk."
+            yield Note("Class weights shift the probabilities, so the threshold is not a row's actual risk.")
     elif "sensitivity" in summary.metrics:
-        yield "The study states no decision threshold. Figures that need one, such as the sensitivity, use 0.5."
+        yield Note(
+            "The study states no decision threshold. Figures that need one, such as the sensitivity, use 0.5.", "detail"
+        )
 
 
 def _has_site_means(summary: ResultSummary, state: StudyState) -> bool:
@@ -95,24 +121,26 @@ def _has_site_means(summary: ResultSummary, state: StudyState) -> bool:
     return bool(state.initial.metrics)
 
 
-def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
+def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[Note]:
     if task_type(state.study.task).supports_predict:
-        yield "The figures describe the global model. A site's personalized model may predict otherwise."
+        yield Note(
+            "The figures describe the global model. A site's personalized model may predict otherwise.", "method"
+        )
 
     outcome = find_outcome(state.initial)
     if _has_site_means(summary, state):
-        yield (
+        yield Note(
             "A metric that the study's code computes is the mean of the sites' values, weighted by their rows. For "
             "an AUROC or a C-index, that differs from the value of all rows together."
         )
     if outcome == "classes" and "auroc" in summary.metrics:
-        yield "AUROC and F1 are averages over the classes."
+        yield Note("AUROC and F1 are averages over the classes.", "detail")
     if outcome != "binary":
         return
 
     for group in summary.groups[:-1]:
         if len(group.sites) > 1 and group.estimates and "auroc" not in group.estimates:
-            yield f"The {group.name} sites have no AUROC or calibration plot, because fewer than two show their own."
+            yield Note(f"There is no {group.name} AUROC, because too many sites' own values are withheld.")
     for group in summary.groups:
         auroc = group.estimates.get("auroc")
         if auroc is None or not auroc.is_site_adjusted:
@@ -120,27 +148,39 @@ def _metric_notes(summary: ResultSummary, state: StudyState) -> Iterator[str]:
         text = f"The {group.name} AUROC is site-adjusted: the mean of the sites' AUROCs, weighted by their events."
         if omitted := auroc.omitted_sites:
             text += f" Like any calibration plot of these sites, it omits {format_names(omitted)}."
-        yield text
+            yield Note(text)
+        else:
+            yield Note(text, "detail")
 
     if summary.by_site and not state.study.privacy.shares_site_calibration:
-        yield 'Calibration by site needs a study with privacy.site_calibration = "shared".'
+        yield Note('Calibration by site needs a study with privacy.site_calibration = "shared".', "method")
 
 
-def _suppression_notes(suppression: Suppression) -> Iterator[str]:
+def _suppression_notes(summary: ResultSummary, suppression: Suppression) -> Iterator[Note]:
     if not suppression.small:
         return
 
+    withholds_group = any(group.is_withheld for group in summary.groups)
+    scope: Scope = "main" if withholds_group else "detail"
     names = format_names(suppression.small)
-    yield f"A site's figures are withheld if a class has fewer than {MIN_SHARED_SAMPLES} rows there, as at {names}."
+    yield Note(
+        f"A site's figures are withheld if a class has fewer than {MIN_SHARED_SAMPLES} rows there, as at {names}.",
+        scope,
+    )
 
     others = sorted(suppression.complements)
     if others:
-        yield f"The figures of {format_names(others)} are withheld too, because a sum would reveal the small count."
+        yield Note(
+            f"The figures of {format_names(others)} are withheld too, because a sum would reveal the small count.",
+            scope,
+        )
     if suppression.hides_total:
-        yield "The figures of all sites together are withheld too, because they would reveal the small count."
+        yield Note(
+            "The figures of all sites together are withheld too, because they would reveal the small count.", scope
+        )
 
 
-def _interval_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
+def _interval_notes(summary: ResultSummary, study: Study) -> Iterator[Note]:
     results = [*summary.groups, *summary.by_site]
     estimates: list[Estimate] = []
     for performance in results:
@@ -150,21 +190,27 @@ def _interval_notes(summary: ResultSummary, study: Study) -> Iterator[str]:
 
     split = task_type(study.task).split_settings() or {}
     if _has_groups(split):
-        yield (
+        yield Note(
             "The 95 % intervals treat the rows of one patient or other group as independent. They are too narrow if "
-            "groups have several rows."
+            "groups have several rows.",
+            "detail",
         )
     else:
-        yield "The 95 % intervals treat all rows as independent, also if a patient has several."
+        yield Note("The 95 % intervals treat all rows as independent, also if a patient has several.", "method")
 
     if any(estimate.method == HANLEY_MCNEIL for estimate in estimates):
-        yield "Where DeLong's standard error is not recorded, an AUROC's interval is Hanley and McNeil's approximation."
+        yield Note(
+            "Where DeLong's standard error is not recorded, an AUROC's interval is Hanley and McNeil's approximation.",
+            "method",
+        )
 
     few_events = f"a class has fewer than {FEW_EVENTS} rows, so the AUROC's interval tends to be too narrow."
     if sites := [site.name for site in summary.by_site if _has_few_events(site)]:
-        yield f"At {format_names(sites)}, {few_events}"
-    elif any(map(_has_few_events, summary.groups)):
-        yield f"In all sites together, {few_events}"
+        yield Note(f"At {format_names(sites)}, {few_events}", "detail")
+
+    separate_groups = summary.groups[:-1] or summary.groups
+    if groups := [group.name for group in separate_groups if _has_few_events(group)]:
+        yield Note(f"Over {format_names(groups)} sites, {few_events}")
 
 
 def _has_groups(split: dict[str, object]) -> bool:

@@ -114,6 +114,8 @@ class ResultSummary(Struct, frozen=True, kw_only=True):
         sites: every site of the study, including the missing ones.
         participation: for display, the sites that "trained", "evaluated" and are "missing", under these headings.
         notes: sentences that a reader needs to interpret the figures. They end with ``StudyView.shared_notes``.
+        detail_notes: the ``notes`` that a short display of the groups' main metrics can omit.
+        method_notes: the ``notes`` that describe the method, and say nothing about this result.
     """
 
     study: str
@@ -131,3 +133,5 @@ class ResultSummary(Struct, frozen=True, kw_only=True):
     sites: list[SitePart] = []
     participation: dict[str, str] = {}
     notes: list[str] = []
+    detail_notes: list[str] = []
+    method_notes: list[str] = []

@@ -28,6 +28,7 @@ STUDIES = {
     "analyses": ["breast"],
 }
 A4_CONTENT_WIDTH = 680
+A4_CONTENT_HEIGHT = 1000
 
 
 async def write_reports(folder: Path) -> None:
@@ -92,6 +93,31 @@ async def test_report_has_the_same_sections_as_the_console(browser: Browser, rep
     ):
         for card in cards:
             assert await report.page.text_content(card) == await console.page.text_content(card)
+
+
+@pytest.mark.parametrize(
+    ("name", "cards", "facts"),
+    [
+        ("mortality", "#abstract, #summary", ["died is yes", "network", "creatinine", "18", "uni", "east changed"]),
+        ("rare", "#abstract, #summary", ["laboratory_value_0", "170 more", "AUROC"]),
+        ("breast", "#heading + .result", ["ratio", "events", "95 %"]),
+    ],
+)
+async def test_first_printed_page_has_the_result(browser, reports, name, cards, facts):
+    page_size = {"width": A4_CONTENT_WIDTH, "height": A4_CONTENT_HEIGHT}
+    async with open_report(browser, reports / name, viewport=page_size) as view:
+        await view.page.emulate_media(media="print")
+        text = " ".join(await view.page.locator(cards).all_inner_texts())
+        box = await view.page.locator(cards).last.bounding_box()
+
+    assert [fact for fact in facts if fact not in text] == []
+    assert box["y"] + box["height"] <= A4_CONTENT_HEIGHT
+
+
+async def test_standing_caveats_are_in_the_methods(browser, reports):
+    async with open_report(browser, reports / "mortality") as view:
+        assert "independent" in await view.page.inner_text("#statistics")
+        assert "independent" not in await view.page.inner_text("#summary")
 
 
 async def test_report_is_the_same_at_another_time_and_place(browser: Browser, reports: Path) -> None:

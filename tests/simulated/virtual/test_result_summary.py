@@ -105,7 +105,10 @@ async def test_small_class_is_in_no_figure_and_the_external_result_stays(tmp_pat
     assert "auroc" not in trained.groups[0].estimates, "it would be that of node0 alone"
     assert not trained.groups[0].calibration
     print_summary(with_external, is_complete=False)
-    assert f"version {trained.version} of s" in capsys.readouterr().out
+    short = capsys.readouterr().out
+    assert f"version {trained.version} of s" in short
+    assert "fewer than 10" in short, "it explains the withheld group"
+    assert any("fewer than 10" in note for note in trained.detail_notes), "only single sites are withheld"
     assert f"version {trained.version} of" in methods["Evaluated model"]
     assert "Local training" in methods
 
@@ -134,7 +137,8 @@ async def test_rounds_that_a_rollback_discarded_did_not_train_the_model(tmp_path
         summary = cluster["node0"].summary("s")
 
     assert {part.training for part in summary.sites} == {"trained in 4 of 4 rounds"}
-    assert any("rollback" in note for note in summary.notes)
+    [limit] = set(summary.notes) - {*summary.detail_notes, *summary.method_notes}
+    assert "rollback" in limit
 
 
 @on_virtual_time

@@ -5,7 +5,7 @@ import { h, memo } from "./elements.js";
 import { forestChart } from "./forest.js";
 import { listed } from "./format.js";
 import { axis, percentScale } from "./scales.js";
-import { tablesOf } from "./store.js";
+import { store, tablesOf } from "./store.js";
 import { table } from "./tables.js";
 import { card, command, note, pending, textList } from "./widgets.js";
 
@@ -114,12 +114,21 @@ export function analysisSites(study) {
   return h("div", { class: "steps" }, note(`Sites: ${sites}.`), exportNote(study));
 }
 
+/** Return the tables in the study's order. A report begins with the regressions, so that its first page has them. */
+function orderTables(tables) {
+  if (!store.report) return tables;
+
+  const regressions = tables.filter(({ forest }) => forest);
+  const others = tables.filter(({ forest }) => !forest);
+  return [...regressions, ...others];
+}
+
 export function analysisCards(study) {
   if (!study.has_result) return null;
 
   const tables = tablesOf(study);
   if (!tables.value) return card({ id: "tables", title: "Result" }, pending(tables));
-  return memo("tables", [tables.value], () => tables.value.map(tableCard));
+  return memo("tables", [tables.value], () => orderTables(tables.value).map(tableCard));
 }
 
 function noTablesPlaceholder(study) {

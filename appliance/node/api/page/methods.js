@@ -2,9 +2,9 @@
 
 import { h } from "./elements.js";
 import { plural } from "./format.js";
-import { versionText } from "./summary.js";
+import { secondaryNotes, versionText } from "./summary.js";
 import { table } from "./tables.js";
-import { card, factList } from "./widgets.js";
+import { card, factList, note } from "./widgets.js";
 
 const PREDICTOR_COLUMNS = [
   ["type", "Type"],
@@ -33,6 +33,12 @@ export function modelCard(methods) {
 
 export function privacyCard(methods) {
   return factCard("privacy", "Privacy", methods?.privacy);
+}
+
+export function statisticsCard(summary) {
+  const paragraphs = secondaryNotes(summary).map((text) => note(text));
+  if (paragraphs.length === 0) return null;
+  return card({ id: "statistics", title: "Statistical methods" }, paragraphs);
 }
 
 export function predictorCard(methods) {

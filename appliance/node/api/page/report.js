@@ -6,7 +6,7 @@ import { listed } from "./format.js";
 import { digestCard } from "./methods.js";
 import { loadReport, store } from "./store.js";
 import { trainingSections } from "./study.js";
-import { note } from "./widgets.js";
+import { card, factList, note } from "./widgets.js";
 
 const main = document.querySelector("main");
 const snapshot = JSON.parse(document.querySelector("#snapshot").textContent);
@@ -25,12 +25,13 @@ function heading({ study, details, origin, warning }) {
 }
 
 /** Return the sections in the order of a paper: the abstract, the methods, and the results. */
-function body({ study, details, methods }) {
+function body({ study, details, abstract, methods }) {
   if (study.is_analysis) return [analysisCards(study), digestCard(methods)];
 
   const sections = trainingSections(study, details);
   const showsPooledMetrics = !snapshot.summary.groups.at(-1).is_withheld;
   return [
+    card({ id: "abstract", title: "Summary" }, factList(abstract)),
     sections.summary,
     sections.methods,
     sections.participation,

@@ -6,7 +6,7 @@ import { findVersion, mainCurve, noCurveReason, plottedMetrics, smallCurve, valu
 import { effectCard } from "./effects.js";
 import { h } from "./elements.js";
 import { capitalize, count, number, plural } from "./format.js";
-import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard } from "./methods.js";
+import { cohortCard, digestCard, modelCard, predictorCard, privacyCard, splitCard, statisticsCard } from "./methods.js";
 import { formatMetricOf, metricLabel, studyResult } from "./metrics.js";
 import { classCard, importanceCard, residualCard, rocCard } from "./results.js";
 import { reviewCards, reviewOrigin } from "./review.js";
@@ -20,6 +20,7 @@ import {
   participationCard,
   participationFacts,
   performanceCard,
+  secondaryNotes,
   thresholdText,
   versionText,
 } from "./summary.js";
@@ -125,12 +126,15 @@ export function resultFigures(study, points, details, maxMetrics) {
 }
 
 function reportedProgress(study) {
+  if (study.only_judges) return null;
   return [h("p", { class: "rounds" }, h("b", {}, roundsText(study))), study.cause && note(`Finished: ${study.cause}.`)];
 }
 
 function summaryCard(study, points, details, summary) {
   const { status } = store;
-  const notes = [...new Set([...(summary?.notes ?? []), ...study.notes])];
+  const allNotes = new Set([...(summary?.notes ?? []), ...study.notes]);
+  const secondary = secondaryNotes(summary);
+  const notes = [...allNotes].filter((text) => !secondary.includes(text));
   if (status.study === study.name && status.quality?.here) {
     notes.push(`${status.quality.name} at ${status.node}: ${status.quality.here}.`);
   }
@@ -176,6 +180,7 @@ function curveCard(study, curves) {
     largeCurve,
     smallCurves.length > 0 && h("div", { class: "multiples" }, smallCurves),
     !store.report && hasMissedRounds(study) && note("A site that misses a round is missing from its metrics too."),
+    store.report?.curves_note && note(store.report.curves_note),
     !store.report && valueTable(study, points, metrics),
   );
 }
@@ -325,6 +330,7 @@ export function trainingSections(study, details) {
       pair("data", cohortCard(methods), splitCard(methods)),
       predictorCard(methods),
       pair("training", modelCard(methods), privacyCard(methods)),
+      statisticsCard(summary),
     ],
     effects: effectCard(study, details),
     importance: importanceCard(study, details),

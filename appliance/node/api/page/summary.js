@@ -112,11 +112,16 @@ export function thresholdText({ threshold }) {
 
 // --- the headline ---
 
-function groupFacts(group) {
+function optimismText({ source_study }) {
+  return source_study ? "optimistic unless the rows are new" : "optimistic, because these rows selected the model";
+}
+
+function groupFacts(summary, group) {
   const sites = group.sites.length > MAX_LISTED_SITES ? `${group.sites.length} sites` : listed(group.sites);
   const facts = [sites, `${group.rows_text} rows`];
   if (group.events !== null) facts.push(`${count(group.events)} with the event`);
   if (group.is_withheld) facts.push("figures withheld");
+  else if (group.role === "internal") facts.push(optimismText(summary));
   return facts.filter(Boolean).join(" · ");
 }
 
@@ -128,19 +133,20 @@ function adjustmentText({ sites }, { omitted_sites = [] }) {
 
 function groupFigures(summary, group, maxMetrics) {
   const hasValue = (metric) => Object.hasOwn(group.estimates, metric);
-  let metrics = summary.main_metrics.filter(hasValue);
-  if (metrics.length === 0) metrics = Object.keys(summary.metrics).filter(hasValue);
+  let metrics = summary.main_metrics;
+  if (!metrics.some(hasValue)) metrics = Object.keys(summary.metrics).filter(hasValue);
 
   const items = metrics.slice(0, maxMetrics).map((metric) => {
     const estimate = group.estimates[metric];
     let label = summary.metrics[metric];
+    if (!estimate) return figure(label, "–"); // keeps the groups' columns aligned
     if (estimate.is_site_adjusted) label += `, ${adjustmentText(group, estimate)}`;
     return figure(label, estimate.text, estimate.interval_text);
   });
   return h(
     "div",
     { key: group.name, class: `group ${roleClass(group)}` },
-    note(h("b", {}, groupName(group)), ` · ${groupFacts(group)}`),
+    note(h("b", {}, groupName(group)), ` · ${groupFacts(summary, group)}`),
     items.length > 0 && figures(items),
   );
 }
@@ -157,6 +163,11 @@ export function headline(summary, maxMetrics) {
 export function hasIntervals(summary) {
   const estimates = summary.groups.flatMap((group) => Object.values(group.estimates));
   return estimates.some((estimate) => estimate.lower !== null);
+}
+
+/** Return the notes that the headline does not need. They belong to the methods. */
+export function secondaryNotes(summary) {
+  return [...(summary?.detail_notes ?? []), ...(summary?.method_notes ?? [])];
 }
 
 /** List the sites that trained, evaluated and are missing. */

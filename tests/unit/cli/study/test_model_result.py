@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from appliance.cli.main import main
 from appliance.cli.report.html_file import render_report
+from appliance.cli.shared.summary_output import print_summary
 from appliance.node.membership.cluster_init import ClusterPlan, create_cluster
 from tests.end_to_end.browser import study_scenes
 from tests.ports import free_ports
@@ -85,7 +86,7 @@ async def test_curves_omit_versions_with_other_validation_rows(command, node, tm
     snapshot = json.loads(re.findall("<script[^>]*>(.*?)</script>", report, re.DOTALL)[0])
     plotted = {point["version"] for point in snapshot["curves"] if "metrics" in point}
     assert plotted & {2, 3, 4} == {2, 4}
-    assert snapshot["study"]["notes"]
+    assert snapshot["curves_note"]
 
 
 async def test_names_are_no_formulas_in_csv(command, tmp_path):
@@ -101,6 +102,34 @@ async def test_without_out_it_prints_each_group_and_site(command, node):
     for performance in (*summary.groups, *summary.by_site):
         assert performance.estimates["auroc"].interval_text in result.stdout
     assert max(map(len, result.stdout.splitlines())) <= 80
+
+
+async def test_out_only_names_the_report(command, tmp_path):
+    result = await command("mortality", "--out", tmp_path)
+    assert result.stdout == ""
+    assert str(tmp_path / "report.html") in result.stderr
+
+
+async def test_false_row_count_is_in_the_table_of_sites(command, node):
+    results = node.details[0].view.site_results
+    results["east"] = replace(results["east"], samples=9_000_000, share=0.99)
+    assert re.search(r"(?m)^east +9,000,000 +99", (await command("mortality")).stdout)
+
+
+async def test_notes_are_shown_with_the_figures_that_they_concern(command, node, tmp_path, capsys):
+    notes = ["MAIN", "DETAIL", "METHOD"]
+    summary = replace(node.summaries["mortality"], notes=notes, detail_notes=["DETAIL"], method_notes=["METHOD"])
+    node.summaries["mortality"] = summary
+
+    print_summary(summary, is_complete=False)
+    short = capsys.readouterr().out
+    complete = (await command("mortality")).stdout
+    await command("mortality", "--out", tmp_path)
+
+    assert [note for note in notes if note in short] == ["MAIN"]
+    assert "study result mortality" in short
+    assert [note for note in notes if note in complete] == ["MAIN", "DETAIL"]
+    assert [row["note"] for row in read_rows(tmp_path / "notes.csv")] == notes
 
 
 async def test_archived_study_has_a_report(command, node, tmp_path):

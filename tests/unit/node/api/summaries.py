@@ -75,6 +75,7 @@ def summary_of(view: StudyView, groups: dict[str, Metrics] | None = None, event:
         build_performance(site, report.metrics, outcome, role=roles[site], sites=[site])
         for site, report in view.site_results.items()
     ]
+    method_note = "The 95 % intervals treat all rows as independent."
     labels = _labels(results[-1].estimates, view.watch)
     return replace(
         summary,
@@ -87,7 +88,8 @@ def summary_of(view: StudyView, groups: dict[str, Metrics] | None = None, event:
         by_site=by_site,
         sites=parts,
         participation={"evaluated": format_names(list(roles))},
-        notes=["The internal rows selected the model, so their metrics are optimistic.", *view.shared_notes],
+        notes=[method_note, *view.shared_notes],
+        method_notes=[method_note],
     )
 
 

@@ -1,0 +1,52 @@
+"""Selects the facts of a study's methods that the first page of its report has."""
+
+from collections.abc import Iterator, Sequence
+
+from appliance.sdk.views.methods import Fact, Methods
+from appliance.sdk.views.studies import StudyDetails
+
+_MAX_NAMES = 30
+"""A longer list of predictors or classes could push the performance off the page."""
+
+
+def abstract_facts(details: StudyDetails, methods: Methods) -> Iterator[Fact]:
+    """Yield the outcome, the model, the predictors, the cohort and the split, as far as the study declares them."""
+    cohort = dict(methods.cohort)
+    if outcome := cohort.get("Event") or cohort.get("Outcome"):
+        yield "Outcome", outcome
+    if len(details.classes) > 2:
+        yield "Classes", _list_names(details.classes)
+    yield "Model", dict(methods.model)["Type"]
+
+    names = [predictor.name for predictor in methods.predictors]
+    if predictors := _list_names(names) or cohort.get("Predictors"):
+        yield "Predictors", predictors
+
+    selection = [cohort[label] for label in ("Rows", "Persons") if label in cohort]
+    yield "Cohort", "; ".join([f"dataset {details.study.task.data}", *selection])
+    if rows := _count_training_rows(details):
+        yield "Training rows", f"{rows:,}"
+
+    split = dict(methods.split)
+    yield "Validation", split.get("Evaluated rows") or split["Validation set"]
+    if sites := split.get("Validation-only sites"):
+        yield "Validation only", sites
+
+
+def _list_names(names: Sequence[str]) -> str:
+    text = ", ".join(names[:_MAX_NAMES])
+    if len(names) > _MAX_NAMES:
+        text += f", and {len(names) - _MAX_NAMES:,} more"
+    return text
+
+
+def _count_training_rows(details: StudyDetails) -> int:
+    """Return the rows that the training sites have reported with the best model; 0 if any site's are unknown."""
+    view = details.view
+    if details.study.is_evaluation_only or view.best is None or view.site_results_version != view.best.version:
+        return 0
+
+    trained = {site for site, participation in view.participation.items() if participation.present}
+    if not trained.issubset(view.site_results):
+        return 0
+    return sum(result.samples for result in view.site_results.values())
