@@ -10,9 +10,9 @@ from cryptography.x509.oid import NameOID
 from appliance.cli.shared.help_layout import Command, Section
 from appliance.cli.shared.member_options import (
     PORT,
-    echo_members,
     echo_step,
     echo_wrapped,
+    format_address,
     host_option,
     outbound_host,
     outbound_option,
@@ -23,7 +23,6 @@ from appliance.cluster.pki.certificate_files import read_certificates
 from appliance.cluster.pki.certificates import node_name_error
 from appliance.common.errors import OperatorError
 from appliance.common.ids import NodeName
-from appliance.common.wrapping import format_warning
 from appliance.config.toml import parse_toml, read_config_text
 from appliance.node.membership.member_addresses import is_loopback
 from appliance.node.membership.member_identity import MemberIdentity, find_own_name
@@ -126,9 +125,11 @@ def create(
         identity.create_root(ca)
 
     member = identity.write_member_file(address)
-    echo_members({name: member.record})
+    reach = format_address(address)
     if host and is_loopback(host):
-        click.echo(format_warning(f"only members on this machine can reach {host}."), err=True)
+        reach += ", which only this machine can reach"
+    echo_wrapped(f"Created {name} ({reach}).")
+    click.echo(f"  fingerprint  {member.fingerprint}")
     _print_next_steps(identity, ca)
 
 
@@ -223,9 +224,8 @@ def _print_signing_step(name: NodeName, host: str | None, mesh_port: int | None,
 
 
 def _print_next_steps(identity: MemberIdentity, ca: Path | None) -> None:
-    click.echo()
     if ca is not None:
-        echo_wrapped(f"Move {ca} off this machine, and back it up. It renews and revokes this node's certificates.")
+        echo_wrapped(f"Move the CA {ca} off this machine, and back it up.")
 
     path = identity.member_file
     if identity.is_replacement:
@@ -234,5 +234,4 @@ def _print_next_steps(identity: MemberIdentity, ca: Path | None) -> None:
         echo_step("Then get a new export from one of them, and switch to this identity:", "member", "join", "EXPORT")
         return
 
-    text = f"Send {path}, which has no secret, to whoever founds the cluster, or to the members of a running one."
-    echo_step(f"{text} Then join with the cluster file that you get back:", "member", "join", "CLUSTER_FILE")
+    echo_wrapped(f"Send {path} to the others. Next: member join")

@@ -12,10 +12,11 @@ from appliance.cli.shared.member_options import (
     confirm_fingerprint,
     echo_members,
     echo_step,
+    echo_wrapped,
     fingerprint_option,
     reporting_file_errors,
 )
-from appliance.cli.shared.options import FILE, DataSource, config_option
+from appliance.cli.shared.options import FILE, PROGRAM, DataSource, config_argument, config_option
 from appliance.cluster.mesh.proxy_settings import load_proxy, read_proxy_credentials
 from appliance.cluster.raft.membership import Membership, check_size
 from appliance.common.errors import OperatorError
@@ -32,6 +33,7 @@ from appliance.protocol.members import MemberRecord, parse_address
 from appliance.protocol.settings import PROXY_FROM_ENVIRONMENT, ClusterName, Network
 from appliance.protocol.versioning import PROTOCOL_VERSION
 from appliance.sdk.client import NodeApi
+from appliance.site.client import INSTALLED_STATE_DIR
 from appliance.system.files import write_atomically
 
 if TYPE_CHECKING:
@@ -73,7 +75,7 @@ def found(cluster: str, files: tuple[Path, ...], out: Path | None, file: Path) -
     out = _write_cluster_file(founded, out)
     _echo_cluster(founded)
     _warn_of_low_tolerance(founded.latest)
-    text = f"Send {out} to all members, and confirm the cluster's fingerprint with each by telephone. Each then runs:"
+    text = f"Send {out} to all members, and confirm the fingerprint with each by telephone. Each then runs:"
     echo_step(text, "member", "join", out.name, is_local=False)
 
 
@@ -109,13 +111,14 @@ def _warn_of_low_tolerance(membership: Membership) -> None:
     count = len(membership.voters)
     if not membership.max_faulty:
         stops = "" if count > membership.quorum else " and stops if one is down"
-        text = f"a cluster of {count} tolerates no Byzantine member{stops}. Four members tolerate one."
+        text = f"a cluster of {count} tolerates no Byzantine member{stops}. To tolerate one, found it with four."
         click.echo(format_warning(text), err=True)
 
     addresses = {name: parse_address(membership.address(name)) for name in membership.voters}
     listening = [name for name, address in addresses.items() if not address.is_outbound_only]
     if count > 1 and len(listening) == 1:
         text = f"only {listening[0]} accepts connections, so the cluster stops whenever it is down."
+        text += " Ask a second member to repeat member create with --host."
         click.echo(format_warning(text), err=True)
 
 
@@ -141,8 +144,14 @@ def _may_replace(path: Path, file: ClusterFile) -> bool:
 
 
 def _echo_cluster(file: ClusterFile, own: NodeName = "") -> None:
-    echo_members(file.latest.anchored_records, own)
-    click.echo(f"\nCluster {file.name}\n  fingerprint  {file.fingerprint}\n")
+    """Print the cluster's members and fingerprint. It covers only the founders, so an export lists each member's."""
+    if file.is_export:
+        echo_members(file.latest.anchored_records, own)
+        click.echo()
+
+    names = ", ".join(sorted(file.latest.names))
+    echo_wrapped(f"Cluster {file.name}: {names}")
+    click.echo(f"  fingerprint  {file.fingerprint}")
 
 
 @click.command(
@@ -270,7 +279,7 @@ def _confirm_join(plan: "Join", cluster: ClusterFile, fingerprint: str | None) -
         click.echo(format_warning(text), err=True)
 
     if fingerprint is not None or not plan.has_known_fingerprint:
-        question = "Have the other members confirmed the cluster's fingerprint, by another channel than the file's?"
+        question = "Have all members confirmed this fingerprint, for example by telephone?"
         confirm_fingerprint(cluster.fingerprint, fingerprint, question)
 
 
@@ -281,15 +290,13 @@ def _echo_steps_after_join(plan: "Join", cluster: ClusterFile) -> None:
     if not plan.has_data:
         click.echo(format_warning("this site has no data yet; repeat this with --data, or edit node.toml."), err=True)
 
-    click.echo()
     if plan.is_migration:
         text = (
             "Restart the node, one site at a time. When all have, the shared CA admits nobody. To see who is missing:"
         )
         echo_step(text, "member", "list")
     elif plan.writes_new_config:
-        echo_step("Test the path to the other members:", "check", "--peers")
-        echo_step("Then start the node: systemctl enable --now p2pfl-node, or", "run")
+        _echo_start_step(plan)
     elif plan.abandons_log:
         click.echo("Start the node.")
     else:
@@ -300,6 +307,14 @@ def _echo_steps_after_join(plan: "Join", cluster: ClusterFile) -> None:
         echo_members({own_name: plan.own_member_file.record}, own=own_name)
         text = f"{own_name} is not a member in this file. A majority must confirm its fingerprint, and run:"
         echo_step(text, "member", "add", f"{own_name}.member.json", is_local=False)
+
+
+def _echo_start_step(plan: "Join") -> None:
+    if plan.state_dir == INSTALLED_STATE_DIR:
+        echo_step("Test the path to the other members:", "check", "--peers")
+        echo_step("Then start the node: systemctl enable --now p2pfl-node, or", "run")
+    else:
+        click.echo(f"Start the node: {PROGRAM} run{config_argument()}")
 
 
 def _check_proxy(proxy: str | None, credentials: Path | None) -> None:

@@ -91,7 +91,6 @@ def confirm_fingerprint(actual: str, given: str | None, question: str) -> None:
 
     with contextlib.suppress(click.Abort):
         if click.confirm(textwrap.fill(question, _QUESTION_WIDTH)):
-            click.echo()
             return
     raise OperatorError("not confirmed, so nothing was changed; in a script, pass --fingerprint")
 

@@ -290,7 +290,7 @@ class Join:
             self.has_data = bool(config.data)
 
     def apply(self) -> list[str]:
-        """Write the files, and return a line for each change."""
+        """Write the files, and return lines that describe the changes."""
         lines = []
         with self._lock_state():
             if self.abandons_log:
@@ -314,15 +314,15 @@ class Join:
                 former_file = keep_copy(self._cluster_file_path)
                 lines.append(f"{former_file}: has the former cluster file")
             write_atomically(self._cluster_file_path, encode_file(self._cluster_file), PUBLIC_MODE)
-            lines.append(f"{self._cluster_file_path}: written")
+            written = str(self._cluster_file_path)
 
             if self.writes_new_config and self._old_config_text:
                 former_config = keep_copy(self._config_path)
                 lines.append(f"{former_config}: has the former configuration")
             if self._new_config_text != self._old_config_text:
                 _rewrite(self._config_path, self._new_config_text)
-                verb = "written" if self.writes_new_config else "updated"
-                lines.append(f"{self._config_path}: {verb}")
+                written += f" and {self._config_path}"
+            lines.append(f"Wrote {written}.")
         return lines
 
     @contextlib.contextmanager

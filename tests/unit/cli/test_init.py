@@ -101,9 +101,8 @@ def test_command_printed_by_init_runs_verbatim(tmp_path: Path, program: list[str
     """The README's installation does not put the program on the PATH."""
     command = [*program, "init", tmp_path / "my cluster", "--nodes", "1"]
     output = subprocess.run(command, capture_output=True, text=True, check=True, env={"PATH": "/usr/bin:/bin"}).stdout
-    [check] = [
-        line.replace(" run --config ", " check --config ") for line in output.splitlines() if " run --config " in line
-    ]
+    [status] = [line for line in output.splitlines() if " status --config " in line]
+    check = status.replace(" status --config ", " check --config ").removesuffix(" --watch")
     checked = subprocess.run(
         ["sh", "-c", check], capture_output=True, text=True, check=False, env={"PATH": "/usr/bin:/bin"}
     )

@@ -78,6 +78,19 @@ def create_corporate(ca: CorporateCA, **options) -> None:
     Path("a.pem").write_bytes(pem(ca.issue(Path("a/a.csr").read_bytes(), **options)))
 
 
+def test_founding_on_loopback_has_no_warning_and_shows_the_fingerprints() -> None:
+    outputs = []
+    for port, name in enumerate("abcd", start=710):
+        outputs.append(run(name, f"member create {name} --host 127.0.0.1 --mesh-port {port}0"))
+        assert read_member_file(Path(name, f"{name}.member.json")).fingerprint in outputs[-1]
+
+    members = " ".join(f"{name}/{name}.member.json" for name in "abcd")
+    for line in (f"member found loans {members}", f"member join {FILE} --data digits"):
+        outputs.append(run("a", line))
+        assert read_cluster_file(Path(FILE)).fingerprint in outputs[-1]
+    assert "Warning" not in "".join(outputs)
+
+
 def test_join_replaces_the_packaged_template_and_keeps_a_copy() -> None:
     found("a", "b")
     shutil.copy(PACKAGED, "a/node.toml")
