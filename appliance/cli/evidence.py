@@ -144,7 +144,7 @@ def evidence(
         mode = 0o600 if totals else 0o644
         write_atomically(path, chunks, mode, chown=False)
     if totals:
-        click.echo(f"warning: {path} has all totals of the analysis.\n{_TOTALS_WARNING}", err=True)
+        click.echo(f"Warning: {path} has all totals of the analysis.\n{_TOTALS_WARNING}", err=True)
     _verify_export(config, path, trust, root, merge)
 
 

@@ -16,4 +16,4 @@ def wrap(text: str, prefix: str = "", *, indent: int | None = None, width: int =
 
 
 def format_warning(text: str) -> str:
-    return textwrap.fill(f"Warning: {text}", width=79, subsequent_indent="  ", break_on_hyphens=False)
+    return wrap(text, "Warning: ", indent=2)

@@ -57,7 +57,7 @@ def noisy_metrics_warning(study: Study, validation: int) -> str:
         return ""
     return format_warning(
         f"this site will probably share no metrics: it has {validation} validation rows, and the noise of "
-        f"privacy.epsilon needs about {needed}."
+        f"privacy.epsilon needs about {needed}. Add validation rows, or raise privacy.epsilon."
     )
 
 

@@ -74,11 +74,9 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
             warning = unaccounted_warning(update.result.epsilon, budget)
             lines.append(format_warning(warning))
 
-    warnings = site.settings.node_config_warnings(study.task)
-    lines += map(format_warning, warnings)
     return DryRun(
         report="\n".join(lines),
-        column_warnings=warnings,
+        column_warnings=site.settings.node_config_warnings(study.task),  # the program's start has logged them
         model=initial,
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,

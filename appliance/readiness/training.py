@@ -19,12 +19,15 @@ from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.request import Depth, ReadinessRequest
 from appliance.readiness.run_warnings import describe_removed
 from appliance.site.work_orders import origins_at
+from appliance.system.log_levels import errors_only
 from appliance.tables.report_lines import WarningLine
 from appliance.task_types.registry import task_type
 from appliance.trainer.evaluation.sample_history import SampleHistory
+from appliance.trainer.loading import task_loader
 from appliance.trainer.loading.task_errors import task_errors
 from appliance.trainer.privacy.ledger import PrivacyAccount, copy_ledgers
 from appliance.trainer.privacy.study_setup import open_account
+from appliance.trainer.process import study_session
 from appliance.trainer.process.study_session import load_site_task
 from appliance.trainer.task import Task
 
@@ -91,7 +94,8 @@ def _try_model(request: ReadinessRequest, directory: Path) -> DryRun:
     config = request.config
     base = request.base
     setup = SiteSetup(name=config.node, datasets=config.data, machine=config.trainer, code_dir=config.studies.code)
-    site = TaskSite(study, setup, directory, producer=None)
+    with errors_only(task_loader.log), errors_only(study_session.log):  # the report has their warnings
+        site = TaskSite(study, setup, directory, producer=None)
     metadata, model = create_initial_model(site, study, base)
     if base is None and study.initial is not None:  # a new model stands in for a trained one
         metadata = replace(metadata, columns=0)
@@ -123,6 +127,9 @@ def _describe_rows(study: Study, site: TaskSite) -> list[str]:
     lines = []
     if task_type(study.task).has_feature_columns:
         lines += report_rows("columns", trainer.task.notes)
+    else:
+        warnings = [note for note in trainer.task.notes if isinstance(note, WarningLine)]
+        lines += report_rows("", warnings)
     training_rows = len(trainer.task.training)
     validation_rows = len(trainer.task.held_out)
     lines += report_rows("rounding", rounding_report(study.privacy, training_rows, validation_rows))

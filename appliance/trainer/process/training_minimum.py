@@ -26,7 +26,14 @@ def check_training_minimum(task: Task, loaded_samples: int) -> str:
             f"with the study's label, cohort and split, {problem}, so it can't take part. Refuse the study, or start "
             "one with another split, or with this site in rounds.validation_only"
         )
-    return f"{problem}, so its update can reveal them; consider refusing the study"
+
+    rows = len(task.training)
+    if rows < MIN_ROWS:
+        return f"fewer than {MIN_ROWS} rows train here, so an update can reveal them; add rows, or refuse the study"
+    return (
+        f"the {rows} training rows belong to fewer than {MIN_ROWS} persons or groups. If these are persons, this "
+        "site's update can reveal them: add persons, or refuse the study"
+    )
 
 
 def require_both_sets(task: Task, *, trains: bool) -> None:

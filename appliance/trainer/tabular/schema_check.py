@@ -1,7 +1,7 @@
 """Checks a site's table against a study's schema. The reports quote data, so only the site's operator may see them."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -172,18 +172,28 @@ def format_report(table: Table, options: Options) -> list[str]:
     cohort_lines = list(cohort_report(table, options, labelled))
     labelled &= table.in_cohort
     matches = list(check_columns(table, options, labelled))
-    good_matches = [match for match in matches if not match.is_poor]
-    good_matches.sort(key=lambda match: match.matching)
 
     lines: list[str] = [warning_line(text) for text in _class_like_target_warning(table, options, labelled)]
     lines += _match_warnings(matches)
-    lines += [str(match) for match in good_matches]
-
-    omitted = len(lines) - _MAX_LINES
-    if omitted > 1:
-        lines = [*lines[:_MAX_LINES], f"{omitted} more columns match as well or better"]
+    lines += _describe_good_matches(matches)
     lines += table.mapping.describe_units()
     return [*map(report_warning, table.warnings), *cohort_lines, *lines]
+
+
+def _describe_good_matches(matches: Sequence[ColumnMatch]) -> list[str]:
+    """Return a line for each usable column with missing or unexpected values, and one line for all other columns."""
+    usable = [match for match in matches if not match.is_poor]
+    incomplete = [match for match in usable if match.matching < match.rows]
+    incomplete.sort(key=lambda match: match.matching)
+    lines = [str(match) for match in incomplete[:_MAX_LINES]]
+
+    omitted = len(usable) - len(lines)
+    if len(incomplete) > _MAX_LINES:
+        lines.append("the other columns match as well or better")
+    elif omitted:
+        columns = "every column" if omitted == len(matches) else "every other column"
+        lines.append(f"{columns} matches in all {usable[0].rows} rows")
+    return lines
 
 
 def prediction_warnings(table: Table, options: Options) -> list[str]:

@@ -98,7 +98,7 @@ def test_unmatched_codes_produce_warning_with_remedy(tmp_path: Path) -> None:
         'for the listed values, map them in node.toml, under this data: values."sex" = { "2" = "..." }',
         "weight: declared absent in node.toml",
         "town: 40 of 60 rows match, 20 missing",
-        "age: 60 of 60 rows match",
+        "every other column matches in all 60 rows",
     ]
     assert list(tabular(data, OPTIONS, Path("unused")).notes) == schema_check.match_report(
         TaskSettings("tabular", "x", options=OPTIONS), data

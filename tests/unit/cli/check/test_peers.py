@@ -89,6 +89,6 @@ def test_check_warns_of_addresses_that_nobody_can_reach(tmp_path, monkeypatch, o
     monkeypatch.setattr(preflight, "_has_network", lambda: True)
     result = CliRunner().invoke(check, ["--config", str(make_sites(tmp_path, bank=own, lab=other)["bank"])])
     assert result.exit_code == 0, result.output
-    warnings = [line for line in result.output.splitlines() if line.startswith("Warning")]
+    warnings = [line for line in result.output.replace("\n  ", " ").splitlines() if line.startswith("Warning")]
     assert [warning in line.partition("node.toml")[2] for line in warnings] == ([True] if warning else [])
     assert "shared CA" not in result.output
