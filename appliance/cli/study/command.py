@@ -29,6 +29,7 @@ from appliance.cli.study.wait import (
     start_when_ready,
     wait,
 )
+from appliance.common.absence_reasons import format_names
 from appliance.common.errors import OperatorError
 from appliance.common.wrapping import format_warning, wrap
 from appliance.config.config import Config, load
@@ -41,11 +42,13 @@ from appliance.node.status.formatting import (
     format_metric_value,
     format_study_metric,
     metric_display_name,
+    with_privacy,
 )
 from appliance.node.summary.estimates import metric_key
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.metrics import LOSS, MetricSpec
 from appliance.protocol.operator_requests import SetStudyState
+from appliance.protocol.stored_texts import is_planned_end
 from appliance.protocol.study import Study
 from appliance.readiness.start import find_origin
 from appliance.sdk import approval, proposals
@@ -155,15 +158,20 @@ def _read_study(study_file: Path, config: Config) -> tuple[Study, bytes | None, 
     bundle = find_local_bundle(new_study, study_file)
 
     if notice:
-        click.echo(notice, err=True)
+        click.echo(format_warning(notice), err=True)
     print_key_notices(new_study)
     return new_study, initial, bundle
 
 
 def _print_started(view: StudyView) -> None:
-    click.echo(f"started the study {view.name}; it {view.text}")
-    lacks_approvals = view.lacks > 0
-    if lacks_approvals and view.command:
+    state = view.text
+    if view.undecided and view.awaits_approval:
+        state = f"waits for {format_names(view.undecided)}"
+    click.echo(wrap(f"started the study {view.name}; it {state}", indent=2))
+
+    if view.lacks > 0 and view.awaits_approval:
+        click.echo(f"the other sites review it with: p2pfl-node study show {view.name}")
+    elif view.lacks > 0 and view.command:
         click.echo(with_config(describe_command(view)))
     for line in describe_wait(view):
         click.echo(line)
@@ -192,13 +200,6 @@ def _submit_study(
     file: Path, api: NodeApi, new_study: Study, initial: bytes | None, bundle: Bundle | None, *, gives_up: bool
 ) -> None:
     _warn_of_missing_schema(api, new_study, initial)
-    if bundle is not None:
-        click.echo("sending the code to all members", err=True)
-    activity = "testing the study on this site's trainer"
-    if new_study.kind.has_model and not new_study.is_evaluation_only:
-        activity += " and creating the initial model"
-    click.echo(activity, err=True)
-
     run_on_trainer(api, lambda: approval.approve_and_start(file, new_study, initial, bundle), gives_up=gives_up)
 
 
@@ -221,7 +222,7 @@ def list_(file: Path, *, as_json: bool) -> None:
     listing = table("study", "best", "metric", "state", right=("best",))
     for view in views:
         best = "-" if view.best is None else str(view.best.version)
-        parts = (describe_study(view), view.approvals, describe_absent_sites(view))
+        parts = (_describe_state(view), view.approvals, describe_absent_sites(view))
         state = "; ".join(part for part in parts if part)
         listing.add_row(view.name, best, Text(_format_compared_metric(api, view)), Text(state))
     console().print(listing)
@@ -234,6 +235,15 @@ def list_(file: Path, *, as_json: bool) -> None:
 
     # Outside the table, whose cells wrap, so that the commands can be copied.
     _print_commands(views)
+
+
+def _describe_state(view: StudyView) -> str:
+    """Describe a study's state. The reason of a planned end is left to ``study show``."""
+    if view.state != "finished" or view.is_archived or view.has_failed:
+        return describe_study(view)
+    if view.has_result or is_planned_end(view.cause):
+        return with_privacy("finished", view.privacy)
+    return describe_study(view)
 
 
 def _format_compared_metric(api: NodeApi, view: StudyView) -> str:
@@ -259,15 +269,13 @@ def _format_compared_metric(api: NodeApi, view: StudyView) -> str:
 
 
 def _print_commands(views: list[StudyView]) -> None:
-    """Print the commands that end the studies' waits, show the latest result, and remove an archived study."""
+    """Print the commands that end the studies' waits, show the last one's result, and remove an archived one."""
     commands = [describe_command(view) for view in views if view.command and not view.is_preempted]
-    finished = [view for view in views if view.has_result]
-    if commands or finished:
-        click.echo()
+    if views[-1].has_result:
+        commands.append(describe_result(views[-1]))
     if commands:
+        click.echo()
         click.echo(with_config("\n".join(commands)))
-    if finished:
-        click.echo(with_config(describe_result(finished[-1])))
 
     if any(view.is_archived for view in views):
         click.echo(with_config("\nto remove an archived study from this site: p2pfl-node study delete NAME"))

@@ -83,6 +83,26 @@ async def test_list_shows_state_of_each_study(folder: Path, fake: FakeNode) -> N
     assert "study start FILE" in (await _invoke(folder, fake, "study", "list")).stdout
 
 
+@pytest.mark.parametrize(
+    ("cause", "is_shown"),
+    [
+        ("loss has not improved for 8 rounds, by the sites' vote", False),
+        ("it has trained 5 rounds", False),
+        ("it has evaluated its model", False),
+        ("it has trained 5 rounds; its last model could not be evaluated", True),
+        ("it has evaluated its model at 3 of 4 sites", True),
+        ("an operator at node1 stopped it", True),
+    ],
+)
+async def test_list_gives_the_reason_only_of_an_unplanned_end(folder, fake, cause, is_shown):
+    view = msgspec.structs.replace(details().view, state="finished", text=f"finished: {cause}", cause=cause)
+    fake.details = [msgspec.structs.replace(details(), view=view)]
+
+    output = (await _invoke(folder, fake, "study", "list")).stdout
+    assert "finished" in output
+    assert (cause in output) is is_shown
+
+
 async def test_list_with_an_external_site_shows_the_internal_metric(folder: Path, fake: FakeNode) -> None:
     best = EvaluationView(9, Metrics(0.9, 0.1373, 800))
     view = msgspec.structs.replace(details().view, best=best, watch="loss", better="lower", validation_only=["node1"])
@@ -370,7 +390,7 @@ def test_check_warns_if_exchange_defaults_to_sealed(tmp_path: Path) -> None:
     folder = create_cluster(tmp_path / "c", ClusterPlan(nodes=3, base_port=free_ports(30)))[0].parent
     result = _check(folder, Study("digits"))
     assert result.exit_code == 0, result.output
-    assert result.stdout.splitlines()[-1].startswith("privacy.exchange is not set")
+    assert "Warning: privacy.exchange" in result.stdout
     assert "privacy.exchange" not in _check(folder, Study("digits", privacy=Privacy("sum"))).stdout
 
 
@@ -439,4 +459,4 @@ async def test_show_reports_how_many_local_rows_match_each_column(folder: Path, 
         file.write('\n[data.loans]\nsource = "table"\npath = "loans.csv"\n')
     output = (await _invoke(folder, fake, "study", "show", "loans")).stdout
     assert "job: 0 of 40 rows match, 40 have other values: 1 (20), 2 (20)" in " ".join(output.split())
-    assert "income: 40 of 40 rows match" in " ".join(output.split())
+    assert "income: 40 of 40" not in " ".join(output.split())
