@@ -318,8 +318,9 @@ class SampleHistory:
         text = f"{left_out} of {self.total_samples} rows are left out: they or their groups may have trained the model"
         trained = max((len(decode_keys(record.training)) for record in origins), default=0)
         if left_out > trained or not len(task.held_out):
-            text += f". {_UNSEEN_REMEDY}"
-        self._warn(text)
+            self._warn(f"{text}. {_UNSEEN_REMEDY}")
+        else:
+            log.info("study %s: %s", self._study.name, text)
 
     def _check_evaluation_size(self, task: Task) -> None:
         """Let a site with too few rows take part in an evaluation without metrics, so that the others need not wait."""
