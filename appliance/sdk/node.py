@@ -9,6 +9,7 @@ weights = node.weights("mortgages")
 
 import logging
 import os
+import sys
 import time
 import warnings
 from collections.abc import Iterator, Mapping
@@ -320,14 +321,14 @@ class Node:
         return settings
 
     def draft(self, name: str, **options: object) -> Path:
-        """Write the study file NAME.toml as ``study new`` does, and return its path. Its warnings are logged.
+        """Write the study file NAME.toml as ``study new`` does, print its summary, and return its path.
 
         ``options`` are the command's, such as ``label="died", exclude=["stay"], all_sites=True``. Python's keywords
         get an underscore: ``class_`` and ``from_``.
         """
         options = {key.removesuffix("_"): value for key, value in options.items()}
         report = run_command(self._file, "study new", [name], options)
-        log.info("%s", report.rstrip())
+        sys.stderr.write(report)  # not logged, because the user must see which values the draft discloses
         return Path(name.removesuffix(".toml") + ".toml").absolute()
 
     def start(self, study: Path | str | Mapping[str, Any]) -> str:
