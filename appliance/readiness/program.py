@@ -1,6 +1,8 @@
 """Tries a bundle's script or Flower app for one round."""
 
+import contextlib
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -26,6 +28,8 @@ from appliance.readiness.participation import find_exclusion
 from appliance.readiness.report import DryRun, report_rows
 from appliance.readiness.run_warnings import unaccounted_warning
 from appliance.study_setup.base_model import BaseModel
+from appliance.system.log_levels import errors_only
+from appliance.trainer.programs import program
 
 
 def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseModel | None) -> DryRun:
@@ -38,6 +42,7 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
     with (
         tempfile.TemporaryDirectory(prefix="p2pfl-node.check.") as folder,
         ProgramSite(study, bundle, setup, Path(folder)).serving() as site,
+        _logging_only_on_failure(site.settings.node_config_warnings(study.task)),
     ):
         initial, model = create_initial_model(site, study, base)
         log = SimulatedLog(study, initial, model, [config.node])
@@ -74,10 +79,24 @@ def dry_run_program(config: Config, study: Study, bundle: Bundle, base: BaseMode
             warning = unaccounted_warning(update.result.epsilon, budget)
             lines.append(format_warning(warning))
 
+    warnings = site.settings.node_config_warnings(study.task)
+    lines += map(format_warning, warnings)
     return DryRun(
         report="\n".join(lines),
-        column_warnings=site.settings.node_config_warnings(study.task),  # the program's start has logged them
+        column_warnings=warnings,
         model=initial,
         exact_bytes=incompressible_bytes(model),
         exclusion=exclusion,
     )
+
+
+@contextlib.contextmanager
+def _logging_only_on_failure(warnings: list[str]) -> Iterator[None]:
+    """Keep a program's start from logging the report's warnings. A failure has no report, and they may explain it."""
+    try:
+        with errors_only(program.log):
+            yield
+    except OperatorError:
+        for warning in warnings:
+            program.log.warning("%s", format_warning(warning))
+        raise
