@@ -25,6 +25,7 @@ from appliance.common.errors import OperatorError
 from appliance.common.frames import FRAME_SEPARATOR
 from appliance.common.ids import StudyName, Version
 from appliance.common.text_sanitizing import escape_lines, escape_unprintable
+from appliance.common.wrapping import wrap
 from appliance.config.config import load
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.model.predict_job import Predictions, PredictJob
@@ -171,7 +172,7 @@ def _print_summary(result: Predictions, study: Study, entry: LineageEntry, thres
     for line in result.lines:
         click.echo(escape_lines(line.text), err=line.is_warning)
     if result.predictor:
-        click.echo(f"predicted by {escape_unprintable(result.predictor)}")
+        click.echo(wrap(f"predicted by {escape_unprintable(result.predictor)}", indent=2))
 
 
 def _interval_warning(study: Study, entry: LineageEntry) -> str:
