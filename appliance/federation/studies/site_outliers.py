@@ -81,12 +81,15 @@ def _round_outliers(reports: Mapping[NodeName, SiteReport], study: Study) -> Ite
         other_site_count = len(weights) - 1
         weight_of_others = total_weight - weight
         is_heavy = weight * other_site_count > MAX_RELATIVE_WEIGHT * weight_of_others
-        return (
+        gap = (
             _inverted_auroc(own, others, accomplices)
             or _accuracy_gap(own, others, accomplices, is_heavy=is_heavy)
             or _loss_gap(own, others, accomplices)
-            or _dominant_claim(own, others, weight_fraction=weight / total_weight)
         )
+        # A site that does not train evaluates all its rows, and they select no model.
+        if gap or study.is_evaluation_only or not study.trains_at(site):
+            return gap
+        return _dominant_claim(own, others, weight_fraction=weight / total_weight)
 
     noise = metric_noise(study)
     for site, own in metrics.items():

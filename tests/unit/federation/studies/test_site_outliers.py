@@ -70,6 +70,13 @@ def test_site_that_dominates_the_validation_rows_but_not_the_weights_is_named(ro
     assert outliers(round_, round_) == named
 
 
+@pytest.mark.parametrize("rounds", [Rounds(last=0), Rounds(validation_only=("node0",))])
+def test_external_site_may_have_most_validation_rows(rounds: Rounds) -> None:
+    internal = Metrics(0.85, 0.3, 50)
+    round_ = reports(Metrics(0.6, 0.6, 200), internal, internal, internal)
+    assert find_outliers(SiteHistory({0: round_, 1: round_}), Study(name="study", rounds=rounds)) == {}
+
+
 def test_one_round_suffices_if_the_study_only_evaluates() -> None:
     study = Study(name="study", rounds=Rounds(last=0))
     round_ = reports(Metrics(0.96, 0.1, 300, usual=0.15), RUINED, RUINED)
