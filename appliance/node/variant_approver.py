@@ -158,7 +158,23 @@ class VariantApprover(Handler):
             return error
         if error := find_budget_error(study, self._read_datasets(), lists_directories=False):
             return error
+        if self._has_reported_newer_data(original):
+            return f"the data has changed since {original.study.name} began"
         return self._find_file_error(original)
+
+    def _has_reported_newer_data(self, original: StudyState) -> bool:
+        """Return whether the log shows that the trainer would reject a variant. Only the trainer sees every change."""
+        if original.study.privacy.epsilon is not None:
+            return False
+
+        node = self._core.node
+        reported = original.progress.data.state_of(node)
+        first_revision = reported.revision - reported.changes
+        return any(
+            state.progress.data.state_of(node).revision > first_revision
+            for state in self._core.studies.by_name.values()
+            if state.study.task.data == original.study.task.data and state.started_at >= original.started_at
+        )
 
     def _find_file_error(self, original: StudyState) -> str:
         try:

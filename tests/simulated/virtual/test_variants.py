@@ -85,6 +85,28 @@ def variant(cluster, name, original=BASE, **training):
 
 
 @on_virtual_time
+async def test_variant_waits_for_approvals_once_a_study_has_reported_a_new_export(tmp_path):
+    async with consortium(tmp_path) as cluster:
+        await run_original(cluster, 3)
+        with (tmp_path / "rows.csv").open("a") as table:
+            table.writelines(f"q{n},{n % 7},{n % 5},{int(n % 7 > 3)}\n" for n in range(50))
+        longer = replace(BASE, name="longer", rounds=replace(BASE.rounds, last=3))
+        await start(cluster, "node0", longer)
+        for site in SITES:
+            await cluster.until(lambda site=site: view(cluster, site, "longer"))
+            await set_approval(cluster, site, "longer", approves=True)
+        await until_finished(cluster, "longer")
+
+        await start(cluster, "node0", variant(cluster, "again"))
+        await cluster.run(15)
+        assert not view(cluster, "node1", "again").variant_sites
+
+        await approve_variants(cluster, 1, longer)
+        await until_finished(cluster, "again")
+        assert "node1" in view(cluster, "node1", "again").variant_sites
+
+
+@on_virtual_time
 async def test_proposal_stays_at_its_node_through_a_crash_until_the_site_approves(tmp_path):
     async with consortium(tmp_path) as cluster:
         await propose(cluster, "node0", BASE)
