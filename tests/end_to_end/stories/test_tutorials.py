@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -85,7 +86,15 @@ def _missing_output(page: str, printed: str) -> list[str]:
     return [line for line in "".join(_blocks(page, "")).splitlines() if variable.sub("", line) not in lines]
 
 
-def test_first_project_leads_from_founding_to_an_external_validation(tmp_path: Path) -> None:
+def _warnings(printed: str) -> list[str]:
+    return re.findall(r"(?im)^.*(?:\bwarning\b|\bnote:|needs attention|\bfailed\b).*$", printed)
+
+
+def _count_terminal_lines(printed: str) -> int:
+    return sum(len(textwrap.wrap(line, width=80)) or 1 for line in printed.splitlines())
+
+
+def test_first_project_leads_quietly_from_founding_into_the_second_year(tmp_path: Path) -> None:
     """The test confirms the fingerprint, and lowers the number of rounds."""
     page = "tutorials/first-project.md"
     (tmp_path / "examples").symlink_to(ROOT / "examples")
@@ -93,10 +102,13 @@ def test_first_project_leads_from_founding_to_an_external_validation(tmp_path: P
     script = re.sub(r"(?m)^(p2pfl-node study start (\S+).*)", r"sed -i 's/^last = 100/last = 6/' \2\n\1", script)
     printed = _run_script(script + "wait", tmp_path, within_s=470)
 
-    as_shown = printed.replace("it has trained 6 rounds", "loss has not improved for 8 rounds, by the sites' vote")
-    assert _missing_output(page, as_shown) == [], printed
-    assert re.search(r"(?m)^all +509$", printed), printed
-    assert re.search(r"(?m)^Rows +154 of 720 +200 of 200$", printed), printed
+    assert _warnings(printed) == []
+    assert _count_terminal_lines(printed) <= 300, printed
+    assert _missing_output(page, printed) == [], printed
+    assert re.search(r"(?m)^all +391$", printed), printed
+    assert re.search(r"(?m)^Rows +123 of 542 +150 of 150$", printed), printed
+    assert re.search(r"(?m)^Rows +148 of 148 +50 of 50$", printed), "every new patient must be evaluated"
+    assert re.findall(r"(?m)^Rows +(\d+)$", printed) == ["123", "123", "160"], printed
     internal = re.findall(r"(?m)^AUROC +(\S+) \(", printed)[0]
     external = re.findall(r"(?m)^AUROC +- +(\S+) \(", printed)[0]
     assert float(internal) > float(external) > 0.55
@@ -117,6 +129,7 @@ def test_readme_and_tabular_tutorial_lead_from_three_tables_to_predictions(tmp_p
     script = ["PATH=/usr/bin:/bin\n", activate, example_data, five_commands, *inspection, stop, "wait"]
     printed = _run_script("".join(script), tmp_path, within_s=300)
 
+    assert _warnings(printed) == []
     lines = [line.rstrip() for line in printed.replace(f"{tmp_path}/demo/", "").splitlines()]
     inferred, predicted = _blocks("tutorials/tabular-data.md", "")
     assert _blocks("../README.md", "") == [predicted]
@@ -219,7 +232,7 @@ def test_studies_page_runs_as_written(tmp_path: Path) -> None:
     for text in (
         "this site can run the study digits",
         "started the study digits; it is waiting for approvals: it has 1 of 3",
-        "this site does not participate in digits",
+        "Refused digits",
         "digits finished: ",
         "(the best of slower)",
         "started the study exam",
