@@ -28,6 +28,7 @@ from appliance.tables.value_matching import (
 from appliance.task_types.tabular_options import MAX_TABLE_CLASSES
 
 MAX_NUMERIC_CLASSES = 10
+"""An integer label with more distinct values is drafted as a regression."""
 _BINARY = 2
 _MAX_SHOWN_CHARS = 200
 _NUMBER_WITH_SYMBOLS = re.compile(r"\W*\d[\d\W]*")

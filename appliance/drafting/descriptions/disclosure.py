@@ -50,6 +50,7 @@ _TYPES: dict[Kind, ColumnType] = {
     Kind.TEXT: "text",
 }
 _MAX_NUMERIC_VALUES = 10
+"""Up to this many whole numbers may be classes. The values of any other numeric column are not listed."""
 _MIN_GROUP_COVERAGE = 0.95
 _IDENTIFYING_VALUE = re.compile(r"\d{4}|@")
 """Part of a serial number, a year or an e-mail address."""

@@ -11,6 +11,7 @@ from appliance.tables.report_lines import warning_line
 from appliance.trainer.images.directory import format_examples
 
 _ID_BLOCKS = 32
+"""Files count as copies if their sizes and about this many blocks are equal, even if other bytes differ."""
 _ID_BLOCK_BYTES = 4096
 _READERS = 8
 """Threads, because a file server's latency decides how long the reading takes."""
