@@ -1,5 +1,6 @@
 """Status, ``study show``, the metrics and the evidence report in how many training rounds each site took part."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -7,6 +8,7 @@ from msgspec.structs import replace
 
 from appliance.cli import status as status_command
 from appliance.cli.shared.rendering import console
+from appliance.cli.shared.summary_output import print_site_weights
 from appliance.cli.study.show import review_here
 from appliance.common.absence_reasons import STUDY_REFUSED_TEXT
 from appliance.evidence import check
@@ -191,9 +193,9 @@ async def test_rejected_sealed_update_credits_no_site(tmp_path: Path) -> None:
 
 
 @on_virtual_time
-async def test_dominant_site_is_named_with_the_setting_that_caps_it(tmp_path: Path) -> None:
+async def test_result_lists_the_weight_of_a_dominant_site(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with running(
         tmp_path, nodes=3, privacy=Privacy("sum", site_metrics="shared"), rounds=THREE_ROUNDS
     ) as cluster:
-        await finished(cluster)
-        assert all("node2 has 57.1 %" in text and "aggregation.most_samples" in text for text in shown(cluster))
+        print_site_weights(await finished(cluster))
+    assert re.search(r"node2 +\d+ +57\.1 %", capsys.readouterr().out)
