@@ -73,6 +73,7 @@ def found(cluster: str, files: tuple[Path, ...], out: Path | None, file: Path) -
         raise OperatorError(f"{problem}. To correct an address, its owner runs p2pfl-node member create again")
 
     out = _write_cluster_file(founded, out)
+    echo_members(founded.latest.anchored_records)
     _echo_cluster(founded)
     _warn_of_low_tolerance(founded.latest)
     text = f"Send {out} to all members, and confirm the fingerprint with each by telephone. Each then runs:"
