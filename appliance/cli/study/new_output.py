@@ -11,6 +11,7 @@ from appliance.cli.shared.options import config_argument, is_given, program_comm
 from appliance.cli.study.description_lookup import is_forbidden
 from appliance.cli.study.site_options import report_sites, site_warnings
 from appliance.common.errors import OperatorError
+from appliance.common.small_counts import MIN_VALIDATION_SAMPLES
 from appliance.common.text_sanitizing import escape_unprintable
 from appliance.common.wrapping import WIDTH, format_warning, wrap
 from appliance.config.config import Config
@@ -22,7 +23,7 @@ from appliance.drafting.weights import find_omitted
 from appliance.drafting.weights_copy import install_weights, require_replaceable, write_files_directory
 from appliance.jobs.local_site import LocalSite
 from appliance.jobs.trainer_links import require_trusted_output
-from appliance.protocol.settings import MIN_UPDATES, MIN_VALIDATION_SAMPLES
+from appliance.protocol.settings import MIN_UPDATES
 from appliance.protocol.study import Study
 from appliance.readiness.start import StartCheck
 from appliance.site.client import SOCKET
