@@ -138,15 +138,14 @@ class PrivateColumn(NumericColumn):
         return cells, indices
 
     def _warn_of_thousands(self, marked: pa.ChunkedArray) -> None:
-        """Warn if the point could separate thousands in most of ``marked``, the numbers that have a point."""
+        """Warn if the point could separate thousands in all of ``marked``, the numbers that have a point."""
         if not len(marked):
             return
 
         is_ambiguous = matches(marked, rf"^\D*{THOUSANDS.pattern}\D*$")
-        ambiguous = marked.filter(is_ambiguous)
-        if 2 * len(ambiguous) > len(marked):
+        if is_ambiguous.all():
             self.warnings.append(
-                f"has {ambiguous[0].as_py()}, which is read with a decimal point. To confirm it, {_SETTING}, set "
+                f"has {marked[0].as_py()}, which is read with a decimal point. To confirm it, {_SETTING}, set "
                 'decimal = "."; if the point separates thousands, set decimal = ","'
             )
 

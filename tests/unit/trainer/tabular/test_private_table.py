@@ -155,7 +155,7 @@ def test_invalid_rows_fail_a_check_and_stop_training_only_if_many(tmp_path, usua
 
 
 @pytest.mark.parametrize(
-    ("other", "is_warned"), [("950", True), (".", True), ("(1.200)", True), ("1.200 950.5", True), ("0.125", False)]
+    ("other", "is_warned"), [("950", True), (".", True), ("(1.200)", True), ("1.200 950.5", False), ("0.125", False)]
 )
 def test_default_point_causes_a_warning_if_it_may_separate_thousands(tmp_path, other, is_warned):
     dataset = read(tmp_path, ["38.250", *other.split()], ",", ReadMode.PRIVATE_STRICT)
