@@ -1,13 +1,11 @@
 """The first screen of a review, which is enough to decide on an ordinary study."""
 
-from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
-from appliance.sdk.review.cohort import describe_rows
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
 from appliance.sdk.review.risks import may_sum_other_sites, repetition_warning
@@ -25,10 +23,8 @@ _MAX_CHARS = {
     "columns": 360,
     "values": 120,
     "sites": 120,
-    "overlaps": 120,
-    "your data": 180,
 }
-"""The room for each topic that can have any length. A terminal's line holds about 60 characters of it."""
+"""The room for each topic that could push others off the screen. A terminal's line holds about 60 characters."""
 _CONTINUED = " ... (more below)"
 
 
@@ -56,7 +52,6 @@ def summarize(details: StudyDetails, studies: list[StudyDetails], site: NodeName
         Topic("you send", [_describe_sent(details, site)]),
         Topic("seen by", [_describe_audience(study)]),
         Topic("main risk", [_describe_main_risk(details, site)]),
-        Topic("overlaps", ["; ".join(_describe_overlaps(details, studies))]),
         Topic("your data", [local.fit]),
     ]
 
@@ -199,27 +194,3 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
         f"Without differential privacy, a member that tries can learn {learned}. "
         "Approve only if your agreements forbid that."
     )
-
-
-def _describe_overlaps(details: StudyDetails, studies: Iterable[StudyDetails]) -> Iterator[str]:
-    """Yield the dataset's studies with other rows or sites, the latest first. A comparison reveals the difference."""
-    study = details.study
-    rows = describe_rows(study.task)
-    for other in sorted(studies, key=lambda each: each.at, reverse=True):
-        if other.study.task.data != study.task.data or other.study.name == study.name:
-            continue
-
-        other_rows = describe_rows(other.study.task)
-        if other_rows != rows:
-            yield f"study {other.study.name} ({other_rows})"
-        elif differing := _differing_sites(details, other):
-            yield f"study {other.study.name} (its sites differ by {format_names(differing)})"
-
-
-def _differing_sites(first: StudyDetails, second: StudyDetails) -> set[NodeName]:
-    """Return the sites that only one of two studies has; none if the sites of either are not fixed yet."""
-    first_sites = first.study.privacy.sites or first.view.initial_sites
-    second_sites = second.study.privacy.sites or second.view.initial_sites
-    if not first_sites or not second_sites:
-        return set()
-    return set(first_sites) ^ set(second_sites)

@@ -129,7 +129,7 @@ def test_identifier_as_a_feature_is_unusual():
     assert "unusual" in summary(table(categories={"patient": 64}), identifier="patient")
 
 
-def test_only_a_study_with_other_rows_is_listed_as_overlapping():
-    earlier = replace(analysis(), name="earlier")
-    assert "overlaps" not in summary(analysis(), earlier)
-    assert "earlier" in summary(analysis(where={"age": {"to": 97}}), earlier)["overlaps"]
+def test_problem_with_the_data_is_not_shortened():
+    fit = "a long problem " * 30 + "and its remedy"
+    review = build_review(details(NETWORK), [], "node0", LocalFindings(fit=fit))
+    assert review.summary[-1].texts == [fit]
