@@ -151,8 +151,10 @@ def result_risks(study: Study) -> Iterator[str]:
 
 
 def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
-    """Return whether the sums of two studies may cover different sites. A variant's cover all of its training sites."""
-    if not first.view.variant_sites and not second.view.variant_sites:
+    """Return whether the sums of two studies may cover different sites."""
+    has_variant = bool(first.view.variant_sites or second.view.variant_sites)  # it needs all of its training sites
+    need_all_sites = _needs_all_named_sites(first.study) and _needs_all_named_sites(second.study)
+    if not has_variant and not need_all_sites:
         return True
     if first.study.privacy.sites != second.study.privacy.sites:
         return True
@@ -161,6 +163,11 @@ def may_sum_other_sites(first: StudyDetails, second: StudyDetails) -> bool:
 
     participations = [*first.view.participation.values(), *second.view.participation.values()]
     return any(each.trains and each.present < each.rounds for each in participations)
+
+
+def _needs_all_named_sites(study: Study) -> bool:
+    sites = study.training_sites(study.privacy.sites or ())
+    return bool(sites) and study.updates_needed(len(sites)) >= len(sites)
 
 
 def repetition_warning(study: Study, studies: Iterable[Study]) -> str:

@@ -133,3 +133,12 @@ def test_problem_with_the_data_is_not_shortened():
     fit = "a long problem " * 30 + "and its remedy"
     review = build_review(details(NETWORK), [], "node0", LocalFindings(fit=fit))
     assert review.summary[-1].texts == [fit]
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "warns"), [("abc", "abc", False), ("abc", "abd", True), ("abcd", "abcd", True)]
+)
+def test_repeated_training_is_unusual_only_if_the_sums_can_have_other_sites(ours, theirs, warns):
+    study = changed(NETWORK, "privacy.sites", tuple(ours))
+    earlier = changed(replace(NETWORK, name="earlier"), "privacy.sites", tuple(theirs))
+    assert ("unusual" in summary(study, earlier)) is warns
