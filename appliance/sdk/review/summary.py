@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 from appliance.common.absence_reasons import format_names
 from appliance.common.ids import NodeName
 from appliance.common.invisible_characters import escape_invisible
+from appliance.protocol.guarantee import format_epsilon, with_note
 from appliance.protocol.study import STUDY_REF_PREFIX, Study
 from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.review.inputs import Inputs, find_inputs
@@ -180,8 +181,12 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
 
     if epsilon is not None:
         text = f"Differential privacy (epsilon {epsilon:g}) limits what a member can learn about one row."
+        if study.initial is not None:
+            text = f"Differential privacy (epsilon {epsilon:g}) covers only what this study adds."
         if any(weak_differential_privacy(study.privacy)):
             text = "Differential privacy this weak may let a member learn about single persons."
+        if study.initial is not None:
+            text += f" {_describe_model_guarantee(details, epsilon)}"
         return f"{text} A person with several rows is protected less."
 
     if not study.kind.has_model:
@@ -194,3 +199,17 @@ def _describe_main_risk(details: StudyDetails, site: NodeName) -> str:
         f"Without differential privacy, a member that tries can learn {learned}. "
         "Approve only if your agreements forbid that."
     )
+
+
+def _describe_model_guarantee(details: StudyDetails, budget: float) -> str:
+    """Return what holds for the model of a private study, together with the studies that trained it before."""
+    guarantee = details.view.guarantee
+    risk = "It may reveal the rows that trained it before."
+    if guarantee is None or guarantee.kind == "unknown":
+        return f"The model's guarantee is unknown. {risk}"
+    if guarantee.epsilon is None:
+        return f"The model has {guarantee}. {risk}"
+
+    spent = with_note(f"epsilon {format_epsilon(guarantee.epsilon)} so far", guarantee.reason)
+    remaining = max(budget - (details.view.epsilon or 0.0), 0.0)
+    return f"With earlier studies, the model has {spent}; this study may spend {format_epsilon(remaining)} more."

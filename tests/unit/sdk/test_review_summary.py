@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.protocol.guarantee import Guarantee
 from appliance.protocol.settings import Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
 from appliance.sdk.review.builder import build_review
@@ -142,3 +143,13 @@ def test_repeated_training_is_unusual_only_if_the_sums_can_have_other_sites(ours
     study = changed(NETWORK, "privacy.sites", tuple(ours))
     earlier = changed(replace(NETWORK, name="earlier"), "privacy.sites", tuple(theirs))
     assert ("unusual" in summary(study, earlier)) is warns
+
+
+@pytest.mark.parametrize(
+    ("guarantee", "fact"),
+    [(None, "unknown"), (Guarantee("none"), "no guarantee"), (Guarantee("private", 7.5, 1e-5), "7.5")],
+)
+def test_main_risk_has_the_guarantee_of_a_continued_model(guarantee, fact):
+    continued = changed(details(replace(PRIVATE, initial="study:earlier")), "view.guarantee", guarantee)
+    [risk] = [topic for topic in build_review(continued, [], "node0").summary if topic.heading == "main risk"]
+    assert fact in risk.texts[0]
