@@ -86,15 +86,18 @@ def review_here(details: StudyDetails, file: Path, config: Config, studies: list
         unusual.insert(0, "Its code has text that may mislead a reader; see the risks.")
 
     location = ""
+    validation_location = ""
     identifier = None
     if data := config.data.get(details.study.task.data):
         location = str(data.path or data.source)
+        validation_location = str(data.held_out or "")
         identifier = ColumnMapping(data).id
     local = LocalFindings(
         fit=site.fit,
         unusual=unusual,
         identifier=identifier,
         data_location=location,
+        validation_location=validation_location,
         risks=code.risks,
         code_files=code.files,
         readiness=readiness,

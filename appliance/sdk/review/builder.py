@@ -80,6 +80,8 @@ def _overview(details: StudyDetails, summary: list[Topic], local: LocalFindings)
     yield Topic("task", [describe_task(details.study.task)])
     if local.data_location:
         yield Topic("data", [f"{details.study.task.data}, at this site: {local.data_location}"])
+    if local.validation_location:
+        yield Topic("held_out", [local.validation_location])
 
 
 def _shared(details: StudyDetails, site: NodeName) -> Iterator[Topic]:

@@ -19,6 +19,7 @@ class LocalFindings:
         unusual: what the reviewer must read first; usually empty.
         identifier: the column that the site declares as its persons' identifier; empty if it has none, None if unknown.
         data_location: where the site keeps the study's dataset; empty if it has none.
+        validation_location: the site's ``held_out``; empty if it has none, None if unknown.
         risks: the site's other datasets, and warnings about the study's code.
         code_files: the files of the study's bundle.
         readiness: how the site's data and packages match the study.
@@ -28,6 +29,7 @@ class LocalFindings:
     unusual: Sequence[str] = ()
     identifier: str | None = None
     data_location: str = ""
+    validation_location: str | None = None
     risks: Sequence[Topic] = ()
     code_files: Sequence[str] = ()
     readiness: Sequence[Topic] = ()

@@ -13,6 +13,7 @@ from appliance.common.errors import OperatorError
 from appliance.protocol.expectations import Expectation, describe_expectations
 from appliance.protocol.study import Study
 from appliance.sdk.review.analysis import analysis_options
+from appliance.sdk.review.findings import LocalFindings
 from appliance.sdk.views.studies import StudyDetails
 from appliance.task_types import tabular_options
 from appliance.task_types.cohort_options import describe_derived
@@ -42,8 +43,7 @@ class Inputs:
     error: str = ""
 
 
-def find_inputs(details: StudyDetails, identifier: str | None) -> Inputs:
-    """Return a study's inputs. ``identifier`` is the site's column of persons; see ``LocalFindings``."""
+def find_inputs(details: StudyDetails, local: LocalFindings) -> Inputs:
     study = details.study
     if not study.task.is_built_in:
         return Inputs(goal="what its code decides", rows="any that its code reads", columns="any that its code reads")
@@ -51,11 +51,11 @@ def find_inputs(details: StudyDetails, identifier: str | None) -> Inputs:
     kind = task_type(study.task)
     try:
         if kind.declares_totals:
-            return _analysis_inputs(analysis_options(details), identifier)
+            return _analysis_inputs(analysis_options(details), local.identifier)
         if kind.has_feature_columns:
-            return _table_inputs(study, identifier)
+            return _table_inputs(study, local)
         if kind.source == "images":
-            return _image_inputs(study, identifier)
+            return _image_inputs(study, local)
     except OperatorError as error:  # another site's software may have committed invalid options
         return Inputs(goal="unknown", rows="unknown", columns="unknown", error=str(error))
 
@@ -63,7 +63,7 @@ def find_inputs(details: StudyDetails, identifier: str | None) -> Inputs:
     return Inputs(goal=goal, rows="all images", columns="each image and its class")
 
 
-def _table_inputs(study: Study, identifier: str | None) -> Inputs:
+def _table_inputs(study: Study, local: LocalFindings) -> Inputs:
     options = tabular_options.parse_options(study.task.options)
     cohort = options.cohort
     split = options.split or tabular_options.Split()
@@ -72,7 +72,7 @@ def _table_inputs(study: Study, identifier: str | None) -> Inputs:
     used = _sources(cohort, [options.label, *options.numbers, *options.categories])
     selecting = _sources(cohort, cohort.where)
     splitting = [name for name in (split.group, split.time, *(split.columns or ())) if name]
-    columns = _describe_columns({"": used, "to select rows": selecting, "for the split": splitting}, identifier)
+    columns = _describe_columns({"": used, "to select rows": selecting, "for the split": splitting}, local.identifier)
 
     values = list(_describe_values(cohort, options.expect or {}))
     if hashed := [name for name, encoding in options.categories.items() if isinstance(encoding, int)]:
@@ -83,14 +83,14 @@ def _table_inputs(study: Study, identifier: str | None) -> Inputs:
         held_out = f"{split.time} from {split.start}"
     return Inputs(
         goal=f"{options.label}, with {model}",
-        rows=f"{describe_where(cohort)}; {_describe_validation(study, held_out)}",
+        rows=f"{describe_where(cohort)}; {_describe_validation(study, held_out, local)}",
         columns=columns,
         values="; ".join(values),
-        uses_identifier=_has_identifier([*used, *selecting], [identifier]),
+        uses_identifier=_has_identifier([*used, *selecting], [local.identifier]),
     )
 
 
-def _image_inputs(study: Study, identifier: str | None) -> Inputs:
+def _image_inputs(study: Study, local: LocalFindings) -> Inputs:
     options = parse_image_options(study.task)
     goal = f"an image's class ({', '.join(options.classes)}), with {options.architecture}"
     if options.weights:
@@ -100,8 +100,8 @@ def _image_inputs(study: Study, identifier: str | None) -> Inputs:
     if options.group:
         by_purpose["for the split"] = [options.group]
 
-    validation = _describe_validation(study, f"about {100 * options.held_out:g} %")
-    return Inputs(goal=goal, rows=f"all images; {validation}", columns=_describe_columns(by_purpose, identifier))
+    validation = _describe_validation(study, f"about {100 * options.held_out:g} %", local)
+    return Inputs(goal=goal, rows=f"all images; {validation}", columns=_describe_columns(by_purpose, local.identifier))
 
 
 def _analysis_inputs(options: Options, identifier: str | None) -> Inputs:
@@ -141,7 +141,12 @@ def _describe_table(analysis: Method) -> str:
     return text
 
 
-def _describe_validation(study: Study, held_out: str) -> str:
+def _describe_validation(study: Study, held_out: str, local: LocalFindings) -> str:
+    if local.validation_location is None:
+        held_out += " or any held_out data of this site"
+    elif local.validation_location:
+        held_out = local.validation_location
+
     if study.rounds.uses_unseen_rows:
         return "it evaluates those that did not train the model"
     if study.is_evaluation_only:

@@ -32,7 +32,7 @@ _CONTINUED = " ... (more below)"
 def summarize(details: StudyDetails, studies: list[StudyDetails], site: NodeName, local: LocalFindings) -> list[Topic]:
     """Return the summary at full length. What is unusual precedes all text of the study's author."""
     study = details.study
-    inputs = find_inputs(details, local.identifier)
+    inputs = find_inputs(details, local)
     comparable = [other.study for other in studies if may_sum_other_sites(details, other)]
 
     unusual = [*unusual_settings(study, inputs), *local.unusual]

@@ -37,8 +37,8 @@ def analysis(method=REGRESSION, **options):
     )
 
 
-def summary(study, *others, identifier=""):
-    local = LocalFindings(fit="fits", identifier=identifier)
+def summary(study, *others, identifier="", held_out=""):
+    local = LocalFindings(fit="fits", identifier=identifier, validation_location=held_out)
     review = build_review(details(study), [details(other) for other in others], "node0", local)
     return {topic.heading: " ".join(topic.texts) for topic in review.summary}
 
@@ -153,3 +153,10 @@ def test_main_risk_has_the_guarantee_of_a_continued_model(guarantee, fact):
     continued = changed(details(replace(PRIVATE, initial="study:earlier")), "view.guarantee", guarantee)
     [risk] = [topic for topic in build_review(continued, [], "node0").summary if topic.heading == "main risk"]
     assert fact in risk.texts[0]
+
+
+@pytest.mark.parametrize("study", [NETWORK, EVALUATION, IMAGES])
+def test_validation_data_of_the_site_replaces_the_fraction(study):
+    rows = summary(study, held_out="/data/later")["rows"]
+    assert "/data/later" in rows
+    assert "%" not in rows
