@@ -20,6 +20,7 @@ from appliance.site.work_orders import is_charged_to_ledger
 from appliance.system.log_levels import errors_only
 from appliance.tables.read_mode import read_mode
 from appliance.tables.report_lines import WarningLine
+from appliance.tables.table_usage import TableUsage
 from appliance.task_types.registry import task_type
 from appliance.trainer.loading.import_errors import describe_import_error
 from appliance.trainer.programs.environment import find_task_dataset
@@ -39,6 +40,8 @@ class Readiness(Struct, frozen=True):
     """Why what is left of the privacy budget does not cover the study. It is irrelevant once that has finished."""
     repeated_persons: str = ""
     """See ``DryRun``."""
+    usage: list[TableUsage] = []
+    has_column_warnings: bool = False
 
 
 class ReviewJob(Job[Readiness], frozen=True):
@@ -87,7 +90,7 @@ class ReviewJob(Job[Readiness], frozen=True):
         if run.doubt:
             problems.append(f"unknown: {run.doubt}")
 
-        columns = self._report_columns()
+        columns, usage = self._report_columns()
         mismatches = [line.mismatch for line in columns if isinstance(line, WarningLine) and line.mismatch]
         if any(text not in problems for text in mismatches):
             problems.append("usable values in a column; see the warnings under columns")
@@ -97,6 +100,8 @@ class ReviewJob(Job[Readiness], frozen=True):
             doubtful_packages=assessment.doubtful_packages,
             budget_shortage=budget_shortage or run.budget_warning,
             repeated_persons=run.repeated_persons,
+            usage=usage,
+            has_column_warnings=any(isinstance(line, WarningLine) for line in columns),
         )
 
     def _assess(self) -> "Assessment":
@@ -125,14 +130,15 @@ class ReviewJob(Job[Readiness], frozen=True):
         except ImportError as error:
             return f"the remaining privacy budget is unknown: {describe_import_error(error)}"
 
-    def _report_columns(self) -> list[str]:
+    def _report_columns(self) -> tuple[list[str], list[TableUsage]]:
         task = self.study.task
         if task_type(task).source != "table":
-            return []
+            return [], []
 
         try:
             from appliance.trainer.tabular.schema_check import match_report
         except ModuleNotFoundError:  # no trainer is installed
-            return []
+            return [], []
 
-        return match_report(task, self.config.data.get(task.data), read_mode(self.study, strict=True))
+        report = match_report(task, self.config.data.get(task.data), read_mode(self.study, strict=True))
+        return report.lines, list(report.usage)

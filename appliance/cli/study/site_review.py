@@ -74,25 +74,43 @@ def review_site(
         has_records = bool(start.origins) and can_read_trainer_dir(config)
         if details.view.proposal and study.initial is not None and not has_records:
             missing.append("unknown: whether validation rows trained the initial model. The start checks that")
+
+    faults = _find_data_faults(details, config)
     return SiteReview(
         columns=found.columns,
-        warnings=warnings,
+        warnings=[*warnings, *faults],
         missing=missing or ["nothing"],
-        fit=_describe_fit(missing, found.columns),
+        fit=_describe_fit(missing, faults, found),
         unusual=unusual,
     )
 
 
-def _describe_fit(missing: list[str], columns: list[str]) -> str:
+def _describe_fit(missing: list[str], faults: list[str], found: Readiness) -> str:
     if missing == [_NOT_INCLUDED]:
         return "is not used"
-    if problems := [text for text in missing if not text.startswith("unknown:")]:
+    if problems := [text for text in [*missing, *faults] if not text.startswith("unknown:")]:
         return f"needs attention: {'; '.join(problems)}"
-    if missing:
-        return "; ".join(missing)
-    if any("WARNING: " in line for line in columns):  # a job's result has plain strings
-        return "can be used, but see the warnings about its columns below"
-    return "fits the study"
+
+    verdict = "; ".join(missing) or "can be used"
+    if found.has_column_warnings:
+        verdict += "; see the warnings about its columns below"
+    if not found.usage:
+        return verdict
+
+    facts = [text for table in found.usage for text in table.describe()]
+    return " ".join([f"{verdict}.", *facts, "This review can't detect wrong units or swapped codes."])
+
+
+def _find_data_faults(details: StudyDetails, config: Config) -> list[str]:
+    """Return what the node has found by comparing this site's data with the study's totals."""
+    try:
+        status = NodeApi(config.state).status(details.view.name)
+    except OperatorError:
+        return []
+
+    subject = f"in the study {details.view.name},"  # one fault has the findings of all studies, as text
+    faults = zip(status.fault_areas, status.faults, strict=True)
+    return [text.removeprefix("data: ") for area, text in faults if area == "data" and subject in text]
 
 
 def review_budget(details: StudyDetails, file: Path, config: Config) -> str:

@@ -64,4 +64,4 @@ def _describe_dry_run(readiness: ReadinessView | None) -> str:
         return f"This site's trainer can't run the study. {_REMEDY}"
     if readiness.warnings:
         return f"This site's trainer warns of something that may spoil its contribution. {_REMEDY}"
-    return "It fits. This site's trainer has tried the study, and can run it."
+    return f"This site's trainer can run the study, but the console can't tell with how many rows. {_REMEDY}"

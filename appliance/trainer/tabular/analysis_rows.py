@@ -30,6 +30,7 @@ from appliance.tables.number_parsing import NotANumberError
 from appliance.tables.parquet_reader import visible_files
 from appliance.tables.table import Table
 from appliance.tables.table_file import TableFile
+from appliance.tables.table_usage import ColumnGaps, TableUsage
 from appliance.tables.value_matching import ABSENCE_WORDS, is_missing, listed_keys, present_values
 from appliance.trainer.datasets.file_snapshot import take_snapshot
 from appliance.trainer.datasets.shards import partition
@@ -139,6 +140,23 @@ class TableRows:
         """Return a warning if the cohort has several rows of one person; otherwise an empty string."""
         is_selected = read_all_rows(self, options).matches(options.where)
         return per_person.describe_repeats(self._tables, self._indices[is_selected])
+
+    def count_usage(self, options: Options) -> TableUsage:
+        """Count the cohort's rows, and their missing values."""
+        is_selected = read_all_rows(self, options).matches(options.where)
+        masks = {name: np.isnan(self.numbers(name)) for name in options.declared_numbers}
+        for name, values in options.declared_categories.items():
+            masks[name] = self.categories(name, values) == MISSING
+
+        missing = {name: int(mask[is_selected].sum()) for name, mask in masks.items()}
+        absent = [name for name in missing if not self._tables[0].mapping.name_at_site(name)]
+        return TableUsage(
+            source=" and ".join(table.file.path.name for table in self._tables),
+            rows=len(self._is_kept),
+            selected=int(is_selected.sum()),
+            absent=absent,
+            gaps=[ColumnGaps(name=name, missing=count) for name, count in missing.items() if name not in absent],
+        )
 
     def check_cohort(self, options: Options) -> None:
         """Warn of few selected rows. Raises IdentifierError if a column of ``where`` identifies persons."""

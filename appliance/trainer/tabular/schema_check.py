@@ -4,11 +4,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from appliance.analysis.statistics import option_parsing
 from appliance.common.data_problems import DataProblem
 from appliance.common.errors import OperatorError
 from appliance.common.text_sanitizing import escape_unprintable
@@ -17,6 +18,7 @@ from appliance.tables.column_mapping import ColumnMapping, truncate_value, value
 from appliance.tables.read_mode import ReadMode
 from appliance.tables.report_lines import WarningLine, warning_line, with_file
 from appliance.tables.table import Table
+from appliance.tables.table_usage import ColumnGaps, TableUsage
 from appliance.tables.value_matching import is_missing, listed_keys
 from appliance.task_types.registry import task_type
 from appliance.task_types.tabular_options import Options, Split, parse_options
@@ -30,11 +32,20 @@ from appliance.trainer.tabular.cohort_limits import (
 from appliance.trainer.tabular.cohort_values import report_warning
 from appliance.trainer.tabular.feature_encoder import feature_matrix, read_table
 from appliance.trainer.tabular.narrow_ranges import clear_rare_features
+from appliance.trainer.tabular.private_table import PrivateTable
 from appliance.trainer.tabular.split_columns import uses_fallback
 
 _MAX_EXAMPLES = 3
 _MAX_LINES = 20
 _MAX_CLASS_LIKE_VALUES = 2
+
+
+@dataclass(frozen=True, slots=True)
+class MatchReport:
+    """A report's lines, and the counts of each table that could be read."""
+
+    lines: list[str]
+    usage: Sequence[TableUsage] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +78,11 @@ class ColumnMatch:
         return sum(count for _, count in self.unexpected)
 
     @property
+    def gaps(self) -> ColumnGaps:
+        unlisted = self._num_unexpected
+        return ColumnGaps(name=self.column, missing=self.rows - self.matching - unlisted, unlisted=unlisted)
+
+    @property
     def is_poor(self) -> bool:
         """Whether the column is present, but its usable values do not outnumber its unexpected values."""
         return self.is_present and self.matching <= self._num_unexpected
@@ -88,7 +104,7 @@ class ColumnMatch:
         if num_unexpected:
             examples = _join_examples(f"{truncate_value(value)} ({count})" for value, count in self.unexpected)
             text += f", {num_unexpected} have other values: {examples}"
-        if missing := self.rows - self.matching - num_unexpected:
+        if missing := self.gaps.missing:
             text += f", {missing} missing"
         return text
 
@@ -232,44 +248,82 @@ def _class_like_target_warning(table: Table, options: Options, labelled: NDArray
         )
 
 
-def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMode.INFERRED) -> list[str]:
-    """Check this site's table against a study, and return the report's lines; empty for a plug-in.
+def match_report(task: TaskSettings, data: Data | None, mode: ReadMode = ReadMode.INFERRED) -> MatchReport:
+    """Check this site's table against a study. The report is empty for a plug-in.
 
     Reads the whole table.
     """
     if task_type(task).source != "table" or data is None or data.path is None:
-        return []
+        return MatchReport([])
 
     try:
         if task_type(task).declares_totals:
-            return load_rows(task, data).report
+            rows = load_rows(task, data)
+            return MatchReport(rows.report, [rows.count_usage(option_parsing.parse_options(task.options))])
+
         options = parse_options(task.options)
         mapping = ColumnMapping(data)
-        if not (options.where or options.derived or options.expect):
-            return format_report(read_table(data.path, options, mapping, mode), options)
+        split = options.split or Split()
+        identifiers = [split.group] if split.group else []
+        times = [split.time] if split.time else []
+        table = read_table(data.path, options, mapping, mode, identifiers=identifiers, times=times)
+        lines = _review_table(table, options, mode)
+        usage = [_count_usage(table, options)]
 
-        lines = _review_cohort(data.path, options, mapping, mode)
         if data.held_out is not None:
-            validation_lines = _review_cohort(data.held_out, options, mapping, mode)
+            table = read_table(data.held_out, options, mapping, mode, identifiers=identifiers, times=times)
+            validation_lines = _review_table(table, options, mode)
             lines += [with_file(line, data.held_out) for line in validation_lines if isinstance(line, WarningLine)]
+            usage.append(_count_usage(table, options))
     except OperatorError as error:
-        return [str(error)]
-    return lines
+        return MatchReport([str(error)])
+    return MatchReport(lines, usage)
 
 
-def _review_cohort(path: Path, options: Options, mapping: ColumnMapping, mode: ReadMode) -> list[str]:
-    """Return ``format_report`` for one file, with the effects of the minimum counts."""
+def _select_rows(table: Table, options: Options) -> tuple[NDArray[np.bool_], NDArray[Any] | None]:
+    """Return a mask of the rows that the study can use, and each row's group if the split has groups."""
     split = options.split or Split()
-    table = read_table(path, options, mapping, mode, identifiers=[split.group] if split.group else [])
-    if mode is not ReadMode.INFERRED:
-        return format_report(table, options)
-
     is_used = _labelled_mask(table, options) & table.in_cohort
     groups = None
     if split.group and not uses_fallback(table, split):
         names, groups = table.identifier_column(split.group)
         is_used &= np.array([name != "" for name in names])[groups]
+    if split.time:
+        is_used &= ~np.isnan(table.time_column(split.time))
+    return is_used, groups
 
+
+def _count_usage(table: Table, options: Options) -> TableUsage:
+    is_used, _ = _select_rows(table, options)
+    labelled = int(_labelled_mask(table, options).sum())
+    # A private table has already left out the rows whose label is blank.
+    rows = len(table.is_data) if isinstance(table, PrivateTable) else table.num_rows
+    matches = list(check_columns(table, options, is_used))
+
+    empty_classes = []
+    if options.classes:
+        values, indices = table.categorical_column(options.label, options.classes)
+        found = {values[index] for index in np.unique(indices[is_used])}
+        classes = zip(listed_keys(options.classes), options.classes, strict=True)
+        empty_classes = [name for key, name in classes if key not in found]
+    return TableUsage(
+        source=table.file.path.name,
+        rows=rows,
+        selected=int(is_used.sum()),
+        unlabelled=rows - labelled,
+        empty_classes=empty_classes,
+        absent=[match.column for match in matches if not match.is_present],
+        gaps=[match.gaps for match in matches if match.is_present],
+    )
+
+
+def _review_table(table: Table, options: Options, mode: ReadMode) -> list[str]:
+    """Return ``format_report`` for one file, with the effects of the minimum counts."""
+    has_minimum_counts = bool(options.where or options.derived or options.expect)
+    if mode is not ReadMode.INFERRED or not has_minimum_counts:
+        return format_report(table, options)
+
+    is_used, groups = _select_rows(table, options)
     persons = read_person_keys(table, groups)
     if shortage := find_shortage(table, options, is_used, persons):
         return [*map(warning_line, table.warnings), warning_line(shortage.reason)]

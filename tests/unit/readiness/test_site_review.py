@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from appliance.node.status.data_warnings import share_warning
 from appliance.protocol.bundle import Bundle
 from appliance.protocol.settings import Data, Privacy, Rounds, TaskSettings
 from appliance.protocol.study import Study
@@ -11,6 +12,7 @@ from appliance.readiness.remaining_budget import find_budget_shortage
 from appliance.readiness.review_job import ReviewJob
 from appliance.sdk.views.status import ReadinessView
 from appliance.site.dry_runs import DryRunOrder
+from appliance.tables.table_usage import ColumnGaps
 from appliance.trainer.privacy.ledger import Ledger, PrivacyAccount
 from tests.unit.cli.study.test_review import BUILT_IN, Site, with_code
 
@@ -140,3 +142,50 @@ def test_small_cohort_of_an_analysis_is_told_only_to_the_site(try_cohort):
     assert (result.state, result.problem) == ("ready", None)
     assert result.warnings
     assert review.problems == list(result.warnings)
+
+
+@pytest.fixture
+def count_usage(site, tmp_path):
+    """Return the counts of 200 rows, of which 20 have no label, 150 no age, and 100 the ward eye."""
+    rows = [
+        f"P{row},{row if row < 50 else ''},{('icu', 'eye')[row % 2]},{'no' if row < 180 else ''}\n"
+        for row in range(200)
+    ]
+    table = tmp_path / "visits.csv"
+    table.write_text("person,age,ward,died\n" + "".join(rows))
+    config = replace(site.config, data={"visits": Data("table", table, columns={"weight": False})})
+
+    def run(task, epsilon=None):
+        study = Study("gaps", task=task, privacy=Privacy("sum", epsilon=epsilon), rounds=Rounds(last=2))
+        [usage] = ReviewJob(config=config, study=study, bundle=None).run(None).usage
+        return usage
+
+    return run
+
+
+@pytest.mark.parametrize("epsilon", [None, 3.0])
+def test_review_counts_what_a_training_cannot_use(count_usage, epsilon):
+    options = {"label": "died", "classes": ["no", "yes"], "numbers": ["age", "weight"]}
+    options |= {"categories": {"ward": ["icu", "surgery"]}, "split": {"group": "person"}}
+    usage = count_usage(TaskSettings("tabular", data="visits", options=options), epsilon)
+
+    assert ColumnGaps(name="ward", missing=0, unlisted=90) in usage.gaps
+    text = " ".join(usage.describe())
+    assert all(fact in text for fact in ("180 of 200", "weight", "20.", "yes", "age", "130"))
+
+
+def test_review_counts_the_missing_values_in_the_cohort_of_an_analysis(count_usage):
+    options = {"numbers": ["age", "weight"], "where": {"ward": ["icu"]}, "analyses": [{"method": "count"}]}
+    usage = count_usage(TaskSettings("statistics", data="visits", kind="analysis", options=options))
+    assert (usage.rows, usage.selected, usage.absent) == (200, 100, ["weight"])
+    assert ColumnGaps(name="age", missing=75) in usage.gaps
+
+
+@pytest.mark.parametrize(("name", "is_shown"), [("loans", True), ("loans2", False)])
+async def test_summary_has_the_finding_of_the_status_for_its_study(site, name, is_shown):
+    site.propose(BUILT_IN)
+    warning = share_warning(replace(BUILT_IN, name=name), ["landline"])
+    site.node.state = replace(site.node.state, faults=[f"data: {warning.finding}"], fault_areas=["data"])
+
+    summary, _, _ = (await site.study("show", "loans")).stdout.partition("What leaves")
+    assert ("landline" in summary) is is_shown

@@ -92,7 +92,7 @@ def test_predict_applies_column_mapping(tmp_path: Path) -> None:
 def test_unmatched_codes_produce_warning_with_remedy(tmp_path: Path) -> None:
     content = STUDY_CSV.replace(",f,", ",1,").replace(",m,", ",2,")
     data = site(tmp_path, "codes", content, columns={"weight": False})
-    assert schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data) == [
+    assert schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data).lines == [
         "WARNING: sex: 0 of 60 rows match, 60 have other values: 2 (40), 1 (20). The study lists f, m. Other values "
         "count as one, so new categories need unlisted_buckets in the study. If this site uses different codes "
         'for the listed values, map them in node.toml, under this data: values."sex" = { "2" = "..." }',
@@ -100,28 +100,31 @@ def test_unmatched_codes_produce_warning_with_remedy(tmp_path: Path) -> None:
         "town: 40 of 60 rows match, 20 missing",
         "every other column matches in all 60 rows",
     ]
-    assert list(tabular(data, OPTIONS, Path("unused")).notes) == schema_check.match_report(
-        TaskSettings("tabular", "x", options=OPTIONS), data
+    assert (
+        list(tabular(data, OPTIONS, Path("unused")).notes)
+        == schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data).lines
     )
 
 
 def test_report_suggests_mapping_for_stripped_leading_zeros(tmp_path: Path) -> None:
     options = {"label": "y", "classes": [0, 1], "categories": {"postcode": ["01067", "8001"]}}
     data = site(tmp_path, "zeros", "postcode,y\n" + "1067,0\n8001,1\n" * 10)
-    [line] = schema_check.match_report(TaskSettings("tabular", "x", options=options), data)
+    [line] = schema_check.match_report(TaskSettings("tabular", "x", options=options), data).lines
     assert line.startswith("WARNING: postcode: 10 of 20 rows match, 10 have other values: 1067 (10).")
     assert line.endswith('values."postcode" = { "1067" = "01067" }')
 
 
 def test_report_escapes_control_characters(tmp_path: Path) -> None:
     data = site(tmp_path, "codes", STUDY_CSV.replace(",f,", ",\x1b[31mf\u202e,").replace(",m,", ",\x07,"))
-    lines = schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data)
+    lines = schema_check.match_report(TaskSettings("tabular", "x", options=OPTIONS), data).lines
     assert r"\x07 (40), \x1b[31mf\u202e (20)" in lines[0]
     assert all(line.isprintable() for line in lines)
 
 
 def test_report_handles_non_tabular_task_and_unreadable_file(tmp_path: Path) -> None:
-    assert schema_check.match_report(TaskSettings("ann"), Data()) == []
-    assert schema_check.match_report(TaskSettings("tabular", options=OPTIONS), None) == []
-    [line] = schema_check.match_report(TaskSettings("tabular", options=OPTIONS), Data("table", tmp_path / "none.csv"))
+    assert schema_check.match_report(TaskSettings("ann"), Data()).lines == []
+    assert schema_check.match_report(TaskSettings("tabular", options=OPTIONS), None).lines == []
+    [line] = schema_check.match_report(
+        TaskSettings("tabular", options=OPTIONS), Data("table", tmp_path / "none.csv")
+    ).lines
     assert line.endswith("none.csv can't be read (No such file or directory)")

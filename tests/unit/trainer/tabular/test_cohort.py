@@ -162,7 +162,7 @@ def test_small_cohort_fails_like_an_empty_one(tmp_path):
         messages.add(str(error.value))
     assert len(messages) == 1
 
-    review = match_report(TaskSettings(name="tabular", options=OPTIONS | {"where": {"x": [198]}}), data)
+    review = match_report(TaskSettings(name="tabular", options=OPTIONS | {"where": {"x": [198]}}), data).lines
     assert warned(review, error.value.reason)
 
 
@@ -287,7 +287,7 @@ def test_review_compares_the_cohorts_of_one_dataset():
 
 
 def review(data, **options):
-    return match_report(TaskSettings(name="tabular", options=OPTIONS | options), data)
+    return match_report(TaskSettings(name="tabular", options=OPTIONS | options), data).lines
 
 
 LAST_PATIENT = {"last": {"of": "patient", "cuts": [19], "names": ["no", "yes"]}}
@@ -306,7 +306,7 @@ def test_minimum_counts_patients_in_training_and_in_the_review(tmp_path, options
     options = options | {"split": {"group": "patient"}}
     with pytest.raises(SmallCohortError) as error:
         tabular(data, options, tmp_path)
-    assert warned(match_report(TaskSettings(name="tabular", options=options), data), error.value.reason)
+    assert warned(match_report(TaskSettings(name="tabular", options=options), data).lines, error.value.reason)
 
 
 def test_derived_group_of_one_patient_is_merged(tmp_path):

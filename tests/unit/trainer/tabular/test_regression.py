@@ -155,7 +155,7 @@ def test_invalid_target_is_rejected_with_line_number(tmp_path: Path, value: str,
 def test_binary_target_without_classes_produces_warning(tmp_path: Path) -> None:
     path = tmp_path / "t.csv"
     path.write_text("age,days,cost\n" + "1,2,0\n1,2,1\n" * 10)
-    first, *_ = match_report(TaskSettings("tabular", "t", options=OPTIONS), Data("table", path))
+    first, *_ = match_report(TaskSettings("tabular", "t", options=OPTIONS), Data("table", path)).lines
     assert first.startswith("WARNING: cost has only the values 0, 1. If they are classes")
 
 

@@ -102,7 +102,7 @@ def test_read_features_applies_the_range_to_each_of_a_few_rows(site, tmp_path):
 
 @pytest.mark.parametrize("make", [analysis, training])
 def test_review_counts_values_outside_the_range_without_a_problem_for_other_sites(site, make):
-    (warning,) = [line for line in match_report(make(KG), site([70] * 30 + [999] * 2)) if "999" in line]
+    (warning,) = [line for line in match_report(make(KG), site([70] * 30 + [999] * 2)).lines if "999" in line]
     assert "2 of 32" in warning
     assert warning.problem is None
     assert task_type(make(KG)).protocol_features()["task.options.expect"] == 4
@@ -110,7 +110,7 @@ def test_review_counts_values_outside_the_range_without_a_problem_for_other_site
 
 def test_review_prints_labels_beside_counts(site):
     task = analysis(KG, categories={"y": [0, 1]}, labels={"y=1": "male"})
-    assert "y: 1 (male) 10" in match_report(task, site([70] * 21))
+    assert "y: 1 (male) 10" in match_report(task, site([70] * 21)).lines
 
 
 @every_reader
